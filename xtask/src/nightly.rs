@@ -26,7 +26,7 @@ const PARTS: [Part; 20] = [
             "--conditions",
             "none",
             "--replay",
-            "deploy shop; torn-write shop/redis",
+            "deploy shop; torn-write shop/redis; deploy hub; undone-migration hub; interrupted-migration hub",
         ])?;
         crate::year::run(&["--seed", "1"])
     }),

@@ -15,8 +15,8 @@ use synod_client::{Change, Condition};
 use synod_http::Caller;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::operations::{
-    ACTIVE, Active, CLAIMS, ENDED, Kind, Operation, OperationQuery, OperationRequest, Report,
-    SCHEDULED_ACTIVE, SCHEDULED_ENDED, waiting,
+    ACTIVE, Active, CLAIMS, Command, ENDED, Kind, Operation, OperationQuery, OperationRequest,
+    Report, SCHEDULED_ACTIVE, SCHEDULED_ENDED, waiting,
 };
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, Principal, RequiredAccess, prefix_range};
@@ -72,6 +72,9 @@ impl Permissions<'_> {
             Kind::VolumeMove => "WRITE on all jobs",
             Kind::VolumeRestore | Kind::VolumeBackups if one.is_confined => {
                 "the role root, or a volume of an application that you may change"
+            }
+            Kind::DataRollback if one.is_confined => {
+                "the role root, or an application that you may change"
             }
             Kind::BackupCreate if one.is_confined => {
                 "the role root, or --application with an application that you may change"
@@ -176,6 +179,12 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<bool, JobError> {
         request.validate().map_err(JobError::Invalid)?;
+        if let Command::DataRollback(rollback) = &request.command {
+            // The operation writes the earlier specs as root, so the caller needs the right to deploy them.
+            let application = request.application.as_deref().unwrap_or_default();
+            Box::pin(self.release(rollback.trial(application), caller)).await?;
+        }
+
         let _turn = SUBMISSION.lock().await;
         let is_able = self.abilities.include(request.kind());
         let user = caller.identity.user().map(ToString::to_string);

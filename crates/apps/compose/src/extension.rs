@@ -1,7 +1,7 @@
 //! A service's `x-synod`: settings that Compose has no syntax for, and that Docker ignores.
 
 use crate::findings::Section;
-use crate::syntax::{count, duration_ms, port_range, scalar};
+use crate::syntax::{boolean, count, duration_ms, port_range, scalar};
 use crate::{Findings, Input, Service};
 use serde_json::Value;
 use synod_jobs::model::releases::RouteOptions;
@@ -25,6 +25,7 @@ pub(crate) fn apply(
         service.job.check.host =
             hosts.find(|host| *host != "*").map(|host| host.replace('*', "synod-probe"));
     }
+    service.restore_point = section.parse("restore_point", findings, boolean);
     service.job.restart_unhealthy_ms = section.parse("restart_unhealthy", findings, duration_ms);
     if let Some(priority) = section.parse("priority", findings, count) {
         service.job.priority = u8::try_from(priority).unwrap_or(u8::MAX);

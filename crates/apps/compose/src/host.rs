@@ -24,6 +24,7 @@ pub(crate) struct Settings {
     pub paths: BTreeMap<String, String>,
     /// Whether a release that fails is rolled back as a whole.
     pub undoes_failure: bool,
+    pub skips_restore_points: bool,
 }
 
 impl Settings {
@@ -49,8 +50,10 @@ impl Settings {
                 Some("pause") => Ok(false),
                 _ => Err("expected `rollback` or `pause`".into()),
             });
+        let restore_point = section.parse("restore_point", findings, crate::syntax::boolean);
         section.finish(&[], findings);
         Settings {
+            skips_restore_points: restore_point == Some(false),
             node,
             paths: paths.unwrap_or_default(),
             undoes_failure: undoes_failure == Some(true),

@@ -87,9 +87,14 @@ impl Project {
             let certificate = service.routing.certificate.clone().filter(|_| !service.is_skipped);
             deployment.certificates.extend(certificate.map(|pem| (job.clone(), pem)));
             let depends_on = service.dependencies.iter().filter_map(dependency).collect();
+            deployment
+                .restore_points
+                .services
+                .extend(service.restore_point.map(|is_on| (job.clone(), is_on)));
             let failure_action = service.failure_action;
             deployment.services.push(Service { job, spec, depends_on, failure_action });
         }
+        deployment.restore_points.is_off = self.skips_restore_points;
         deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
         deployment.stop.extend(self.scaled_to_zero(view));
         deployment

@@ -68,6 +68,7 @@ pub struct Project {
     pub source: Vec<(String, String)>,
     /// Whether a release that fails is rolled back as a whole.
     pub(crate) undoes_failure: bool,
+    pub(crate) skips_restore_points: bool,
     /// The absolute path of its directory.
     pub(crate) directory: String,
     /// The node that the file names for the services that need a particular machine.
@@ -138,7 +139,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
     context.host.report_unused(&services, findings);
-    let (secrets, host::Settings { node, undoes_failure, .. }) = (context.secrets, context.host);
+    let (secrets, host::Settings { node, undoes_failure, skips_restore_points, .. }) =
+        (context.secrets, context.host);
     let external = context.volumes.into_values().filter(|volume| volume.is_external);
     let external_volumes = external.map(|volume| volume.name).collect();
     resolve_dependencies(&mut services, findings);
@@ -162,6 +164,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         secrets,
         node,
         undoes_failure,
+        skips_restore_points,
         external_volumes,
         ..Project::default()
     }

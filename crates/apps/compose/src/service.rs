@@ -103,6 +103,7 @@ pub struct Service {
     pub(crate) link_aliases: Vec<(String, String)>,
     pub(crate) restart: Option<restart::Restart>,
     pub(crate) failure_action: Option<FailureAction>,
+    pub(crate) restore_point: Option<bool>,
     /// The reservations that the file sets.
     pub(crate) reservations: Reservations,
     /// The paths of its writable bind mounts of single files.

@@ -300,6 +300,13 @@ fn an_image_volume_overrides_start_first() {
 }
 
 #[test]
+fn restore_point_setting_reaches_the_release() {
+    let project = read_service("x-synod: { restore_point: false }");
+    let settings = project.deployment(&Default::default()).restore_points;
+    assert!(!settings.is_off && settings.services.into_values().eq([false]));
+}
+
+#[test]
 fn failure_action_reaches_the_release() {
     use releases::FailureAction::{Pause, Rollback};
     for (word, action, findings) in [

@@ -5,6 +5,7 @@ use crate::cgroups::ParentCgroup;
 use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
+use synod_jobs::model::releases::POINTS_ATTRIBUTE;
 use synod_jobs::model::spec::features::{
     ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE, UPLOAD_ATTRIBUTE,
 };
@@ -114,6 +115,7 @@ pub(crate) async fn build_offer(
         SERVICES_ATTRIBUTE,
         VOLUMES_ATTRIBUTE,
         SHARING_ATTRIBUTE,
+        POINTS_ATTRIBUTE,
         HOST_ATTRIBUTE,
         ATTACH_ATTRIBUTE,
         UPLOAD_ATTRIBUTE,
@@ -125,6 +127,7 @@ pub(crate) async fn build_offer(
         orphaned_volumes: Vec::new(),
         volume_bytes: Default::default(),
         volume_sizes: Vec::new(),
+        restore_points: Vec::new(),
         standbys: Vec::new(),
         full_disk: None,
         disk_space: None,

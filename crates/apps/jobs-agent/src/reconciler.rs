@@ -5,7 +5,9 @@ use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{disk_pressure, fingerprint, health, shutdown, standby, volume_transfer, volumes};
+use crate::{
+    disk_pressure, fingerprint, health, restore_points, shutdown, standby, volume_transfer, volumes,
+};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -144,6 +146,8 @@ impl Agent {
             background.spawn(synod_task::boxed(volume_transfer::serve(shared.clone())));
             let (sender, mut standbys) = watch::channel(standby::Reports::new());
             background.spawn(synod_task::boxed(standby::maintain(shared.clone(), sender)));
+            let (sender, mut points) = watch::channel(Vec::new());
+            background.spawn(synod_task::boxed(restore_points::maintain(shared.clone(), sender)));
             let (sender, mut usages) = watch::channel(Default::default());
             let (client, settings, users) =
                 (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
@@ -190,6 +194,12 @@ impl Agent {
                     }
                     Ok(()) = standbys.changed() => {
                         standby::add_to_offer(&shared, &standbys.borrow_and_update());
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    Ok(()) = points.changed() => {
+                        let parts = points.borrow_and_update().clone();
+                        shared.offer.lock().unwrap_or_else(PoisonError::into_inner).restore_points = parts;
                         offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         Ok(())
                     }

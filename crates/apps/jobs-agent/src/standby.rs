@@ -69,7 +69,7 @@ pub(crate) fn dir_of(jobs_dir: &Path, id: u64) -> PathBuf {
 }
 
 /// Runs work on a thread of its own, because a runtime that shuts down would wait for a blocking task.
-async fn on_thread<T: Send + 'static>(
+pub(crate) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (sender, result) = oneshot::channel();

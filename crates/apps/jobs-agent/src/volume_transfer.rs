@@ -8,6 +8,7 @@
 
 mod changes;
 mod connection;
+pub(crate) mod points;
 mod snapshot;
 mod standby;
 mod watched;
@@ -106,6 +107,7 @@ async fn session(
                 VolumeOperation::Receive => transfer.receive(input, output),
                 VolumeOperation::UpdateStandby { id } => transfer.update_standby(id, input, output),
                 VolumeOperation::PromoteStandby { id } => transfer.promote_standby(id, output),
+                VolumeOperation::RestorePoint { id } => transfer.restore_point(id),
                 VolumeOperation::DeleteReplaced { .. } => {
                     transfer.dirs().try_for_each(|dir| delete_dir(&dir))
                 }
@@ -137,7 +139,9 @@ async fn check(shared: &AgentContext, request: &VolumeRequest) -> Result<(), Str
             | VolumeOperation::ReceiveChanges { id: standby } => {
                 !is_assigned && id.created_ms == standby
             }
-            VolumeOperation::Receive | VolumeOperation::ReadOrphan => !is_assigned,
+            VolumeOperation::Receive
+            | VolumeOperation::RestorePoint { .. }
+            | VolumeOperation::ReadOrphan => !is_assigned,
             VolumeOperation::DeleteReplaced { by_ms } => {
                 !is_assigned && record.is_some_and(|r| r.created_ms == by_ms)
             }

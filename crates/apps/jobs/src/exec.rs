@@ -173,6 +173,8 @@ pub enum VolumeOperation {
     UpdateStandby { id: u64 },
     /// Creates the directories from a standby on this node, and prints the time of its copy.
     PromoteStandby { id: u64 },
+    /// Creates the directories from this node's part of a restore point.
+    RestorePoint { id: u64 },
 }
 
 /// The pause whose state a snapshot has.

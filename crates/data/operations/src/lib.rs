@@ -15,6 +15,7 @@ pub mod cluster;
 mod context;
 pub mod copies;
 pub mod create;
+pub mod data_rollback;
 pub mod drain;
 pub mod dump;
 pub mod exec;

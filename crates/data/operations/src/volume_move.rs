@@ -159,7 +159,17 @@ pub async fn delete_replaced(
     by_ms: u64,
 ) -> OpResult {
     let deletion = (VolumeOperation::DeleteReplaced { by_ms }, orphans);
-    Remote::start(context, view, node, deletion).await?.finish().await
+    run_on_node(context, view, node, deletion).await
+}
+
+/// Runs an operation that has neither input nor output.
+pub(crate) async fn run_on_node(
+    context: &Context,
+    view: &JobSnapshot,
+    node: &str,
+    request: (VolumeOperation, Vec<VolumeId>),
+) -> OpResult {
+    Remote::start(context, view, node, request).await?.finish().await
 }
 
 /// Moves the volumes through this process. An earlier attempt may have switched them, without seeing

@@ -13,7 +13,7 @@ use synod_cli::host;
 use synod_jobs::model::volumes::operations::{Command, ERROR_MARK, Operation};
 use synod_operations::cluster::Jobs;
 use synod_operations::recover::volume::{NodeRecovery, Restore};
-use synod_operations::{Backups, Context, copies, create, drain, recover};
+use synod_operations::{Backups, Context, copies, create, data_rollback, drain, recover};
 use synod_supervisor::terminal;
 
 #[derive(Args)]
@@ -99,6 +99,18 @@ impl RunArgs {
             }
             Command::DatabaseUpgrade(request) => {
                 synod_operations::postgres_upgrade::run(context, &request)
+            }
+            Command::DataRollback(request) => {
+                let application = application.ok_or("a rollback needs an application")?;
+                let jobs = Jobs::connect(context)?;
+                let user = operation.user.clone();
+                jobs.runtime.block_on(data_rollback::run(
+                    context,
+                    &jobs.client,
+                    application,
+                    &request,
+                    user,
+                ))
             }
             Command::BackupPrune(request) => {
                 let keep: Retention = request.keep.parse()?;

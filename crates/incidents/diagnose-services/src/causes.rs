@@ -36,6 +36,8 @@ pub struct JobFacts {
     pub(crate) began_ms: Option<u64>,
     /// Whether that release has gone back to a spec that had run well, as a rollback does.
     pub(crate) is_return: bool,
+    /// The words that follow the advice to undo that release.
+    pub(crate) migration_warning: String,
     /// Whether its latest version was rolled back, and the earlier one has not exited since.
     pub(crate) is_repaired: bool,
     /// The starts of the service's earlier releases, except for its first.
@@ -84,6 +86,11 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
                 0
             },
             is_retried: retried.contains(name),
+            migration_warning: if is_recent {
+                view.migration_warning_of(record)
+            } else {
+                String::new()
+            },
             is_return: record.specs().skip(2).any(|spec| spec == job),
             earlier_ms: earlier
                 .filter_map(|version| Some(version.origin.as_ref()?.at_ms))
@@ -187,7 +194,13 @@ pub(crate) fn explain(
         Some(job) if onset.follows(job, release_window_ms) => {
             lines.push(onset.describe_release(origin, job));
             // Undoing a rollback would bring back the version that it has replaced.
-            let rollback = || format!("{} undoes the release", synod_advice::rollback(target(job)));
+            let rollback = || {
+                format!(
+                    "{} undoes the release{}",
+                    synod_advice::rollback(target(job)),
+                    job.migration_warning
+                )
+            };
             undo.extend((!job.is_return).then(rollback));
         }
         Some(job) => undo.extend(onset.repair_age_ms(job, now_ms).map(|age_ms| {

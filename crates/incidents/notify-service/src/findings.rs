@@ -289,9 +289,7 @@ impl Observation {
             let minutes = age_ms.div_ceil(60_000);
             finding.details.push(describe_version(record, minutes));
             finding.remedy += &format!("; {} undoes the change", self.rollback_command(record));
-            if record.rollout.is_kept() {
-                finding.remedy += ", but the previous version may be unable to read data that this one has migrated";
-            }
+            finding.remedy += &self.jobs.migration_warning_of(record);
         }
     }
 

@@ -10,6 +10,21 @@ use synod_jobs::{
 };
 use tokio::runtime::Runtime;
 
+pub(crate) async fn read_application_keys(
+    context: &Context,
+    jobs: &JobClient,
+    application: &str,
+) -> OpResult<ApplicationKeys> {
+    let client = jobs.client();
+    let prefix = etcd_prefix(application);
+    let read = async { client.read_all(&prefix).await.map_err(synod_jobs::JobError::from) };
+
+    let entries = with_timeout(context, read).await?.1.into_iter();
+    Ok(entries
+        .map(|(key, entry)| (String::from_utf8_lossy(&key).into_owned(), entry.value))
+        .collect())
+}
+
 /// A replicated database, and the replica that gets its data.
 #[derive(Clone, Copy)]
 pub struct Reseeder<'a> {
@@ -28,15 +43,10 @@ impl Reseeder<'_> {
         saved_keys: ApplicationKeys,
     ) -> OpResult<VolumeSwitch> {
         let Reseeder { context, jobs, job, seed } = *self;
-        let mut live_keys = ApplicationKeys::new();
-        if job.uses_etcd() {
-            let client = jobs.client();
-            let prefix = etcd_prefix(job.application_name());
-            let read = async { client.read_all(&prefix).await.map_err(synod_jobs::JobError::from) };
-            for (key, entry) in with_timeout(context, read).await?.1 {
-                live_keys.insert(String::from_utf8_lossy(&key).into_owned(), entry.value);
-            }
-        }
+        let live_keys = match job.uses_etcd() {
+            true => read_application_keys(context, jobs, job.application_name()).await?,
+            false => ApplicationKeys::new(),
+        };
         view.plan_reseed(&Reseed { job, seed, source, live_keys, saved_keys }, now_ms())
     }
 

@@ -113,6 +113,9 @@ pub struct DeployArgs {
     /// deploy.update_config.monitor takes precedence [default: 10s]
     #[arg(long, env = "SYNOD_MIN_HEALTHY_TIME", value_parser = parse_millis, value_name = "DURATION")]
     pub(super) min_healthy_time: Option<u64>,
+    /// Return to the previous version if a new one fails, even if that may have migrated a volume
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    auto_rollback: Option<bool>,
     /// Return immediately instead of waiting for all instances to become healthy
     #[arg(long)]
     pub(super) detach: bool,
@@ -339,6 +342,7 @@ impl DeployArgs {
             ScalingTargets { requests: self.requests, latency_ms: self.latency, metric },
         )?;
         job.min_healthy_ms = self.min_healthy_time.or(job.min_healthy_ms);
+        job.auto_rollback = self.auto_rollback.unwrap_or(job.auto_rollback);
         job.at_most_once = self.once.unwrap_or(job.at_most_once);
         // A variable may be in `env` or `env_from`, but not both.
         let env_names = self.env.iter().chain(&self.env_from).map(|(name, _)| name);

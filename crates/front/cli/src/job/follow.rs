@@ -85,6 +85,7 @@ impl Application<'_> {
         let mut views = watch_views(self.connect, &jobs).await?;
         let mut reporter = Reporter { connect: self.connect, prints_states, seen: BTreeMap::new() };
         let mut logs = StartupLogs::new(self.connect);
+        let mut point_progress = RolloutProgress::new();
         loop {
             let view = views.borrow_and_update().clone();
             view.check_target_readable(self.name)?;
@@ -94,6 +95,11 @@ impl Application<'_> {
             else {
                 return self.replaced(target, kind);
             };
+            for message in describe_point(&view, target, run, point_progress.has_waited_long()) {
+                if !plan.notices.contains(&message) {
+                    point_progress.say(printable(&message));
+                }
+            }
             run.steps.iter().for_each(|step| reporter.report(&view, step));
             if run.state == RunState::Succeeded {
                 for (route, reason) in run.unanswered_routes() {
@@ -284,6 +290,34 @@ impl Reporter<'_> {
             print_state(connect, name, state);
         }
     }
+}
+
+/// Says how far a release has come with its restore point.
+fn describe_point(view: &JobSnapshot, target: &Target, run: &Run, is_slow: bool) -> Vec<String> {
+    if let Some(point) =
+        target.pending_point().filter(|point| is_slow && point.before == run.number())
+    {
+        let busy = point.parts.keys().filter(|node| view.point_report(node, point.id).is_none());
+        return busy
+            .map(|node| {
+                format!("{node} is copying the restore point; `synod release cancel` ends the wait")
+            })
+            .collect();
+    }
+
+    let Some(point) = target.points.taken.iter().find(|point| point.before == run.number()) else {
+        return Vec::new();
+    };
+    let mut messages = Vec::from_iter(point.warnings());
+    if view.has_point(point) {
+        let reports = point.parts.keys().filter_map(|node| view.point_report(node, point.id));
+        let size = synod_jobs_placement::format_bytes(
+            reports.map(|report| report.added_bytes).sum::<u64>(),
+        );
+        messages
+            .push(format!("took a restore point of release {}, which adds {size}", point.release));
+    }
+    messages
 }
 
 /// Says how to get past a service that holds a run up.

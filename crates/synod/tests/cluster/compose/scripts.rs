@@ -225,6 +225,11 @@ fn release_outlives_its_client_and_its_leader() {
 }
 
 #[test]
+fn rollback_returns_code_and_data_together() {
+    releases("with_data during_migration");
+}
+
+#[test]
 fn failed_release_is_reported_and_undone() {
     releases("failed secrets plan");
 }

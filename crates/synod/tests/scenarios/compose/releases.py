@@ -133,6 +133,58 @@ def is_routed(host: str) -> bool:
 
 
 @case
+def with_data(shop: Shop) -> None:
+    """A migration changes another service's volume, and its release fails twice."""
+    shop.deploy(1)
+    shop.exec("db", "dd if=/dev/urandom of=/data/large bs=1M count=16 2>/dev/null")
+    checksum = shop.exec("db", "md5sum /data/large")
+    shop.write(2, broken="web")
+    assert "a restore point comes first" in said("deploy", "--dry-run")
+    fails("--to 1 --with-data", "deploy")
+    shop.write(3, broken="web")
+    fails("stays, with the data of release 1", "deploy")
+
+    assert "discards all writes since" in said("rollback", "--with-data", "--dry-run")
+    fails("pass --yes", "rollback", "--with-data")
+    assert shop.migrations() == [1, 2, 3]
+
+    synod("rollback", "--with-data", "--yes")
+    assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
+    assert shop.exec("db", "md5sum /data/large") == checksum
+    wait_for("the replaced data", lambda: "orphan" in said("volume", "list", AS_ROOT))
+
+    # A repeated command keeps the new writes, and the next release migrates again.
+    shop.exec("db", "echo 9 >>/data/notes")
+    synod("rollback", "--with-data", "--yes")
+    shop.write(3)
+    output = said("deploy")
+    assert re.search(r"which adds [\d.]+ ?(B|KiB|bytes)", output), output
+    assert shop.migrations() == [1, 9, 3]
+
+    without: dict[str, Any] = {"x-synod": {"restore_point": False}}
+    shop.write(4, **without)
+    assert "no restore point is taken" in said("deploy")
+    fails("the last change has no restore point", "rollback", "--with-data", "--yes")
+
+
+@case
+def during_migration(shop: Shop) -> None:
+    """A rollback with data ends a migration that hangs, and outlives its own command."""
+    shop.deploy(1)
+    deployment = shop.begin(2)
+    client = start("rollback", SYNOD, "rollback", "--with-data", "--yes")
+
+    def states() -> list[str]:
+        return [one["status"]["state"] for one in objects("backup", "operations") if one["request"]["application"] == shop.name]
+
+    wait_for("the operation", states)
+    client.kill()
+    wait_for("its end", lambda: states() == ["succeeded"], 120)
+    assert deployment.wait() == 1
+    assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
+
+
+@case
 def killed(shop: Shop) -> None:
     shop.deploy(1)
     shop.begin(2).kill()

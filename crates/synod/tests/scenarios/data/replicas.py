@@ -221,6 +221,26 @@ def behind(machines: list[Machine]) -> None:
     wait_for("its rows", lambda: rows(standby) == 6)
 
 
+def migrated(_: list[Machine]) -> None:
+    """A release has a migration step. All replicas return to its restore point, after a switchover."""
+    committed = insert(100)
+    [image] = re.findall(r"^    image: (\S+)", Path("postgres.yaml").read_text(), re.MULTILINE)
+    common = {"image": image, "pull_policy": "never", "healthcheck": {"disable": True}, "stop_grace_period": "1s"}
+    services = {
+        "migrate": common | {"entrypoint": ["sh", "-c", "true"]},
+        "web": common | {"entrypoint": ["sh", "-c", "sleep 900"], "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
+    }
+    Path("migration.yaml").write_text(json.dumps({"services": services}))
+    synod("deploy", "postgres.yaml", "--override=migration.yaml", "--project-name=shop", "--no-build", "--min-healthy-time=1s")
+    sql("ALTER TABLE rows RENAME TO lines")
+    switch_over((primary() + 1) % 3)
+
+    synod("rollback", "shop", "--with-data", "--yes")
+    assert_rows(committed)
+    assert insert(1) == committed + 1
+    assert back_up() == [primary()]
+
+
 def test() -> None:
     cases: dict[str, Callable[[list[Machine]], None]] = {
         "stalled": stalled,
@@ -228,6 +248,7 @@ def test() -> None:
         "unmarked": unmarked,
         "interrupted": interrupted,
         "behind": behind,
+        "migrated": migrated,
     }
     try:
         machines = cluster()

@@ -9,7 +9,7 @@ from scenarios.year.world import World
 #: Commands that only look.
 READING = re.compile(r"synod (logs|errors|ps|explain|releases|alerts|status|job (status|logs|nodes)|volume list)\b")
 #: Commands that repair a service, and lose no data.
-REPAIRING = re.compile(r"synod (rollback|restart|start|volume adopt)\b")
+REPAIRING = re.compile(r"synod (rollback(?!.* --with-data)|restart|start|volume adopt)\b")
 
 
 def commands(text: str) -> list[str]:

@@ -30,6 +30,9 @@ Versions = dict[str, int]
 class Application(ABC):
     name: str
     image_names: tuple[str, ...] = ()
+    #: Whether a seed may choose it.
+    is_random = True
+    first_page = "/"
     #: A text on its first page.
     title: str
     #: The services that each release changes. A bad release breaks the first.
@@ -160,6 +163,33 @@ class Forge(Application):
         return issues | {file["path"] for file in files if file["size"] == len(file["path"])}
 
 
+class Hub(Application):
+    """JupyterHub with SQLite, in two versions with different schemas. Its teacher creates groups."""
+
+    name = "hub"
+    is_random = False
+    title = "JupyterHub"
+    first_page = "/hub/login"
+    image_names = ("jupyterhub3", "jupyterhub4")
+    released = ("server",)
+    store = Store(("server",), 10)
+    volume = "hub_data"
+
+    def install(self) -> None:
+        wait_for("JupyterHub", lambda: self.fetch(self.first_page), 120)
+
+    def write(self, number: int) -> tuple[str, Store]:
+        self.fetch(f"/hub/api/groups/class{number}", "{}", "application/json")
+        return f"class{number}", self.store
+
+    def read(self) -> set[str]:
+        return {group["name"] for group in json.loads(self.fetch("/hub/api/groups"))}
+
+    def prepare(self) -> None:
+        super().prepare()
+        self.headers["Authorization"] = f"token {PASSWORD}"
+
+
 class Notes(Application):
     """A pair of servers behind `projects/front.py`."""
 
@@ -215,5 +245,5 @@ class Shop(Application):
         return {"migrate": int(self.exec("db", "psql -U postgres -Atc 'TABLE schema_version'"))} | super().versions()
 
 
-KINDS: tuple[type[Application], ...] = (Blog, Forge, Queue, Cache, Shop)
+KINDS: tuple[type[Application], ...] = (Blog, Forge, Hub, Queue, Cache, Shop)
 APPLICATIONS = {kind.name: kind for kind in KINDS}

@@ -12,6 +12,7 @@ import os
 import platform
 import shutil
 import subprocess
+import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
@@ -46,6 +47,8 @@ class Image:
     script: str = ""
     #: A package of conda-forge, whose program of the same name is copied.
     conda: str = ""
+    #: A package of PyPI, which is installed in `/opt/python` without its dependencies.
+    wheel: str = ""
     #: A directory in `target/peers`, which is copied to `/opt`.
     peer: str = ""
     volume: str = ""
@@ -57,6 +60,10 @@ class Image:
         return self.tag.split(":")[0].split("/")[-1]
 
 
+JUPYTERHUB_PACKAGES = (
+    "alembic python3-async-generator python3-certipy python3-dateutil python3-jinja2 python3-jupyter-telemetry python3-oauthlib "
+    "python3-packaging python3-pamela python3-prometheus-client python3-requests python3-tornado python3-traitlets"
+)
 IMAGES = (
     Image(
         "wordpress:6",
@@ -102,6 +109,8 @@ IMAGES = (
         volume="/var/lib/rabbitmq",
     ),
     Image("redis:7", "redis-server redis-sentinel", "redis-server", 6379, volume="/data", workdir="/data"),
+    Image("jupyterhub3:1", JUPYTERHUB_PACKAGES, "python3", 8081, wheel="jupyterhub==3.1.1", workdir="/srv/jupyterhub"),
+    Image("jupyterhub4:1", JUPYTERHUB_PACKAGES, "python3", 8081, wheel="jupyterhub==4.1.6", workdir="/srv/jupyterhub"),
     Image("clients:1", "python3-pika python3-redis", "python3", 8000),
 )
 BY_NAME = {image.name: image for image in IMAGES}
@@ -148,6 +157,8 @@ def install(image: Image, base: Path, root: Path) -> None:
         prefix, channel = root.with_name("conda"), ["--override-channels", "--channel=conda-forge"]
         run("micromamba", "create", "--yes", "--no-deps", f"--prefix={prefix}", *channel, image.conda)
         shutil.copy(prefix / "bin" / image.conda.split("=")[0], root / "usr/local/bin")
+    if image.wheel:
+        run(sys.executable, "-m", "pip", "install", "--no-deps", f"--target={root}/opt/python", image.wheel)
     enter = """
         mount -t overlay -o lowerdir=lower,upperdir=root,workdir=work overlay merged
         mount -t tmpfs tmpfs merged/dev && cp -a /dev/null /dev/zero /dev/urandom /dev/fd merged/dev
@@ -166,7 +177,7 @@ def build(image: Image) -> list[Path]:
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         base = cached_layer("debian", "minbase", bootstrap)
-        recipe = (INSTALL, image.packages, image.conda, image.script)
+        recipe = (INSTALL, image.packages, image.conda + image.wheel, image.script)
         return [base, cached_layer(image.name, recipe, lambda root: install(image, base, root))]
 
 

@@ -55,7 +55,8 @@ def draw(chance: random.Random, event: str, earlier: list[Step]) -> Step:
 def generate(seed: int, minutes: int) -> list[Step]:
     """Deals the events like cards, so that none comes twice before all have had their turn."""
     chance = random.Random(seed)
-    steps = [Step("deploy", name) for name in chance.sample(sorted(APPLICATIONS), APPLICATIONS_PER_SEED)]
+    names = sorted(name for name, kind in APPLICATIONS.items() if kind.is_random)
+    steps = [Step("deploy", name) for name in chance.sample(names, APPLICATIONS_PER_SEED)]
     deck = sorted(name for name, event in EVENTS.items() if event.is_random and targets(name, steps))
     while True:
         count = len(steps)

@@ -38,7 +38,7 @@ class Visitor:
     def visit(self) -> None:
         application = self.application
         application.visits += 1
-        assert application.title in application.fetch("/"), "the first page is wrong"
+        assert application.title in application.fetch(application.first_page), "the first page is wrong"
         with application.ledger.lock:
             sent = time.time()
             key, store = application.write(application.visits)

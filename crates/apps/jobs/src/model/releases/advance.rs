@@ -36,6 +36,7 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
     let archive = Archive { read: cluster.read, application };
     let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
     if std::mem::take(&mut target.is_restored) {
+        target.points.returned.iter_mut().for_each(|returned| returned.is_pending = false);
         for run in target.release.iter_mut().chain(&mut target.operation) {
             run.undoes_failure = false;
             run.resumes_until_ms = None;
@@ -44,6 +45,8 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
                 txn.events.push(run.enter(application, RunState::Cancelled, reason));
             }
         }
+    } else if let Some(returned) = target.pending_return() {
+        return Ok(Some(Advance::Undo(returned.request(application))));
     } else if target.needs_sweep {
         // A release that cannot be read may need any spec.
         let garbage = archive.garbage(&target).unwrap_or_default();
@@ -54,7 +57,7 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
         && run.undoes_failure
     {
         let intent = Intent::Rollback {
-            to: target.last_success(),
+            to: target.fallback_release(),
             keep_secrets: false,
             widen_access: false,
         };
@@ -79,6 +82,10 @@ pub fn abandon(view: &JobSnapshot, application: &str, reason: &str) -> Option<Tr
     let stored = view.targets.get(application)?;
     let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
     target.needs_sweep = false;
+    if let Some(returned) = target.points.returned.as_mut().filter(|returned| returned.is_pending) {
+        returned.is_pending = false;
+        returned.error = reason.to_owned();
+    }
     for run in target.release.iter_mut().chain(&mut target.operation) {
         run.resumes_until_ms = None;
         if run.state.is_active() {
@@ -127,6 +134,10 @@ impl Round<'_> {
     fn take_steps(&mut self, run: &mut Run, target: &mut Target) -> Result<(), JobError> {
         let application = self.archive.application;
         if let RunKind::Release(number) = run.kind {
+            if !self.await_point(run, target) {
+                return Ok(());
+            }
+
             let content = self.archive.release(number)?.content;
             let mut changes = self.cluster.route_changes(application, target, &content)?;
             changes.retain(|change| !change.is_in_use);

@@ -85,6 +85,13 @@ impl Draft<'_> {
     pub fn deployment(&mut self, deployment: &Deployment) -> Result<Wanted, JobError> {
         let application = self.archive.application;
         check_services(application, deployment)?;
+        self.target.points.settings = deployment.restore_points.clone();
+        self.target
+            .points
+            .settings
+            .services
+            .retain(|job, _| deployment.services.iter().any(|service| service.job == *job));
+
         let (current, mut content) = (self.current_content()?, Content::default());
         let mut selected = BTreeSet::new();
         for Service { job, spec, depends_on, failure_action } in &deployment.services {

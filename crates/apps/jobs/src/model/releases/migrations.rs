@@ -16,7 +16,7 @@ const LATER_EXITS_MAX: usize = 2;
 
 /// A migration or a seeder.
 pub(super) struct Migration<'a> {
-    spec: &'a Job,
+    pub spec: &'a Job,
     /// Whether it is known to end. Until its first exit, a seeder looks like any service without ports.
     is_certain: bool,
     /// Whether it differs from that of the last release that has succeeded.

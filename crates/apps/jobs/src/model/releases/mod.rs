@@ -18,12 +18,14 @@ mod access;
 mod advance;
 mod archive;
 mod closed_ports;
+mod data_return;
 mod deployment;
 mod finish;
 mod migrations;
 mod operations;
 mod overwrites;
 mod plan;
+mod points;
 mod ports;
 mod probes;
 mod progress;
@@ -43,14 +45,16 @@ pub use advance::{Advance, abandon, advance};
 pub use archive::release_key;
 pub use archive::{Archive, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
+pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use finish::Chores;
+pub use points::{POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints};
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};
-pub(crate) use record::hash;
 pub use record::{
     Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
     Run, RunKind, RunState, Service, Step, StepState, Target,
 };
+pub(crate) use record::{fingerprint, hash};
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
     Unrestricted,

@@ -222,6 +222,10 @@ impl Draft<'_> {
                 action = Action::Unchanged;
             }
 
+            if action == Action::Unchanged {
+                action = self.target.action_if_unchanged(view, &spec);
+            }
+
             let is_done =
                 live.is_some_and(|live| view.has_ended(live) || view.is_finished(&live.job));
             if is_deployment

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -184,6 +184,8 @@ pub struct Target {
     pub(super) overrides: BTreeMap<String, BTreeMap<String, u64>>,
     /// By secret: the first release after it was last set by hand. Earlier values may be revoked.
     pub(super) rotations: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub points: super::RestorePoints,
     /// Whether the archive may have keys that no kept release needs.
     pub(super) needs_sweep: bool,
     /// Set by a restore. The original cluster may have taken further steps.
@@ -445,7 +447,7 @@ pub(crate) fn hash(bytes: &[u8]) -> String {
 }
 
 /// Identifies a spec, whatever its size.
-pub(super) fn fingerprint(job: &Job) -> String {
+pub(crate) fn fingerprint(job: &Job) -> String {
     hash(&encode(&Job { count: 0, scaling: None, ..job.to_stored() }))
 }
 
@@ -530,7 +532,8 @@ impl Target {
     /// Returns the release to advise after a failure, unless the failure is that of a rollback to it.
     pub fn advised_release(&self) -> Option<u64> {
         let tried = self.release.as_ref().filter(|run| run.state != RunState::Cancelled);
-        self.last_success().filter(|number| tried.is_none_or(|run| run.returns_to != Some(*number)))
+        self.fallback_release()
+            .filter(|number| tried.is_none_or(|run| run.returns_to != Some(*number)))
     }
 
     /// Returns whether a job has left the application, so that starting the application leaves it out.
@@ -553,6 +556,7 @@ impl Target {
         let undoes = |run: &Run| run.state == RunState::Failed && run.undoes_failure;
         self.needs_sweep
             || self.is_restored
+            || self.pending_return().is_some()
             || self
                 .release
                 .iter()

@@ -73,6 +73,8 @@ pub struct Deployment {
     pub commit: Option<String>,
     /// Whether a failure is followed by a rollback of the whole application.
     pub undoes_failure: bool,
+    #[serde(skip_serializing_if = "super::record::is_default")]
+    pub restore_points: super::PointSettings,
     /// Whether to accept services for which there is no room now.
     pub anyway: bool,
     /// Whether to replace services, and mount volumes, of other applications.

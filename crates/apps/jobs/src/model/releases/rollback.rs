@@ -87,6 +87,14 @@ impl Draft<'_> {
         };
         let Release { number, commit, source, mut content, .. } = release;
         let covered = self.cover(&mut content, number);
+        if self.target.is_undone(number) && self.target.pending_return().is_none() {
+            self.notice(format!("warning: the data of release {number} was discarded, and only a deployment runs its migrations again"));
+        }
+        if self.target.last_return().is_none()
+            && self.target.point_of(number).is_some_and(|point| self.cluster.jobs.has_point(point))
+        {
+            self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
+        }
         self.restore_secrets((&mut content, &covered), number, keep_secrets)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
@@ -137,7 +145,7 @@ impl Draft<'_> {
         }
         let mut newest = latest.number - 1;
         for Outcome { number, .. } in self.successes() {
-            if number > newest {
+            if number > newest || self.target.is_undone(number) {
                 continue;
             }
             let release = self.archive.whole_release(number)?;

@@ -27,6 +27,9 @@ pub struct UnfinishedRelease {
     /// Whether this release was itself a rollback to that one.
     #[serde(skip)]
     pub has_failed_to_return: bool,
+    /// The words that follow the advice to roll back.
+    #[serde(skip)]
+    pub migration_warning: String,
 }
 
 impl UnfinishedRelease {
@@ -56,12 +59,14 @@ impl UnfinishedRelease {
                 synod_advice::explain_job(&self.job)
             ),
             Some(number) if self.broken_route.is_some() => format!(
-                "deploy again if the site works by now, or else return to release {number} with {}",
-                synod_advice::rollback_to(application, number)
+                "deploy again if the site works by now, or else return to release {number} with {}{}",
+                synod_advice::rollback_to(application, number),
+                self.migration_warning
             ),
             Some(number) => format!(
-                "deploy a corrected release, or return to release {number} with {}",
-                synod_advice::rollback_to(application, number)
+                "deploy a corrected release, or return to release {number} with {}{}",
+                synod_advice::rollback_to(application, number),
+                self.migration_warning
             ),
             None => format!(
                 "deploy a corrected release, or stop the application with {}",
@@ -113,8 +118,9 @@ impl JobSnapshot {
             changed: Vec::new(),
             unchanged: Vec::new(),
             migrations: Vec::new(),
-            last_success: target.last_success(),
-            has_failed_to_return: target.advised_release() != target.last_success(),
+            last_success: target.fallback_release(),
+            migration_warning: self.migration_warning(application),
+            has_failed_to_return: target.advised_release() != target.fallback_release(),
         };
         // The steps do not show a failure to switch routes or secrets.
         let mut is_outstanding = run.state == RunState::Failed && run.failures().next().is_none();

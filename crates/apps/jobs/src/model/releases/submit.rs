@@ -1,6 +1,7 @@
 //! Turns a request into the writes that store it.
 
 use super::archive::{BYTES_MAX, CHANGES_MAX};
+use super::data_return::TRIAL_ID;
 use super::probes::Verification;
 use super::record::{fingerprint, guarded, put_target};
 use super::route_plan::RouteSource;
@@ -73,7 +74,7 @@ pub fn submit(
     let target = stored.map(|stored| stored.record.clone()).unwrap_or_default();
     let number = target.release.as_ref().map(Run::number);
     let plan = Plan { release: number, ..Plan::default() };
-    if let Some(run) = target.runs().find(|run| run.id == request.id) {
+    if let Some(run) = target.runs().find(|run| run.id == request.id && run.id != TRIAL_ID) {
         let plan = Plan { run: Some(run.to_id()), ..plan };
         return Ok(Submission { plan, ..Submission::default() });
     }
@@ -83,7 +84,8 @@ pub fn submit(
         )));
     }
     let is_finishing = target.runs().any(|run| run.state == RunState::Finishing);
-    if (is_finishing || target.is_restored) && !request.dry_run {
+    let is_returning = target.pending_return().is_some_and(|returned| returned.id != request.id);
+    if (is_finishing || is_returning || target.is_restored) && !request.dry_run {
         return Err(JobError::Contended(application.to_owned()));
     }
     let archive = Archive { read: cluster.read, application };
@@ -103,6 +105,10 @@ pub fn submit(
         txn: guarded(application, stored),
     };
     draft.plan(&request.intent)?;
+    if let Some(returned) = &mut draft.target.points.returned {
+        returned.is_pending = false;
+    }
+
     let Draft { mut submission, mut txn, target, versions, .. } = draft;
     versions.writes.iter().try_for_each(|(file, _)| authority.check_file(file))?;
     submission.files = versions.writes;
@@ -128,6 +134,11 @@ impl<'a> Draft<'a> {
             Intent::Remove { volumes } => return self.remove(*volumes),
         };
         wanted.map_or(Ok(()), |wanted| self.release(wanted))
+    }
+
+    /// The leader completes a rollback with data on its user's behalf.
+    fn author(&self) -> Option<String> {
+        self.authority.user().or_else(|| self.target.pending_return()?.user.clone())
     }
 
     pub fn notice(&mut self, text: String) {
@@ -220,7 +231,7 @@ impl<'a> Draft<'a> {
 
     /// Returns whether a job has a spec that no release since the last whole one accounts for.
     pub fn has_drifted(&self) -> Result<bool, JobError> {
-        if self.running().is_some() {
+        if self.running().is_some() || self.target.pending_return().is_some() {
             return Ok(false);
         }
         let view = self.cluster.jobs;
@@ -262,7 +273,7 @@ impl<'a> Draft<'a> {
         let mut run = Run {
             id: self.id,
             kind,
-            user: self.authority.user(),
+            user: self.author(),
             state: RunState::Running,
             error: String::new(),
             undoes_failure: false,
@@ -353,7 +364,13 @@ impl<'a> Draft<'a> {
             .then(|| self.observe(number, &wanted, &mut specs))
             .transpose()?;
         number += u64::from(observed.is_some());
+
+        let is_risky = self.is_risky(&wanted, &steps)?;
         self.retire_runs(number, observed);
+        if is_risky {
+            self.plan_point(number);
+        }
+
         let view = self.cluster.jobs;
         self.target.dropped.retain(|job| {
             view.record(job).is_some_and(|live| live.stopped || content.service(job).is_none())
@@ -364,7 +381,7 @@ impl<'a> Draft<'a> {
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
             has_own_source.then(|| source_key(self.archive.application, number));
-        let (user, at_ms) = (self.authority.user(), self.cluster.now_ms);
+        let (user, at_ms) = (self.author(), self.cluster.now_ms);
         self.txn.changes.push(self.archive.put(&Release {
             number,
             kind,
@@ -449,6 +466,11 @@ impl<'a> Draft<'a> {
             (kept, successes) = (kept + 1, successes + usize::from(has_succeeded));
             kept <= HISTORY_MAX || has_succeeded && successes <= 2
         });
+        target.points.pending = None;
+        target
+            .points
+            .taken
+            .retain(|point| target.earlier.iter().any(|outcome| outcome.number == point.release));
         target.needs_sweep = kept > target.earlier.len();
     }
 

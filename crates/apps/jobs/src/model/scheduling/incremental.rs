@@ -14,6 +14,7 @@ use crate::model::scheduling::decide::{
 };
 use crate::model::services::autoscale::{Autoscaler, EVALUATION_INTERVAL_MS};
 use crate::model::state::keys::{self, Key};
+use crate::model::volumes::pairing::APPLICATION_HOLD;
 use crate::{Entries, Job, JobRecord, JobSnapshot, RunEnd, Strategy, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -146,6 +147,9 @@ impl Scheduler {
             Key::Offer(node) => self.fire([Trigger::Offer(node.clone()), Trigger::Nodes]),
             Key::Drain(node) => self.fire([Trigger::Drain(node.clone()), Trigger::Nodes]),
             Key::Load(_) | Key::QueryResults => self.fire([Trigger::Load]),
+            Key::VolumeHold(name, _) if name.starts_with(APPLICATION_HOLD) => {
+                self.wake_application(&name[1..])
+            }
             Key::Volume(name, _) | Key::VolumeHold(name, _) => {
                 self.fire([Trigger::Volume(name.clone())])
             }
@@ -231,6 +235,16 @@ impl Scheduler {
         ];
         let timer_ms = timers.into_iter().flatten().min();
         Round { transactions, timer_ms, examined }
+    }
+
+    fn wake_application(&mut self, application: &str) {
+        let own = self
+            .parked
+            .iter()
+            .filter(|(_, family)| family.records.jobs_of(application).next().is_some());
+        for name in Vec::from_iter(own.map(|(name, _)| name.clone())) {
+            self.wake(&name);
+        }
     }
 
     fn fire(&mut self, triggers: impl IntoIterator<Item = Trigger>) {

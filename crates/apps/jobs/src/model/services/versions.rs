@@ -217,7 +217,7 @@ impl JobRecord {
             version: rollout.next_version(),
             in_progress: true,
             previous,
-            caution: caution.max(inherited),
+            caution: caution.max(inherited).filter(|_| !job.auto_rollback),
             release,
             origin: if is_unchanged { rollout.origin.clone() } else { Origin::at(now_ms) },
             ..rollout
@@ -285,6 +285,21 @@ impl JobRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn service_with_a_volume_rolls_back_only_on_request() {
+        let job = |program: &str, auto_rollback: bool| Job {
+            command: vec![program.into()],
+            volumes: vec![crate::VolumeMount::new("data", "/data")],
+            auto_rollback,
+            ..Job::service("db")
+        };
+        let mut record = JobRecord::from_submission(&job("a", false), None, 1);
+        record.rollout.complete(&job("a", false));
+
+        assert!(!record.with_update(&job("b", false), false, 2).rollout.rolls_back());
+        assert!(record.with_update(&job("b", true), false, 2).rollout.rolls_back());
+    }
 
     #[test]
     fn rollback_during_a_rollout_is_marked_as_deliberate() {

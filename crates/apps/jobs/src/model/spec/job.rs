@@ -137,6 +137,9 @@ pub struct Job {
     /// [`Job::min_healthy_millis`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_healthy_ms: Option<u64>,
+    /// Whether a failed update is rolled back even if it may have migrated data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto_rollback: bool,
     /// The mount paths of the volumes of the service that this job was derived from. The job does
     /// not have these volumes, and fails if it writes there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -244,6 +247,7 @@ impl Default for Job {
             restart_unhealthy_ms: None,
             restart_limit: None,
             min_healthy_ms: None,
+            auto_rollback: false,
             absent_volumes: Vec::new(),
             scaling: None,
             isolation: None,

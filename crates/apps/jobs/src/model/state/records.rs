@@ -63,6 +63,9 @@ pub struct NodeOffer {
     /// The standbys that the node keeps of other nodes' volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub standbys: Vec<crate::model::volumes::standby::StandbyReport>,
+    /// The node's parts of restore points.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restore_points: Vec<crate::model::releases::PointReport>,
     /// The free and the total bytes of a separate disk of volumes, while that is nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_disk: Option<(u64, u64)>,

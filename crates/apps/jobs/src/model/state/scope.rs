@@ -213,7 +213,9 @@ impl Selection<'_> {
                     let Some(mut offer) = decode::<NodeOffer>(&entry.value) else { continue };
                     let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty()
                         || !offer.standbys.is_empty()
+                        || !offer.restore_points.is_empty()
                         || !offer.volume_sizes.is_empty();
+                    offer.restore_points.retain(|report| visibility.includes(&report.application));
                     offer.standbys.retain(|report| visibility.includes(&report.application));
                     offer.volume_sizes.retain(|size| visibility.includes(&size.application));
                     let missing = offer.missing_volumes.iter().flatten();

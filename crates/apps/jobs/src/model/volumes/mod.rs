@@ -6,6 +6,7 @@ pub(crate) mod flush;
 pub(crate) mod load;
 pub mod operations;
 pub(crate) mod orphans;
+pub(crate) mod pairing;
 pub(crate) mod patroni;
 pub mod placement;
 pub mod postgres_major;

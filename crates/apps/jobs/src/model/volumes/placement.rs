@@ -275,6 +275,9 @@ impl JobSnapshot {
     /// Removes the pending tasks that are blocked by their volumes. Keeps only one task that has no
     /// volumes yet, because the next one has to avoid that task's machine.
     pub(crate) fn retain_placeable(&self, job: &Job, tasks: &mut Vec<u32>) {
+        if self.is_application_held(job) {
+            tasks.clear();
+        }
         if job.volumes.is_empty() {
             return;
         }

@@ -164,7 +164,13 @@ fn directories_of(view: &JobSnapshot, volumes: &[VolumeKey]) -> Vec<Directory> {
 }
 
 fn copies_of(switch: &VolumeSwitch) -> Vec<Directory> {
-    switch.copies().into_iter().map(|id| Directory { node: switch.node.clone(), id }).collect()
+    let records = switch.records.iter();
+    records
+        .map(|(key, record)| Directory {
+            node: record.node.clone(),
+            id: VolumeId::new(key, record),
+        })
+        .collect()
 }
 
 fn is_any_assigned(view: &JobSnapshot, directories: &[Directory]) -> bool {
@@ -545,8 +551,7 @@ impl Sequence {
             },
             _ => {
                 // A grant ends with the task's grace period, or with its node's session.
-                let mut grants = switch.replaced.keys().flat_map(|key| view.grants_with(key));
-                let job = grants.next().map(|((_, job, _), _)| job.clone()).unwrap_or_default();
+                let job = view.unstopped_job(&switch).unwrap_or_default();
                 Some(Step::Wait { wait: Wait::Stopping { job }, limit_ms: None })
             }
         }

@@ -7,6 +7,7 @@
 //! - A copy has a new creation time, so it never takes the place of another directory. The old
 //!   directory becomes an orphan.
 
+use super::pairing::Code;
 use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -38,6 +39,7 @@ pub struct VolumeSwitch {
     pub(super) emptied: BTreeMap<VolumeKey, VolumeRecord>,
     /// What else the transaction writes.
     pub(super) other_changes: Vec<Change>,
+    pub(super) code: Code,
 }
 
 /// The next thing to do for a [`VolumeSwitch`].
@@ -55,6 +57,10 @@ pub enum SwitchStep {
 }
 
 impl VolumeSwitch {
+    pub(super) fn change_count(&self) -> usize {
+        CHANGES_PER_VOLUME * self.replaced.len() + self.other_changes.len()
+    }
+
     pub(super) fn check_size(&self) -> Result<(), String> {
         let room =
             VOLUMES_MAX.saturating_sub(self.other_changes.len().div_ceil(CHANGES_PER_VOLUME));
@@ -117,6 +123,7 @@ impl JobSnapshot {
     /// Builds the transactions that stop the tasks of held volumes.
     pub(crate) fn stop_held_tasks(&self) -> Vec<Transaction> {
         let held = self.volume_holds.keys().flat_map(|key| self.grants_with(key));
+        let held = held.chain(self.grants_of_held_applications());
         let running = held.filter(|(_, grant)| grant.record.stop_reason.is_none());
         let reason = || StopReason::Preempted { preemptor: VOLUME_PREEMPTOR.into() };
         let tasks = BTreeMap::from_iter(running).into_iter();
@@ -184,6 +191,7 @@ impl JobSnapshot {
             records,
             emptied: BTreeMap::new(),
             other_changes: Vec::new(),
+            code: Code::Unchanged,
         };
         switch.check_size()?;
         self.check_fit(&switch, jobs, now_ms).map(|()| switch)
@@ -380,16 +388,17 @@ impl JobSnapshot {
         // Placements from an older view then fail. Later ones see the holds, or the new records.
         write.changes.push(Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0));
         let mut volumes = switch.replaced.keys();
-        if !self.offers.contains_key(&switch.node) {
+        let step = if !self.offers.contains_key(&switch.node) {
             SwitchStep::Refuse(format!("node {} has gone down", switch.node))
-        } else if volumes.clone().any(|key| !self.volume_holds.contains_key(key)) {
+        } else if volumes.any(|key| !self.volume_holds.contains_key(key)) {
             SwitchStep::Hold(Box::new(write))
-        } else if volumes.any(|key| self.grants_with(key).next().is_some()) {
+        } else if self.unstopped_job(switch).is_some() {
             SwitchStep::Wait
         } else {
             write.changes.extend(switch.other_changes.iter().cloned());
             SwitchStep::Commit(Box::new(write))
-        }
+        };
+        self.pair(step, switch, session, now_ms).unwrap_or_else(SwitchStep::Refuse)
     }
 
     /// Builds the writes that end the restart backoff of the tasks that were waiting for these volumes.

@@ -4,13 +4,16 @@ use super::changes::{find_running_service, wait_healthy};
 use super::releases::parse_version;
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::deploy;
 use crate::job::follow::{print_notices, print_widenings};
+use crate::job::{deploy, operations, with_timeout};
 use clap::Args;
-use synod_cli_base::input::{confirm, is_attended};
+use synod_cli_base::input::{confirm, is_attended, require_yes};
 use synod_cli_base::{note, printable};
+use synod_jobs::Scope;
 use synod_jobs::model::history::changed_settings;
 use synod_jobs::model::releases::{self, Action, keep_ports_closed, opened_ports, withheld_ports};
+use synod_jobs::model::volumes::operations::{Command, DataRollback};
+use synod_operations::data_rollback;
 
 const DRY_RUN: &str = "dry run: nothing was changed";
 
@@ -37,14 +40,47 @@ pub struct RollbackArgs {
     /// Also bring back a removed host, a closed port or a looser rate limit
     #[arg(long)]
     widen_access: bool,
+    /// Also return the application's volumes to the release's restore point. This discards later writes,
+    /// and keeps the replaced data as orphans
+    #[arg(long, conflicts_with_all = ["keep_secrets", "widen_access"])]
+    with_data: bool,
+    /// With --with-data: leave this volume as it is
+    #[arg(long, value_name = "VOLUME", requires = "with_data")]
+    keep_volume: Vec<String>,
+    /// With --with-data: do not ask for confirmation
+    #[arg(long, requires = "with_data")]
+    yes: bool,
     #[command(flatten)]
     project: ProjectArgs,
+}
+
+/// Has the cluster carry out a rollback with data, or else does so here.
+async fn operate(finder: &Finder, application: &str, request: DataRollback) -> CliResult {
+    let command = Command::DataRollback(request.clone());
+    if operations::run_in_cluster(&finder.connect, &finder.jobs, Some(application), command).await?
+    {
+        return Ok(());
+    }
+
+    let context = crate::host::context(&finder.connect);
+    data_rollback::run(&context, &finder.jobs, application, &request, None).await
 }
 
 impl RollbackArgs {
     pub(super) async fn run(self) -> CliResult {
         let (finder, to) = (self.project.open(Intent::Change).await?, self.number.or(self.to));
         let selection = finder.find_all(self.target.as_slice()).await?.swap_remove(0);
+        if self.with_data {
+            if !selection.is_application {
+                return Err("--with-data returns a whole application: leave out the service".into());
+            }
+            return Box::pin(self.roll_back_with_data(
+                &finder,
+                selection.jobs[0].application(),
+                to,
+            ))
+            .await;
+        }
         if selection.is_application {
             return self.roll_back(&finder, selection.jobs[0].application(), to).await;
         }
@@ -96,6 +132,47 @@ impl RollbackArgs {
         }
 
         deploy::revert(&finder.connect, &finder.jobs, &job.name, number, widens).await
+    }
+
+    async fn roll_back_with_data(
+        &self,
+        finder: &Finder,
+        application: &str,
+        to: Option<u64>,
+    ) -> CliResult {
+        let jobs = finder.jobs.scoped(Scope::Application(application.to_owned()));
+        let view = with_timeout(&finder.connect, jobs.view()).await?;
+        view.check_target_readable(application)?;
+        let stored = view
+            .targets
+            .get(application)
+            .ok_or("only a Compose file's releases have restore points")?;
+
+        // A repeated command must not discard what was written since the first.
+        if let Some(returned) = stored.record.last_return()
+            && to.is_none_or(|to| to == returned.to)
+        {
+            note(&format!(
+                "the data has returned to release {} already, and stays as it is",
+                returned.to
+            ));
+            return self.roll_back(finder, application, Some(returned.to)).await;
+        }
+
+        let request =
+            DataRollback { keep: self.keep_volume.clone(), ..stored.record.data_rollback(to)? };
+        if self.dry_run || !self.yes {
+            operate(finder, application, DataRollback { dry_run: true, ..request.clone() }).await?;
+            if self.dry_run {
+                note(DRY_RUN);
+                return Ok(());
+            }
+            if !is_attended() {
+                return Err("nothing was changed: pass --yes to discard these writes".into());
+            }
+            require_yes("Discard these writes?", "nothing was changed")?;
+        }
+        operate(finder, application, request).await
     }
 
     fn may_widen(&self) -> bool {

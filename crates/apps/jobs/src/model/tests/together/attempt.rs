@@ -27,6 +27,8 @@ pub struct Attempt {
     upgrading: Upgrading,
     /// The write that an upgrade commits in the next tick.
     write: Option<JobWrite>,
+    /// The restore point that a rollback unpacks.
+    point: Option<u64>,
     /// The directories that a backup is about to copy, with their nodes.
     targets: Option<Vec<(String, Vec<VolumeId>)>>,
 }
@@ -35,7 +37,11 @@ impl Attempt {
     pub fn new(operation: &Operation) -> Attempt {
         let mut stored = operation.status.steps.volumes.values();
         let open = stored.find(|state| state.phase != Phase::Done);
-        Attempt { sequence: open.cloned().map(Sequence::resume), ..Attempt::default() }
+        let point = match &operation.request.command {
+            Command::DataRollback(request) => Some(request.point),
+            _ => None,
+        };
+        Attempt { point, sequence: open.cloned().map(Sequence::resume), ..Attempt::default() }
     }
 
     pub fn decide(&mut self, world: &mut World, operation: &mut Operation) -> Checked {
@@ -155,14 +161,19 @@ impl Attempt {
                 let has_held = world.store.write(&write.conditions, write.changes);
                 if !was_assigned && is_assigned(&world.store.view, state) {
                     world.ledger.switches.push(state.id);
+                    if self.point.is_some() {
+                        world.check_return()?;
+                    }
                 }
                 has_held.then_some(Outcome::Committed)
             }
-            Step::Run(effect) if self.died_ms.is_none() => Some(
-                world
-                    .run_effect(state, effect)
-                    .map_or_else(Outcome::Failed, |()| Outcome::Succeeded),
-            ),
+            Step::Run(effect) if self.died_ms.is_none() => {
+                let result = match self.point {
+                    Some(point) => world.unpack_point(point, &state.new),
+                    None => world.run_effect(state, effect),
+                };
+                Some(result.map_or_else(Outcome::Failed, |()| Outcome::Succeeded))
+            }
             _ => None,
         };
         world.check_volumes()
@@ -239,6 +250,7 @@ impl World {
                 let sequence = Sequence::switch(id, view, switch, source, Health::Deferred);
                 Ok(Some(sequence.only_while_lost(Vec::from_iter(group))))
             }
+            Command::DataRollback(request) => self.plan_return(id, request),
             other => unreachable!("nothing submits {other:?}"),
         }
     }

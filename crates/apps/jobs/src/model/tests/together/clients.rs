@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Submits an operation that may drop the writes to some volumes since a time.
-    fn replace(&mut self, command: Command, volumes: Vec<VolumeKey>, since_ms: u64) -> Started {
+    pub fn replace(&mut self, command: Command, volumes: Vec<VolumeKey>, since_ms: u64) -> Started {
         let id = self.submit(command)?;
         let consent = |volume| Consent { operation: id.clone(), volume, since_ms };
         self.ledger.consents.extend(volumes.into_iter().map(consent));

@@ -4,7 +4,7 @@
 use super::application::SHOP;
 use super::bugs::Bug;
 use super::world::World;
-use crate::model::releases::{Advance, abandon, advance};
+use crate::model::releases::{Advance, Unrestricted, abandon, advance, submit};
 use crate::model::scheduling::decide::{Transaction, decide};
 use crate::model::state::keys;
 use crate::model::state::node_state::RecordChange;
@@ -46,7 +46,7 @@ impl World {
         }
 
         self.leader.in_flight.extend(decide(&self.store.view, self.now_ms));
-        self.leader.in_flight.extend(self.advance_release());
+        self.leader.in_flight.extend(self.advance_release().unwrap_or_default());
 
         let offers = self.store.view.offers.len();
         let has_loss = std::mem::replace(&mut self.leader.offers, offers) > offers;
@@ -56,13 +56,16 @@ impl World {
         }
     }
 
-    fn advance_release(&self) -> Option<Transaction> {
+    fn advance_release(&self) -> Option<Vec<Transaction>> {
         self.store.view.targets.get(SHOP).filter(|target| target.record.needs_leader())?;
 
         match self.store.with_cluster(self.now_ms, |cluster| advance(cluster, SHOP)).transpose()? {
-            Ok(Advance::Commit(txn) | Advance::Finish(_, txn)) => Some(txn),
-            Ok(Advance::Undo(_)) => unreachable!("no deployment asks for an automatic rollback"),
-            Err(error) => abandon(&self.store.view, SHOP, &error.to_string()),
+            Ok(Advance::Commit(txn) | Advance::Finish(_, txn)) => Some(vec![txn]),
+            Ok(Advance::Undo(request)) => self.store.with_cluster(self.now_ms, |cluster| {
+                let submitted = submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None));
+                Some(submitted.expect("the release of a rollback with data").transactions)
+            }),
+            Err(error) => abandon(&self.store.view, SHOP, &error.to_string()).map(|txn| vec![txn]),
         }
     }
 

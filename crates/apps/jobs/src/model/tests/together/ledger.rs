@@ -30,6 +30,8 @@ pub struct Ledger {
     pub consents: Vec<Consent>,
     /// The sequences whose own switch was committed.
     pub switches: Vec<u64>,
+    /// The versions of `web` that the last rollback with data has undone.
+    pub undone_versions: std::ops::Range<u64>,
     accounts: BTreeMap<VolumeKey, Account>,
     /// The replaced directories that have dropped writes, which only a user may delete.
     orphans: Vec<(String, VolumeId)>,
@@ -40,6 +42,7 @@ impl Ledger {
         self.accounts.values_mut().for_each(|account| account.is_destroyed = true);
         self.orphans.clear();
         self.consents.clear();
+        self.undone_versions = Default::default();
     }
 }
 
@@ -78,6 +81,11 @@ impl World {
 
     /// Compares the directory that each volume's record names with what was acknowledged.
     pub fn check_volumes(&mut self) -> Checked {
+        let is_undone = self
+            .web_version()
+            .is_some_and(|version| self.ledger.undone_versions.contains(&version));
+        ensure(!is_undone, Rule::RightCode, || "web has later code than its data".into())?;
+
         let mut switched = Vec::new();
         for (key, stored) in &self.store.view.volumes {
             let record = &stored.record;

@@ -2,7 +2,9 @@
 
 use super::application::{SHOP, is_broken};
 use super::copies::StandbyCopy;
+use super::points::PointPart;
 use super::store::Store;
+use crate::model::releases::POINTS_ATTRIBUTE;
 use crate::model::scheduling::shutdown;
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::spec::host::HOST_ATTRIBUTE;
@@ -60,6 +62,7 @@ pub struct Machine {
     pub processes: BTreeMap<RunId, Process>,
     pub disk: BTreeMap<VolumeId, Data>,
     pub copies: BTreeMap<u64, StandbyCopy>,
+    pub points: BTreeMap<u64, PointPart>,
     pub offer: NodeOffer,
     pub is_full: bool,
     /// Whether a process without a fence goes on after it has lost its grant.
@@ -79,6 +82,7 @@ impl Machine {
             SERVICES_ATTRIBUTE,
             VOLUMES_ATTRIBUTE,
             SHARING_ATTRIBUTE,
+            POINTS_ATTRIBUTE,
             HOST_ATTRIBUTE,
             IMAGES_ATTRIBUTE,
             ISOLATION_ATTRIBUTE,
@@ -251,6 +255,7 @@ impl Machine {
         self.offer.missing_volumes = Some(missing);
         self.offer.volume_sizes = present.into_iter().map(size).collect();
         self.offer.standbys = self.copies.values().map(|copy| copy.report.clone()).collect();
+        self.offer.restore_points = self.points.values().map(|part| part.report.clone()).collect();
         self.offer.disk_space = Some((if self.is_full { 0 } else { DISK_BYTES }, DISK_BYTES));
         self.offer.set_state(if self.is_full { NodeState::Full } else { NodeState::Ready });
     }

@@ -14,6 +14,7 @@ mod leader;
 mod ledger;
 mod machine;
 mod operations;
+mod points;
 mod progress;
 mod queue;
 mod searches;
@@ -32,6 +33,8 @@ enum Rule {
     NoLoss,
     /// Only the directory that a volume's record names acknowledges writes.
     OneWriter,
+    /// No version that a rollback with data has undone gets the restored data.
+    RightCode,
     /// What the cluster says about a wait or an end is true.
     TrueReason,
     /// An operation ends, or has a reason to wait and a way out. Without faults, the application serves and

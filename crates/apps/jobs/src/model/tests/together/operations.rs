@@ -39,6 +39,7 @@ pub const OPERATIONS: &[Operation] = &[
     row("rollback", Command, |world| {
         world.request(Intent::Rollback { to: None, keep_secrets: false, widen_access: false })
     }),
+    row("rollback-data", Command, World::roll_back_with_data),
     row("restart", Command, |world| world.request(Intent::Restart(vec![WORKER.into()]))),
     row("scale", Command, scale),
     row("backup", Command, World::back_up),

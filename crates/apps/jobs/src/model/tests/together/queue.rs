@@ -47,7 +47,10 @@ impl World {
         let id = format!("{:08x}", self.store.new_id());
         let is_own = matches!(
             command,
-            Command::VolumeMove(_) | Command::DatabaseUpgrade(_) | Command::VolumeRestore(_)
+            Command::VolumeMove(_)
+                | Command::DatabaseUpgrade(_)
+                | Command::VolumeRestore(_)
+                | Command::DataRollback(_)
         );
         let application = is_own.then(|| SHOP.into());
         let request = OperationRequest {

@@ -99,6 +99,7 @@ impl World {
         // After a thaw, processes answer before their agent can stop them.
         self.serve()?;
         self.keep_standbys();
+        self.take_points();
         for machine in self.machines.values_mut() {
             machine.run_agent(&mut self.store, self.now_ms);
         }

@@ -23,6 +23,7 @@ pub enum Kind {
     VolumeRestore,
     VolumeRecover,
     DatabaseUpgrade,
+    DataRollback,
     BackupPrune,
     BackupVerify,
     BackupTrial,
@@ -40,6 +41,7 @@ impl Kind {
             Kind::VolumeRestore => "volume restore",
             Kind::VolumeRecover => "volume recover",
             Kind::DatabaseUpgrade => "database upgrade",
+            Kind::DataRollback => "rollback --with-data",
             Kind::BackupPrune => "backup prune",
             Kind::BackupVerify => "backup verify",
             Kind::BackupTrial => "backup trial",
@@ -174,6 +176,20 @@ pub struct BackupTrial {
     pub problems: bool,
 }
 
+/// Returns the request's application to a restore point.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DataRollback {
+    /// The release, and the ID of its point.
+    pub to: u64,
+    pub point: u64,
+    /// The newest release when the user asked. After a later one, the rollback is refused.
+    pub seen: u64,
+    /// The names of the volumes that keep their present data.
+    pub keep: Vec<String>,
+    pub dry_run: bool,
+}
+
 /// A request that this version cannot carry out. Its options are kept, so that its record loses nothing.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Unsupported {
@@ -192,6 +208,7 @@ pub enum Command {
     VolumeRestore(VolumeRestore),
     VolumeRecover(VolumeRecover),
     DatabaseUpgrade(DatabaseUpgrade),
+    DataRollback(DataRollback),
     BackupPrune(BackupPrune),
     BackupVerify,
     BackupTrial(BackupTrial),
@@ -222,6 +239,7 @@ impl Command {
             Kind::DatabaseUpgrade => {
                 DatabaseUpgrade::deserialize(options).map(Command::DatabaseUpgrade)
             }
+            Kind::DataRollback => DataRollback::deserialize(options).map(Command::DataRollback),
             Kind::BackupPrune => BackupPrune::deserialize(options).map(Command::BackupPrune),
             Kind::BackupTrial => BackupTrial::deserialize(options).map(Command::BackupTrial),
         };
@@ -240,6 +258,7 @@ impl Command {
             Command::VolumeRestore(options) => json!(options),
             Command::VolumeRecover(options) => json!(options),
             Command::DatabaseUpgrade(options) => json!(options),
+            Command::DataRollback(options) => json!(options),
             Command::BackupPrune(options) => json!(options),
             Command::BackupTrial(options) => json!(options),
             Command::Unsupported(unsupported) => unsupported.options.clone(),
@@ -255,6 +274,7 @@ impl Command {
             Command::VolumeRestore(_) => Kind::VolumeRestore,
             Command::VolumeRecover(_) => Kind::VolumeRecover,
             Command::DatabaseUpgrade(_) => Kind::DatabaseUpgrade,
+            Command::DataRollback(_) => Kind::DataRollback,
             Command::BackupPrune(_) => Kind::BackupPrune,
             Command::BackupVerify => Kind::BackupVerify,
             Command::BackupTrial(_) => Kind::BackupTrial,
@@ -378,6 +398,7 @@ impl OperationRequest {
     /// Returns whether the command can be confined to what a team has.
     pub fn is_for_teams(&self) -> bool {
         matches!(self.kind(), Kind::BackupCreate | Kind::VolumeBackups | Kind::VolumeRestore)
+            || self.kind() == Kind::DataRollback
             || self.buckets().is_some()
     }
 
@@ -386,6 +407,7 @@ impl OperationRequest {
             Command::BackupRecover(recover) => recover.dry_run,
             Command::VolumeRestore(restore) => restore.dry_run,
             Command::VolumeRecover(recover) => recover.dry_run,
+            Command::DataRollback(rollback) => rollback.dry_run,
             other => other.kind() == Kind::VolumeBackups,
         }
     }

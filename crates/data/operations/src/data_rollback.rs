@@ -1,0 +1,209 @@
+//! `synod rollback --with-data`: unpacks a restore point beside the volumes, and switches code and data.
+
+use crate::sequence::{Runner, new_id, read_view, stored_states};
+use crate::volume_move::{HEALTH_TIMEOUT, run_on_node};
+use crate::volume_transfer::{Reseeder, read_application_keys};
+use crate::{Context, OpResult, with_timeout};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use synod_jobs::api::ReleasesRequest;
+use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::releases::{DataReturn, RunState};
+use synod_jobs::model::volumes::operations::{DataRollback, Wait};
+use synod_jobs::model::volumes::sequence::{Directory, Effect, Health, Outcome, Sequence, Source};
+use synod_jobs::{JobClient, JobSnapshot, Scope, VolumeId, now_ms, volume_label};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+struct Rollback<'a> {
+    context: &'a Context,
+    jobs: JobClient,
+    application: &'a str,
+    request: &'a DataRollback,
+}
+
+/// Returns an application to a restore point. It touches no other application's jobs or volumes.
+pub async fn run(
+    context: &Context,
+    jobs: &JobClient,
+    application: &str,
+    request: &DataRollback,
+    user: Option<String>,
+) -> OpResult {
+    let rollback = Rollback { context, jobs: jobs.scoped(Scope::All), application, request };
+
+    // An earlier attempt's switch can commit for as long as its holds last.
+    if let Some(state) = stored_states(context).pop()
+        && !rollback.has_switched().await?
+    {
+        let mut runner = Runner::new(context, &rollback.jobs, Sequence::resume(state));
+        let ended = runner.complete().await;
+        ended.map_err(|failure| runner.describe(failure))?;
+    }
+
+    if !rollback.has_switched().await? {
+        Box::pin(rollback.switch(user)).await?;
+    }
+    if request.dry_run {
+        return Ok(());
+    }
+
+    let to = request.to;
+    let release = Box::pin(rollback.await_health()).await.map_err(|reason| {
+        format!("{application} has the code and the data of release {to}, but {reason}")
+    })?;
+    context.report(
+        json!({ "application": application, "release": release, "returned_to": to }),
+        vec![format!(
+            "{application} runs the code and the data of release {to}, as release {release}"
+        )],
+    );
+    Ok(())
+}
+
+impl Rollback<'_> {
+    async fn view(&self) -> OpResult<JobSnapshot> {
+        let view = read_view(self.context, &self.jobs, HEALTH_TIMEOUT).await?;
+        view.check_target_readable(self.application)?;
+        Ok(view)
+    }
+
+    async fn has_switched(&self) -> OpResult<bool> {
+        let view = self.view().await?;
+        let returned = view
+            .targets
+            .get(self.application)
+            .and_then(|stored| stored.record.points.returned.as_ref());
+        Ok(returned.is_some_and(|returned| returned.id == self.request.mark(None).id))
+    }
+
+    async fn switch(&self, user: Option<String>) -> OpResult {
+        let Rollback { context, application, request, .. } = *self;
+        let jobs = &self.jobs;
+        with_timeout(context, jobs.send_release(request.trial(application))).await?;
+
+        let query = ReleasesRequest {
+            application: application.to_owned(),
+            number: Some(request.to),
+            with_source: false,
+        };
+        let status = with_timeout(context, jobs.releases(&query)).await?.pop();
+        let content = status.ok_or("that release is no longer kept")?.release.content;
+        let wanted = DataReturn {
+            application: application.to_owned(),
+            request: request.clone(),
+            user,
+            content,
+        };
+
+        let keys = read_application_keys(context, jobs, application).await?;
+        let view = self.view().await?;
+        let plan = wanted.plan(&view, &keys, now_ms())?;
+        let volumes = Vec::from_iter(plan.switch.copies().iter().map(|id| volume_label(&id.key())));
+        let summary = json!({
+            "application": application, "to": request.to, "volumes": volumes,
+            "discards_since_ms": plan.since_ms, "effects": plan.effects,
+        });
+        context.report(summary, plan.effects);
+        if request.dry_run {
+            return Ok(());
+        }
+
+        let sequence =
+            Sequence::switch(new_id(), &view, plan.switch, Source::Files, Health::Deferred);
+        let state = sequence.state().clone();
+        let mut runner = Runner::new(context, jobs, sequence);
+        loop {
+            let next = runner.next_effect().await;
+            let Some(effect) = next.map_err(|failure| runner.describe(failure))? else { break };
+
+            // Each block is checked as it is unpacked, so nothing is left to verify.
+            let result = match effect {
+                Effect::Stage => self.unpack(&runner.view, &state.new).await,
+                _ => Ok(()),
+            };
+            runner.answer(result.map(|()| Outcome::Succeeded));
+        }
+
+        for Directory { node, id } in &state.old {
+            let label = volume_label(&id.key());
+            let remove = synod_advice::volume_remove_orphan(&label, id.created_ms);
+            context.note(&format!(
+                "{node} keeps the replaced data of {label}, until {remove} deletes it"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn unpack(&self, view: &JobSnapshot, directories: &[Directory]) -> OpResult {
+        let mut parts = BTreeMap::<&str, Vec<VolumeId>>::new();
+        for Directory { node, id } in directories {
+            parts.entry(node).or_default().push(id.clone());
+        }
+
+        for (node, ids) in parts {
+            self.context.note(&format!("unpacking the restore point on {node}"));
+            let request = (VolumeOperation::RestorePoint { id: self.request.point }, ids);
+            let unpacked = run_on_node(self.context, view, node, request).await;
+            unpacked.map_err(|reason| format!("nothing was changed: {reason}"))?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the replicas of databases, and for the rollback's release. Returns its number.
+    async fn await_health(&self) -> OpResult<u64> {
+        let view = self.view().await?;
+        for live in view.jobs_of(self.application).filter(|live| !live.stopped) {
+            let job = &live.job;
+            let seeds = job.replica_keys().filter(|key| {
+                view.volumes.get(key).is_some_and(|stored| stored.record.is_unconfirmed)
+            });
+            let seeds = Vec::from_iter(seeds);
+            let Some(seed) =
+                seeds.first().map(|key| key.1).filter(|_| job.is_replicated_database())
+            else {
+                continue;
+            };
+
+            let reseeder = Reseeder { context: self.context, jobs: &self.jobs, job, seed };
+            let mut runner =
+                Runner::new(self.context, &self.jobs, reseeder.take_over(&view, seeds));
+            runner.complete().await.map_err(|failure| failure.reason)?;
+        }
+
+        let follow = synod_advice::release_follow(self.application);
+        let deadline = Instant::now() + 2 * HEALTH_TIMEOUT;
+        while Instant::now() < deadline {
+            let progress = self.check_release(&self.view().await?);
+            match progress.map_err(|reason| format!("{reason}: see {follow}"))? {
+                Some(number) => return Ok(number),
+                None => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+        Err(format!("its services are not healthy yet: see {follow}"))
+    }
+
+    fn check_release(&self, view: &JobSnapshot) -> OpResult<Option<u64>> {
+        const REPLACED: &str = "another change has followed";
+        let target = &view.targets.get(self.application).ok_or(REPLACED)?.record;
+        let id = self.request.mark(None).id;
+        let Some(run) = target.runs().find(|run| run.id == id) else {
+            return match &target.points.returned {
+                Some(returned) if returned.is_pending => Ok(None),
+                Some(returned) if !returned.error.is_empty() => {
+                    Err(format!("not its routes and secrets ({})", returned.error))
+                }
+                _ => Err(REPLACED.into()),
+            };
+        };
+
+        let open = run.steps.iter().find(|step| !step.state.is_ready());
+        self.context.journal.wait(open.map(|step| Wait::Health { service: step.job.clone() }));
+        match run.state {
+            RunState::Succeeded => Ok(Some(run.number().max(self.request.seen))),
+            state if state.is_active() || run.resumes_until_ms.is_some() => Ok(None),
+            state => Err(format!("{} has ended as {}", run.kind, state.name())),
+        }
+    }
+}
