@@ -62,23 +62,44 @@ impl Build {
     }
 }
 
-/// Replaces each additional context that names a service with that service's image.
-pub(crate) fn resolve_contexts(services: &mut [Service], findings: &mut Findings) {
+/// Replaces each additional context that names a service with that service's image. Returns those of
+/// the `disabled` services that such contexts lead to.
+pub(crate) fn resolve_contexts(
+    services: &mut [Service],
+    mut disabled: Vec<(Service, Findings)>,
+    findings: &mut Findings,
+) -> Vec<Service> {
+    let mut bases = Vec::<Service>::new();
+    loop {
+        let builds = services.iter().chain(&bases).flat_map(|service| &service.build);
+        let places = builds.flat_map(|build| build.contexts.values());
+        let named = BTreeSet::from_iter(
+            places.filter_map(|place| place.strip_prefix(SERVICE_CONTEXT)).map(str::to_owned),
+        );
+        let Some(index) = disabled.iter().position(|(service, _)| named.contains(&service.name))
+        else {
+            break;
+        };
+
+        let (base, its_findings) = disabled.swap_remove(index);
+        findings.refused.extend(its_findings.refused);
+        bases.push(base);
+    }
+
     let image_of =
         |service: &Service| Some((service.name.clone(), service.job.image.clone()?.name));
-    let images = BTreeMap::from_iter(services.iter().filter_map(image_of));
-
-    for service in services {
+    let images = BTreeMap::from_iter(services.iter().chain(&bases).filter_map(image_of));
+    for service in services.iter_mut().chain(&mut bases) {
         let path = format!("{}.build.additional_contexts", service.path());
         for place in service.build.iter_mut().flat_map(|build| build.contexts.values_mut()) {
             let Some(name) = place.strip_prefix(SERVICE_CONTEXT) else { continue };
             match images.get(name) {
                 Some(image) => *place = format!("{IMAGE_CONTEXT}{image}"),
-                None => findings
-                    .refuse(&path, format!("{name} is not defined, or its profile is not active")),
+                None => findings.refuse(&path, format!("{name} is not defined")),
             }
         }
     }
+    bases
 }
 
 /// Reads `build`. `platform` is the service's platform.

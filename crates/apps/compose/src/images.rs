@@ -30,21 +30,26 @@ fn place<'a>(
 }
 
 impl Project {
+    /// Returns all services whose images a deployment may need.
+    pub fn with_bases(&self) -> impl Iterator<Item = &Service> {
+        self.declared().chain(&self.bases)
+    }
+
     fn users_of(&self, image: &str) -> impl Iterator<Item = &Service> {
-        self.declared().filter(move |service| image_of(service) == Some(image))
+        self.with_bases().filter(move |service| image_of(service) == Some(image))
     }
 
     /// Returns the file's spelling of an image that one of its services builds.
     pub fn built_name(&self, image: &str) -> Option<&str> {
         let wanted = identity(image)?;
         let mut built =
-            self.declared().filter(|service| service.build.is_some()).filter_map(image_of);
+            self.with_bases().filter(|service| service.build.is_some()).filter_map(image_of);
         built.find(|name| identity(name).as_ref() == Some(&wanted))
     }
 
     /// Returns how an image is built, if any service says so.
     pub fn build_of(&self, image: &str) -> Option<&Build> {
-        self.declared()
+        self.with_bases()
             .find_map(|service| service.build.as_ref().filter(|_| image_of(service) == Some(image)))
     }
 
@@ -65,7 +70,7 @@ impl Project {
 
         // A service that only runs a built image may start before that image's dependencies.
         let mut ordered = Vec::new();
-        for service in self.declared() {
+        for service in self.with_bases() {
             if let Some(name) = image_of(service)
                 && (service.build.is_some() || self.build_of(name).is_none())
             {

@@ -54,6 +54,8 @@ pub struct Project {
     pub services: Vec<Service>,
     /// The enabled services with `replicas: 0`, which a deployment stops.
     pub idle: Vec<Service>,
+    /// The disabled services that are additional contexts. They have only their images.
+    pub(crate) bases: Vec<Service>,
     /// The jobs of services that no active profile enables.
     pub disabled_jobs: BTreeSet<String>,
     /// For each of those services: its profiles, and the active ones.
@@ -118,6 +120,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         sections.clear();
     }
     let (mut services, mut disabled_jobs) = (Vec::new(), BTreeSet::new());
+    let mut disabled = Vec::new();
     let mut profiles_for = BTreeMap::<String, Vec<String>>::new();
     for (service, mut section) in sections {
         let service_profiles = section.list("profiles");
@@ -127,6 +130,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
             services.push(service::translate(&service, section, &mut context, findings));
         } else {
             disabled_jobs.insert(service::job_name(&name, &service));
+            disabled.push(service::translate_image(&service, section, &context));
             let active = profiles.iter().map(|profile| (*profile).to_owned());
             profiles_for
                 .insert(service, service_profiles.iter().flat_map(scalar).chain(active).collect());
@@ -146,7 +150,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
-    crate::build::resolve_contexts(&mut services, findings);
+    let bases = crate::build::resolve_contexts(&mut services, disabled, findings);
     let idle = take_idle(&mut services);
     sharing::resolve(&mut services, findings);
     networks::check_ports(&services, findings);
@@ -159,6 +163,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         name,
         services,
         idle,
+        bases,
         disabled_jobs,
         profiles_for,
         secrets,

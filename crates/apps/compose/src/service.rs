@@ -238,6 +238,21 @@ pub(crate) fn translate(
     service
 }
 
+/// Reads only the image of a service that no profile enables, because a build may be based on it.
+pub(crate) fn translate_image(
+    name: &str,
+    mut section: Section,
+    context: &Context<'_>,
+) -> (Service, Findings) {
+    let job = Job::service(&job_name(context.application, name));
+    let mut service = Service { name: name.to_owned(), job, ..Service::default() };
+    let mut findings = Findings::default();
+
+    section.drop_empty(&EMPTY_IS_UNSET);
+    apply_image(&mut service, &mut section, context, &mut findings);
+    (service, findings)
+}
+
 fn apply_image(
     service: &mut Service,
     section: &mut Section,

@@ -67,3 +67,14 @@ fn build_has_secrets_keys_and_additional_contexts() {
     assert_eq!(build.secrets["token"], Ok(crate::Source::Text("yes".into())));
     assert_eq!(project.images(&|_| Some("FROM base".into()))[0].0, "myshop-z");
 }
+
+#[test]
+fn disabled_service_is_built_only_as_an_additional_context() {
+    let project = read(
+        "services: { app: { build: { additional_contexts: [base=service:used] } }, \
+         used: { build: ., profiles: [build] }, unused: { build: ., profiles: [build] } }",
+    );
+    assert_eq!(project.findings.refused, []);
+    assert!(project.build_of("myshop-used").is_some());
+    assert!(project.build_of("myshop-unused").is_none());
+}

@@ -19,6 +19,8 @@ use synod_kv_coordination::ROUTES;
 /// How long a route may fail after the last step, because a program may warm up. One that says so, with
 /// the status 503, gets as long as an instance has to become healthy.
 const DEADLINE_MS: u64 = 60_000;
+/// The same for a new route, whose database may still be creating its files.
+const FIRST_DEADLINE_MS: u64 = 120_000;
 const UNAVAILABLE: u16 = 503;
 /// The statuses of a wrong host setting, an empty document root and a missing page. They pass a probe,
 /// because an API may have no first page, but not where there was a page before.
@@ -214,6 +216,7 @@ impl Round<'_> {
                     unanswered.insert(route, reason);
                     continue;
                 }
+                Some(_) if is_new && waited_ms < FIRST_DEADLINE_MS => return Ok(Verdict::Wait),
                 _ if waited_ms < DEADLINE_MS => return Ok(Verdict::Wait),
                 Some(Finding::Fails { status: Some(UNAVAILABLE), .. })
                     if waited_ms < HEALTHY_DEADLINE_MS =>

@@ -66,7 +66,7 @@ fn sources(project: &Project) -> impl Iterator<Item = &String> {
         Source::File(path) => Some(path),
         Source::Text(_) => None,
     });
-    let builds = project.declared().flat_map(|service| &service.build);
+    let builds = project.with_bases().flat_map(|service| &service.build);
     files.chain(builds.flat_map(synod_compose::Build::paths))
 }
 

@@ -97,7 +97,7 @@ pub(super) async fn pin(
     let policy = deploy.pull;
     let refusal = |reason: String| format!("nothing was deployed: {reason}");
     let (mut registry, mut renames) = (None, BTreeMap::new());
-    if project.declared().any(|service| service.build.is_some()) {
+    if project.with_bases().any(|service| service.build.is_some()) {
         let found = super::discover(jobs, deploy.connect.time_limit()).await?;
         renames = own_names(&found, project).map_err(refusal)?;
         registry = Some(found);
