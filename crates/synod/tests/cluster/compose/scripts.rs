@@ -497,6 +497,11 @@ fn database_backup_outlasts_a_failover_and_its_restore_a_kill() {
 }
 
 #[test]
+fn replicated_database_returns_to_its_restore_point() {
+    replicas("migrated");
+}
+
+#[test]
 fn lagging_standby_is_reported_and_copied_anew() {
     replicas("behind");
 }

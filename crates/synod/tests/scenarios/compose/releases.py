@@ -158,7 +158,7 @@ def with_data(shop: Shop) -> None:
     synod("rollback", "--with-data", "--yes")
     shop.write(3)
     output = said("deploy")
-    assert re.search(r"which adds [\d.]+ ?(B|KiB|bytes)", output), output
+    assert re.search(r"which adds [\d.]+ ?(KiB|bytes)", output), output
     assert shop.migrations() == [1, 9, 3]
 
     without: dict[str, Any] = {"x-synod": {"restore_point": False}}
@@ -378,6 +378,12 @@ def start_balancer(*options: str) -> None:
 
 def test() -> None:
     options = ["--jobs", "--job-offer=cores=8,memory=2GiB", "--bcrypt-cost=4"]
+    if {"with_data", "during_migration"} & set(sys.argv[3:]):
+        # Without TLS, only nodes with backups run stored operations. They pass this login on.
+        os.environ["SYNOD_USER"] = "root:root"
+        synod("backup", "key", "backup.key")
+        Path("backups").mkdir()
+        options += [f"--backup-to={Path.cwd()}/backups", f"--backup-key-file={Path.cwd()}/backup.key", "--backup-schedule=@yearly"]
     MACHINES.extend(start_cluster(3, *options, is_apart=True))
     push_box(f"{MACHINES[0].address}:9000", key_pair())
     for name in ("root", "ci"):

@@ -390,6 +390,7 @@ impl DataReturn {
             return Ok(());
         }
 
+        view.check_postgres_major(spec)?;
         let spec = spec.with_size_of(&live.job);
         let narrow = keep_ports_closed(&live.serving_specs(), &spec).map_err(|e| e.to_string())?;
         write.replace_spec(view, &narrow.unwrap_or(spec), now_ms);

@@ -50,11 +50,11 @@ pub use finish::Chores;
 pub use points::{POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints};
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};
+pub(crate) use record::hash;
 pub use record::{
     Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
     Run, RunKind, RunState, Service, Step, StepState, Target,
 };
-pub(crate) use record::{fingerprint, hash};
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
     Unrestricted,

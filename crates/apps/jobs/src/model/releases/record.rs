@@ -447,7 +447,7 @@ pub(crate) fn hash(bytes: &[u8]) -> String {
 }
 
 /// Identifies a spec, whatever its size.
-pub(crate) fn fingerprint(job: &Job) -> String {
+pub(super) fn fingerprint(job: &Job) -> String {
     hash(&encode(&Job { count: 0, scaling: None, ..job.to_stored() }))
 }
 

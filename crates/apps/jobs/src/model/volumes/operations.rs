@@ -77,7 +77,8 @@ impl Abilities {
     pub fn include(self, kind: Kind) -> bool {
         kind != Kind::Unknown
             && self.has_login
-            && (self.has_backups || matches!(kind, Kind::VolumeMove | Kind::DatabaseUpgrade | Kind::DataRollback))
+            && (self.has_backups
+                || matches!(kind, Kind::VolumeMove | Kind::DatabaseUpgrade | Kind::DataRollback))
     }
 }
 

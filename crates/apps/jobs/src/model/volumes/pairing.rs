@@ -5,7 +5,7 @@
 //! - A job that gets a spec in this way has no version to which the scheduler could roll it back.
 //! - While an application has a hold, all of its tasks are stopped. The hold ends with its session.
 
-use crate::model::releases::{DataReturn, fingerprint};
+use crate::model::releases::DataReturn;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::GrantKey;
@@ -20,38 +20,18 @@ pub(crate) const APPLICATION_HOLD: char = '~';
 /// A server accepts 128 changes, and as many conditions. The sequence adds a few.
 const WRITES_MAX: usize = 120;
 
-/// The code that belongs to a switch's data.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub(crate) enum Code {
-    #[default]
-    Unchanged,
-    /// Specs, each with the fingerprint of the one that it replaces.
-    Specs(Vec<(Job, Option<String>)>),
-    /// An earlier release of a whole application.
-    Release(Box<DataReturn>),
-}
-
 fn hold_of(application: &str) -> VolumeKey {
     (format!("{APPLICATION_HOLD}{application}"), 0)
 }
 
 impl VolumeSwitch {
-    /// Also gives these specs to their services, each instance of which must mount a switched volume. The
-    /// switch is refused if someone has deployed one of them since `view`.
-    pub fn with_specs(self, view: &JobSnapshot, specs: Vec<Job>) -> VolumeSwitch {
-        let with_live = |spec: Job| {
-            let live = view.record(&spec.name).map(|live| fingerprint(&live.job));
-            (spec, live)
-        };
-        VolumeSwitch { code: Code::Specs(specs.into_iter().map(with_live).collect()), ..self }
-    }
-
+    /// Also returns the jobs of an application to an earlier release.
     pub(crate) fn with_release(self, release: DataReturn) -> VolumeSwitch {
-        VolumeSwitch { code: Code::Release(Box::new(release)), ..self }
+        VolumeSwitch { release: Some(Box::new(release)), ..self }
     }
 
     /// Adds the volumes of another switch, which may be on another node.
-    pub fn join(mut self, other: VolumeSwitch) -> Result<VolumeSwitch, String> {
+    pub(crate) fn join(mut self, other: VolumeSwitch) -> Result<VolumeSwitch, String> {
         self.replaced.extend(other.replaced);
         self.records.extend(other.records);
         self.emptied.extend(other.emptied);
@@ -99,38 +79,15 @@ impl JobSnapshot {
 
     /// Returns a job that has to stop before a switch, and has not yet.
     pub(super) fn unstopped_job(&self, switch: &VolumeSwitch) -> Option<String> {
-        let is_paired = |job: &str| match &switch.code {
-            Code::Unchanged => false,
-            Code::Specs(specs) => specs.iter().any(|(spec, _)| spec.name == job),
-            Code::Release(release) => self.record(job).is_some_and(|live| {
+        let is_paired = |job: &str| {
+            self.record(job).zip(switch.release.as_ref()).is_some_and(|(live, release)| {
                 live.job.application_name() == release.application && !live.job.is_temporary()
-            }),
+            })
         };
 
         let mounting = switch.replaced.keys().flat_map(|key| self.grants_with(key));
         let paired = self.grants.iter().filter(|((_, job, _), _)| is_paired(job));
         mounting.chain(paired).next().map(|((_, job, _), _)| job.clone())
-    }
-
-    fn write_code(&self, code: &Code, now_ms: u64) -> Result<JobWrite, String> {
-        let specs = match code {
-            Code::Unchanged => return Ok(JobWrite::default()),
-            Code::Release(release) => return release.write(self, now_ms),
-            Code::Specs(specs) => specs,
-        };
-
-        let mut write = JobWrite::default();
-        for (spec, replaced) in specs {
-            self.check_job_readable(&spec.name)?;
-            if self.record(&spec.name).map(|live| fingerprint(&live.job)) != *replaced {
-                return Err(format!(
-                    "{} was deployed meanwhile, so nothing was switched",
-                    spec.name
-                ));
-            }
-            write.replace_spec(self, spec, now_ms);
-        }
-        Ok(write)
     }
 
     /// Adds a switch's code, and its further nodes, to the step for its volumes.
@@ -141,6 +98,7 @@ impl JobSnapshot {
         session: i64,
         now_ms: u64,
     ) -> Result<SwitchStep, String> {
+        let Some(release) = &switch.release else { return Ok(step) };
         let (write, is_hold) = match &mut step {
             SwitchStep::Hold(write) => (write, true),
             SwitchStep::Commit(write) => (write, false),
@@ -157,10 +115,6 @@ impl JobSnapshot {
                 arrivals.insert(node);
             }
         }
-        if switch.code == Code::Unchanged {
-            return Ok(step);
-        }
-
         for node in arrivals {
             if self.drains.contains_key(node) {
                 return Err(format!("node {node} is being drained"));
@@ -169,25 +123,23 @@ impl JobSnapshot {
         }
 
         // A refusal should come before anything stops, so the hold makes these checks too.
-        let code = self.write_code(&switch.code, now_ms)?;
+        let code = release.write(self, now_ms)?;
         if switch.change_count() + code.changes.len() > WRITES_MAX {
             return Err("too many services and volumes would have to change in one step".into());
         }
 
-        if let Code::Release(release) = &switch.code {
-            let hold = hold_of(&release.application);
-            let stored = self.volume_holds.get(&hold);
-            if stored.map(|stored| stored.session) != (!is_hold).then_some(session) {
-                return Err(format!("another command is rolling {} back", release.application));
-            }
-
-            let key = keys::volume_hold(&hold.0, hold.1);
-            write.require(key.clone(), stored);
-            write.changes.push(match is_hold {
-                true => Change::Put(key, encode(&switch.node), session),
-                false => Change::Delete(key),
-            });
+        let hold = hold_of(&release.application);
+        let stored = self.volume_holds.get(&hold);
+        if stored.map(|stored| stored.session) != (!is_hold).then_some(session) {
+            return Err(format!("another command is rolling {} back", release.application));
         }
+
+        let key = keys::volume_hold(&hold.0, hold.1);
+        write.require(key.clone(), stored);
+        write.changes.push(match is_hold {
+            true => Change::Put(key, encode(&switch.node), session),
+            false => Change::Delete(key),
+        });
 
         write.conditions.extend(code.conditions);
         if !is_hold {

@@ -7,7 +7,7 @@
 //! - A copy has a new creation time, so it never takes the place of another directory. The old
 //!   directory becomes an orphan.
 
-use super::pairing::Code;
+use crate::model::releases::DataReturn;
 use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -39,7 +39,8 @@ pub struct VolumeSwitch {
     pub(super) emptied: BTreeMap<VolumeKey, VolumeRecord>,
     /// What else the transaction writes.
     pub(super) other_changes: Vec<Change>,
-    pub(super) code: Code,
+    /// The release whose code belongs to the new data.
+    pub(super) release: Option<Box<DataReturn>>,
 }
 
 /// The next thing to do for a [`VolumeSwitch`].
@@ -191,7 +192,7 @@ impl JobSnapshot {
             records,
             emptied: BTreeMap::new(),
             other_changes: Vec::new(),
-            code: Code::Unchanged,
+            release: None,
         };
         switch.check_size()?;
         self.check_fit(&switch, jobs, now_ms).map(|()| switch)

@@ -71,6 +71,24 @@ fn to_json(finder: &Finder, status: &ReleaseStatus) -> Value {
     })
 }
 
+async fn note_restore_points(finder: &Finder) -> CliResult {
+    let application = finder.application()?;
+    let jobs = finder.jobs.scoped(Scope::Application(application.to_owned()));
+    let view = with_timeout(&finder.connect, jobs.view()).await?;
+
+    let points =
+        view.targets.get(application).into_iter().flat_map(|stored| &stored.record.points.taken);
+    for point in points.filter(|point| view.has_point(point)) {
+        let time = synod_base::format_timestamp(point.taken_ms);
+        note(&format!(
+            "release {} has a restore point of {time}, with {}",
+            point.release,
+            point.labels().join(", ")
+        ));
+    }
+    Ok(())
+}
+
 async fn list(finder: &Finder) -> CliResult {
     let statuses = read(finder, None, false).await?;
     let cells = |row: Value| {
@@ -96,6 +114,7 @@ async fn list(finder: &Finder) -> CliResult {
     let headings = ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "VERDICT", "ERROR"];
     let rows = statuses.iter().map(|one| to_json(finder, one));
     finder.connect.print_list(rows, |row| row, headings, cells);
+    note_restore_points(finder).await?;
     super::verdicts::note_worse(finder, finder.application()?, &statuses).await
 }
 
