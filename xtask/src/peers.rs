@@ -70,6 +70,8 @@ const DEBIAN: [(&str, &str); 6] = [
     ("user-mode-linux", "6.1"),
     ("ceph-grafana-dashboards", "16.2."),
 ];
+/// The store with Object Lock for the tests of backups, from conda-forge.
+const MINIO_SERVER: &str = "minio-server=2025.01.20.14.49.07";
 /// The judge of Compose files, from conda-forge.
 const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
 /// The judge of the console's accessibility, from npm.
@@ -340,6 +342,7 @@ pub fn docker(root: &Path) -> Result<(), String> {
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
     if has("micromamba") {
         conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
+        conda(&dir, "minio-env", &[MINIO_SERVER])?;
         conda(&dir, "postgres14-env", &["postgresql=14"])?;
         conda(&dir, "postgres18-env", &["postgresql=18"])?;
     }

@@ -175,6 +175,11 @@ impl Caretaker {
             return Err(failure(&output));
         }
 
+        // The backups of a superseded cluster are its successor's past too.
+        if crate::succession::successor(self.keyspace.handle()).is_some() {
+            return Ok(());
+        }
+
         let Some(keep) = self.config.keep.as_deref() else { return Ok(()) };
         let args = ["--second-account", "--keep", keep, "--cluster", cluster];
         let output = self.run("prune", second, &args).await?;

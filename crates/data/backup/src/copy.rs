@@ -2,6 +2,7 @@
 //!
 //! **Invariant**: only authentic files are copied, and no deletion is, so damage does not spread.
 
+use crate::lineage::SUCCESSIONS;
 use crate::prune::needed_chunks;
 use crate::repository::{MANIFESTS, read_file};
 use crate::upload::in_parallel;
@@ -36,6 +37,18 @@ fn copy_file(from: &Repository, to: &Repository, name: &str) -> Result<bool> {
         Err(e) if !matches!(to.authenticate(name), Ok(Some(_))) => Err(BackupError::Target(e)),
         _ => Ok(true),
     }
+}
+
+/// Lets a cluster that is restored from the copy find the backups of its originals.
+fn copy_lineage(from: &Repository, to: &Repository) -> Result<()> {
+    for name in from.parts().0.list(SUCCESSIONS).map_err(BackupError::Target)? {
+        match copy_file(from, to, &format!("{SUCCESSIONS}/{name}")) {
+            // Readers ignore a forged record too.
+            Ok(_) | Err(BackupError::Damaged { .. }) => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the chunks of the last copy that have not been written to since.
@@ -100,5 +113,6 @@ pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result
         report.backups.push(backup.id.clone());
     }
 
+    copy_lineage(from, to)?;
     sync().map(|()| report)
 }

@@ -19,7 +19,7 @@ pub const ORIGIN_KEY: &str = "synod/backup/origin";
 /// The keys that hold the [`Successors`] that a cluster has found, and those that a user has dismissed.
 pub const SUCCESSORS_KEY: &str = "synod/backup/successors";
 pub const DISMISSED_KEY: &str = "synod/backup/dismissed";
-const SUCCESSIONS: &str = "successions";
+pub(crate) const SUCCESSIONS: &str = "successions";
 
 /// The IDs of clusters that have taken another's place.
 pub type Successors = BTreeSet<String>;

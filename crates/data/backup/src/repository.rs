@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) const MARKER: &str = "synod-backup.json";
 pub(crate) const MANIFESTS: &str = "backups";
 /// The directories whose files a restore may read.
-pub(crate) const DATA_DIRS: [&str; 7] =
+const DATA_DIRS: [&str; 7] =
     ["archives", MANIFESTS, "chunks", "receipts", "releases", "successions", "trials"];
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +60,22 @@ fn is_backup_id(name: &str) -> bool {
 
 pub(crate) fn is_manifest(path: &str) -> bool {
     path.split_once('/').is_some_and(|(dir, id)| dir == MANIFESTS && is_backup_id(id))
+}
+
+/// Keeps those of the sorted paths that a restore may read.
+pub(crate) fn needed_for_restores(mut paths: Vec<String>) -> Vec<String> {
+    paths.retain(|path| {
+        path == MARKER || path.split_once('/').is_some_and(|(dir, _)| DATA_DIRS.contains(&dir))
+    });
+
+    // The last tail of a WAL segment supersedes the others in its directory.
+    paths.reverse();
+    paths.dedup_by(|earlier, later| {
+        earlier.split('/').nth(5) == Some("tails")
+            && earlier.split('/').take(7).eq(later.split('/').take(7))
+    });
+    paths.reverse();
+    paths
 }
 
 fn parse_marker(file: &[u8]) -> Option<Marker> {

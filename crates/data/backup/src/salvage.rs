@@ -7,10 +7,11 @@
 use crate::bucket::{Past, Version, Versions};
 use crate::lock;
 use crate::prune::needed_chunks;
-use crate::repository::{DATA_DIRS, MARKER, is_authentic, is_manifest, read_file};
+use crate::repository::{MARKER, is_authentic, is_manifest, needed_for_restores, read_file};
 use crate::upload::in_parallel;
 use crate::{BackupError, BackupKey, Bucket, Manifest, Repository, Result, Target};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use synod_s3_client::time::DAY_MS;
 
@@ -135,7 +136,20 @@ impl Remains {
 impl Target {
     /// Returns a read-only view of a versioned bucket at an earlier time, on the store's clock.
     pub fn at_time(self, time_ms: u64, key: &BackupKey) -> Result<Target> {
-        Ok(Remains::list(&self, key)?.view(self, time_ms))
+        let mut remains = Remains::list(&self, key)?;
+
+        // A forged manifest would pass for the newest backup.
+        let mut forged = BTreeSet::new();
+        for (name, all) in remains.versions.iter().filter(|(name, _)| is_manifest(name)) {
+            let shown = all.iter().find(|one| one.time_ms <= time_ms);
+            if shown.is_some_and(|one| one.length.is_some()) && remains.find(&self, name)?.is_none()
+            {
+                forged.insert(name.clone());
+            }
+        }
+
+        Arc::make_mut(&mut remains.versions).retain(|name, _| !forged.contains(name));
+        Ok(remains.view(self, time_ms))
     }
 }
 
@@ -148,8 +162,12 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
     let repository = Repository::open(remains.view(target, u64::MAX), key.clone())?;
     let target = repository.parts().0;
 
+    let mut has_forgery = false;
     for (name, versions) in remains.versions.iter().rev().filter(|(name, _)| is_manifest(name)) {
-        let Some((index, file)) = remains.find(target, name)? else { continue };
+        let Some((index, file)) = remains.find(target, name)? else {
+            has_forgery |= versions[0].length.is_some();
+            continue;
+        };
         let Some((backup, mut needed)) = remains.backup(&repository, name, &file)? else {
             continue;
         };
@@ -178,7 +196,7 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
 
         let end_ms = if index > 0 {
             versions[index - 1].time_ms.saturating_sub(1)
-        } else if remains.is_any_harmed(target, &needed)? {
+        } else if has_forgery || remains.is_any_harmed(target, &needed)? {
             remains.versions.values().map(|all| all[0].time_ms).fold(written_ms, u64::max)
         } else {
             return Ok(None);
@@ -223,12 +241,10 @@ impl Repair {
         lock::end_postdated(target)?;
         let lock = repository.lock_against_pruning()?;
 
-        let changed = remains.versions.iter().filter(|(name, all)| {
-            all[0].time_ms >= since_ms
-                && name.split_once('/').is_some_and(|(dir, _)| DATA_DIRS.contains(&dir))
-        });
+        let changed = remains.versions.iter().filter(|(_, all)| all[0].time_ms >= since_ms);
+        let changed = needed_for_restores(changed.map(|(name, _)| name.clone()).collect());
         let (manifests, files): (Vec<String>, Vec<String>) =
-            changed.map(|(name, _)| name.clone()).partition(|name| is_manifest(name));
+            changed.into_iter().partition(|name| is_manifest(name));
         let files = in_parallel(&files, &|name| remains.put_back(target, name))?;
 
         let mut report = RepairReport { files, ..RepairReport::default() };

@@ -6,6 +6,7 @@ mod protected;
 mod pruning;
 mod reading;
 mod rebuilds;
+mod stolen_key;
 mod store;
 
 use crate::check::verify;

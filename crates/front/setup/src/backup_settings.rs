@@ -13,13 +13,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_cli_base::note;
 
+/// The variable with the second target, and the prefix of those with its account.
+pub(crate) const SECOND_TARGET: &str = "SYNOD_BACKUP_SECOND_TO";
+pub(crate) const SECOND: &str = "SECOND_";
+
 /// The settings that `synod init --backup-to` has stored on a voter.
 #[derive(Serialize, Deserialize, Clone, PartialEq)]
 pub struct BackupSettings {
     pub target: String,
     /// The text of the key file.
     pub key: String,
-    variables: BTreeMap<String, String>,
+    pub(crate) variables: BTreeMap<String, String>,
     /// The ID of the cluster's own backups. A restored cluster shares the target with its original.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
@@ -71,6 +75,23 @@ impl BackupSettings {
         variables
     }
 
+    /// Makes the second target the only one.
+    pub(crate) fn switch_to_second(&mut self) -> Result {
+        let target = self.variables.remove(SECOND_TARGET).filter(|name| name.starts_with("s3://"));
+        self.target = target
+            .ok_or_else(|| Error::BadArgument("the recovery file names no second bucket".into()))?;
+
+        let account = self.variables.iter().filter_map(|(name, value)| {
+            Some((name.strip_prefix(SECOND)?.to_owned(), value.clone()))
+        });
+        let account = Vec::from_iter(account);
+        if !account.is_empty() {
+            self.variables.retain(|name, _| !name.starts_with("AWS_") && !name.starts_with(SECOND));
+            self.variables.extend(account);
+        }
+        Ok(())
+    }
+
     /// A directory is no default, because its path means something else on another computer.
     fn parse(
         text: &str,
@@ -115,6 +136,16 @@ mod tests {
         assert_eq!(get("AWS_SECRET_ACCESS_KEY").unwrap(), "a$b\\c");
         assert_eq!([get("AWS_SESSION_TOKEN"), get("AWS_PROFILE"), get("HOME")], [None, None, None]);
         assert_eq!(get("HTTPS_PROXY").unwrap(), "user's");
+    }
+
+    #[test]
+    fn second_target_takes_nothing_from_the_first_account() {
+        let text = "SYNOD_BACKUP_TO=s3://a\nAWS_REGION=a\nSYNOD_BACKUP_SECOND_TO=s3://b\nSECOND_AWS_ACCESS_KEY_ID=b\n";
+        let mut settings = parse(text).unwrap();
+        assert!(settings.switch_to_second().is_ok());
+        assert_eq!(settings.target, "s3://b");
+        assert_eq!(Vec::from_iter(settings.environment().into_keys()), ["AWS_ACCESS_KEY_ID"]);
+        assert!(settings.switch_to_second().is_err());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod new_key;
 
+use crate::backup_settings::{SECOND, SECOND_TARGET};
 use crate::command::{Mode, read_line};
 use crate::error::{Error, Result};
 use crate::layout::{BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BINARY, Service};
@@ -13,8 +14,8 @@ use std::collections::BTreeMap;
 use synod_cli_base::note;
 use synod_cli_base::password::ask_hidden;
 
-const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
-const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
+pub(crate) const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
+pub(crate) const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
 /// The variables that the members get, with the questions for them.
 const VARIABLES: [(&str, &str); 4] = [
     ("AWS_ENDPOINT_URL", "URL of the S3 store (empty for AWS)"),
@@ -35,6 +36,9 @@ pub struct ProtectionArgs {
     /// AWS_ENDPOINT_URL and AWS_REGION [default: ask at a terminal]
     #[arg(long, value_name = "s3://BUCKET/PREFIX")]
     backup_to: Option<String>,
+    /// Copy each backup to this bucket too. For another account, set the same variables with the prefix SECOND_
+    #[arg(long, value_name = "s3://BUCKET/PREFIX", requires = "backup_to")]
+    second_backup_to: Option<String>,
     /// Encrypt later backups with a new key. Name all voters, and give --backup-to a new prefix
     #[arg(long)]
     pub new_backup_key: bool,
@@ -87,14 +91,48 @@ impl Backups {
         Err(Error::BadArgument(reason))
     }
 
-    fn from_environment(target: String) -> Result<Backups> {
+    fn from_environment(target: String, second: Option<String>) -> Result<Backups> {
         let get = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         if let Some(name) = UNUSABLE_VARIABLES.into_iter().find(|name| get(name).is_some()) {
             return Err(Error::BadArgument(format!(
                 "--backup-to cannot pass {name} on to the machines: unset it, or set up backups by hand (docs/operate/backup.md)"
             )));
         }
-        Backups::new(target, variables_of(get))
+
+        let mut variables = variables_of(get);
+        if let Some(second) = second {
+            Backups::check_target(&second)?;
+            let account = variables_of(|name| get(&format!("{SECOND}{name}")));
+            let has_keys = account.contains_key(KEY_ID) && account.contains_key(SECRET_KEY);
+            if !account.is_empty() && !has_keys {
+                return Err(Error::BadArgument(format!(
+                    "the second account needs {SECOND}{KEY_ID} and {SECOND}{SECRET_KEY}"
+                )));
+            }
+
+            variables.extend(
+                account.into_iter().map(|(name, value)| (format!("{SECOND}{name}"), value)),
+            );
+            variables.insert(SECOND_TARGET.into(), second);
+        }
+        Backups::new(target, variables)
+    }
+
+    /// Says what each bucket protects against. A failure must not leave the cluster without a schedule.
+    fn test_keys(&self, key_file: &str) {
+        let second =
+            self.variables.get(SECOND_TARGET).map(|target| (target, Some("--second-account")));
+        for (target, flag) in [(&self.target, None)].into_iter().chain(second) {
+            let mut args =
+                vec!["backup", "test-key", "--from", target.as_str(), "--key-file", key_file];
+            args.extend(flag);
+
+            let variables = self.variables.iter().map(|(name, value)| (&**name, &**value));
+            match system::run_with(BINARY, &args, variables) {
+                Ok(verdict) => verdict.lines().for_each(|line| note(&format!("{target}: {line}"))),
+                Err(e) => note(&format!("warning: cannot test the access key of {target}: {e}")),
+            }
+        }
     }
 
     fn ask() -> Result<Option<Backups>> {
@@ -178,7 +216,10 @@ impl ProtectionArgs {
                 "--new-backup-key needs --backup-to, with a new prefix".into(),
             ));
         }
-        let backups = self.backup_to.map(Backups::from_environment).transpose()?;
+        let backups = self
+            .backup_to
+            .map(|target| Backups::from_environment(target, self.second_backup_to))
+            .transpose()?;
         Ok(Protection { backups, replaces_key: self.new_backup_key, notify: self.notify })
     }
 }
@@ -196,10 +237,13 @@ impl Protection {
 
     /// Completes the plan.
     pub fn announce(&self) {
-        if let Some(Backups { target, .. }) = &self.backups {
+        if let Some(Backups { target, variables, .. }) = &self.backups {
             note(&format!(
                 "the voters will store your {KEY_ID} and {SECRET_KEY}, and back up to {target}"
             ));
+            if let Some(second) = variables.get(SECOND_TARGET) {
+                note(&format!("they will copy each backup to {second}"));
+            }
         }
         if self.replaces_key {
             note("later backups get a new key, and need a new recovery file");
@@ -275,6 +319,10 @@ pub fn schedule_backups(replaces_key: bool) -> Result {
     let args = [&["backup"], &trial[..], &[&backups.target, "--key-file", key_file]].concat();
     let variables = backups.variables.iter().map(|(name, value)| (&**name, &**value));
     system::run_with(BINARY, &args, variables.chain([("SYNOD_CONTEXT", "local")]))?;
+    if backups.key.is_none() {
+        backups.test_keys(key_file);
+    }
+
     note(&format!("{name}: write {BACKUP_SETTINGS_FILE}, and restart the node"));
     if replaces_key {
         new_key::adopt(&key, &backups.settings())?;

@@ -287,7 +287,10 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
 
     let list = |from: &str| {
         let lines = synod(&env, &["backup", "list", "--from", from, "-o", "json"]).unwrap();
-        lines.lines().map(|line| json(Ok(line.to_owned()))).collect::<Vec<_>>()
+        let mut backups = Vec::from_iter(lines.lines().map(|line| json(Ok(line.to_owned()))));
+        let newest = backups.last_mut().unwrap().as_object_mut().unwrap();
+        assert_eq!(newest.remove("restorable").unwrap()["complete"], true);
+        backups
     };
     assert_eq!(list(&directory), [first, second]);
     let checked = json(synod(&env, &["backup", "check", "--from", bucket, "-o", "json"]));

@@ -181,6 +181,15 @@ fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
 }
 
 #[test]
+fn application_returns_after_a_stolen_key_and_the_loss_of_all_machines() {
+    require_program("ssh", "apt-get install openssh-client");
+    run_on_machines(
+        "machines.stolen_key",
+        &["deb/openssh-server", "deb/libwrap0", "minio-env/bin/minio"],
+    );
+}
+
+#[test]
 fn shop_wordpress_and_gitea_return_after_the_loss_of_all_machines() {
     require_program("ssh", "apt-get install openssh-client");
     require_program("mmdebstrap", "apt-get install mmdebstrap zstd");

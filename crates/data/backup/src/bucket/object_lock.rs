@@ -4,7 +4,7 @@
 
 use super::Bucket;
 use super::request::{Call, field, time_field};
-use crate::repository::{DATA_DIRS, MARKER};
+use crate::repository::needed_for_restores;
 use crate::target::if_exists;
 use crate::upload::in_parallel;
 use crate::{BackupError, CLOCK_SKEW_MAX_MS, Result, Target};
@@ -80,16 +80,6 @@ fn retention_of(name: &str) -> Call<'_> {
     Call { file: Some(name), query: &[("retention", "")], ..Call::default() }
 }
 
-/// A lock in compliance mode cannot be undone, so other files under the prefix must get none.
-fn is_needed_for_restores(name: &str) -> bool {
-    match name.split_once('/') {
-        // The newest tail of a WAL segment supersedes the others within minutes.
-        Some(("archives", path)) => path.split('/').nth(4) != Some("tails"),
-        Some((dir, _)) => DATA_DIRS.contains(&dir),
-        None => name == MARKER,
-    }
-}
-
 impl Target {
     /// Locks each file that pruning has left for the bucket's default retention, counted from now.
     pub fn extend_locks(&self, now_ms: u64) -> Result<Extension> {
@@ -100,7 +90,8 @@ impl Target {
         };
 
         let files = self.files_below("").map_err(BackupError::Target)?;
-        let names = Vec::from_iter(files.into_keys().filter(|name| is_needed_for_restores(name)));
+        // A lock in compliance mode cannot be undone, so other files under the prefix must get none.
+        let names = needed_for_restores(files.into_keys().collect());
 
         let until_ms = now_ms + lock.period_ms() + CLOCK_SKEW_MAX_MS;
         let files = in_parallel(&names, &|name| {

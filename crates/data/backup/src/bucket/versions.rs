@@ -17,6 +17,7 @@ use std::sync::Arc;
 /// The most versions that are held in memory.
 const VERSIONS_MAX: usize = 10_000_000;
 
+#[derive(Clone)]
 pub(crate) struct Version {
     pub id: String,
     /// On the store's clock.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
+use synod_s3_client::time::iso;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub enum Policy {
@@ -25,22 +26,68 @@ pub struct State {
     pub requests: usize,
     /// The night in which each file was written, and its content.
     pub files: BTreeMap<String, (u64, Vec<u8>)>,
+    /// Each write and deletion. Its index is its version's ID, and its time in seconds.
+    changes: Vec<(String, Option<Vec<u8>>)>,
+    written_ms: BTreeMap<String, u64>,
+    url: String,
 }
 
 impl State {
+    /// Writes or deletes a file, and keeps its earlier versions.
+    pub fn change(&mut self, name: &str, content: Option<Vec<u8>>) {
+        self.written_ms.insert(name.into(), self.changes.len() as u64 * 1_000);
+        self.changes.push((name.into(), content.clone()));
+        match content {
+            Some(bytes) => self.files.insert(name.into(), (self.night, bytes)),
+            None => self.files.remove(name),
+        };
+    }
+
+    fn versions(&self) -> Vec<u8> {
+        let entries = self.changes.iter().enumerate().map(|(id, (name, content))| {
+            let time = iso(id as u64 * 1_000);
+            let facts = format!(
+                "<Key>{name}</Key><VersionId>{id}</VersionId><LastModified>{time}</LastModified>"
+            );
+            match content {
+                Some(bytes) => format!("<Version>{facts}<Size>{}</Size></Version>", bytes.len()),
+                None => format!("<DeleteMarker>{facts}</DeleteMarker>"),
+            }
+        });
+        format!("<ListVersionsResult>{}</ListVersionsResult>", String::from_iter(entries)).into()
+    }
+
+    fn query(&self, query: &str) -> (u16, Vec<u8>) {
+        match query.split_once('=').unwrap() {
+            ("object-lock", _) => (404, Vec::new()),
+            ("versions", _) => (200, self.versions()),
+            ("versionId", id) => {
+                (200, self.changes[id.parse::<usize>().unwrap()].1.clone().unwrap())
+            }
+            _ => (200, self.list(query)),
+        }
+    }
+
     fn list(&self, query: &str) -> Vec<u8> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap();
         let entries = self.files.iter().filter_map(|(name, (_, bytes))| {
-            Some(match name.strip_prefix(prefix)?.split_once('/') {
-                Some((dir, _)) => {
-                    format!("<CommonPrefixes><Prefix>{prefix}{dir}/</Prefix></CommonPrefixes>")
-                }
-                None => format!(
-                    "<Contents><Key>{name}</Key><Size>{}</Size>\
-                     <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>",
-                    bytes.len()
-                ),
-            })
+            Some(
+                match name
+                    .strip_prefix(prefix)?
+                    .split_once('/')
+                    .filter(|_| query.contains("delimiter"))
+                {
+                    Some((dir, _)) => {
+                        format!("<CommonPrefixes><Prefix>{prefix}{dir}/</Prefix></CommonPrefixes>")
+                    }
+                    None => format!(
+                        "<Contents><Key>{name}</Key><Size>{}</Size>\
+                     <LastModified>{}</LastModified></Contents>",
+                        bytes.len(),
+                        iso(self.written_ms.get(name).copied().unwrap_or(0))
+                    ),
+                },
+            )
         });
         let entries = String::from_iter(BTreeSet::from_iter(entries));
         format!("<ListBucketResult>{entries}</ListBucketResult>").into()
@@ -57,16 +104,16 @@ impl State {
                 409
             }
             ("PUT", ..) => {
-                self.files.insert(name.into(), (self.night, body));
+                self.change(name, Some(body));
                 200
             }
             ("DELETE", ..) => {
-                self.files.remove(name);
+                self.change(name, None);
                 204
             }
             (.., Some((_, bytes))) => return (200, bytes.clone()),
             _ => match path.split_once('?') {
-                Some((_, query)) => return (200, self.list(query)),
+                Some((_, query)) => return self.query(query),
                 None => 404,
             },
         };
@@ -84,7 +131,7 @@ impl Store {
         store.state().policy = policy;
 
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        store.state().url = format!("http://{}", listener.local_addr().unwrap());
         let server = store.clone();
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten().map(BufReader::new) {
@@ -93,13 +140,19 @@ impl Store {
             }
         });
 
+        let key = BackupKey::derive(&[1; 32]).unwrap();
+        let repository = Repository::open(store.target(), key).unwrap();
+        (store, repository)
+    }
+
+    pub fn target(&self) -> Target {
+        let url = self.state().url.clone();
         let variable = |name: &str| match name {
             "AWS_ENDPOINT_URL" | "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(url.clone()),
             "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("test".to_owned()),
             _ => None,
         };
-        let target = Target::parse("s3://b", variable, |_| {}).unwrap();
-        (store, Repository::open(target, BackupKey::derive(&[1; 32]).unwrap()).unwrap())
+        Target::parse("s3://b", variable, |_| {}).unwrap()
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {

@@ -1,5 +1,6 @@
 //! The parts of a restore that run on the first machine.
 
+use super::bucket::as_of_option;
 use super::{Part, Progress, RecoveryFile, Restore, Stage, plan, survey};
 use crate::apply::{Attempt, root_access, wait_for, wait_within, write_secret};
 use crate::command::read_line;
@@ -18,11 +19,14 @@ use synod_jobs::{JobClient, JobSnapshot, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
+use synod_s3_client::time::{DAY_MS, iso};
 
 /// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";
 /// How long the services have to become healthy, once their volumes are loaded.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
+/// How long before the time of --as-of an attack may have begun.
+const REPAIR_REACH_MS: u64 = 7 * DAY_MS;
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
@@ -115,18 +119,48 @@ impl Record {
             };
             return Err(Error::AlreadySetUp(reason.into()));
         }
-        Ok(Record { file: restore.file, progress })
+
+        // The bucket may be attacked between two runs.
+        let as_of_ms = restore.as_of_ms.or(progress.as_of_ms);
+        Ok(Record { file: restore.file, progress: Progress { as_of_ms, ..progress } })
     }
 
     /// Runs a command of `synod` that reads the backup, and passes its progress on.
     fn read_backup(&self, user: &str, args: &[&str]) -> Result {
-        let (backups, id) = (&self.file.backups, &self.progress.backup.id);
+        let id = self.progress.backup.id.as_str();
+        let as_of = as_of_option(self.progress.as_of_ms);
+        let mut args = args.to_vec();
+        args.extend(["--backup", id]);
+        args.extend(as_of.as_deref());
+
+        if self.run_on_bucket(user, &args)? {
+            return Ok(());
+        }
+        Err(Error::System(format!("cannot restore from backup {id}")))
+    }
+
+    /// Puts back the files of an attacked bucket, whose locks would expire, and which new backups reuse.
+    fn repair_bucket(&mut self) -> Result {
+        let is_due = !self.progress.is_rehearsal && self.progress.stage < Stage::Finished;
+        let Some(time_ms) = self.progress.as_of_ms.filter(|_| is_due) else { return Ok(()) };
+
+        note("repair the bucket");
+        let since = iso(time_ms.saturating_sub(REPAIR_REACH_MS));
+        if self.run_on_bucket("root", &["backup", "repair", "--since", &since])? {
+            return Ok(());
+        }
+        self.add_gap("the bucket's repair has failed: run `synod backup repair`, and then `synod backup check`".into())
+    }
+
+    /// Returns whether the command has succeeded.
+    fn run_on_bucket(&self, user: &str, args: &[&str]) -> Result<bool> {
+        let backups = &self.file.backups;
         let mut command = Command::new("setpriv");
         // The command must not outlive this process, whose lock keeps the next run from doing the same.
         command
             .args(["--reuid", user, "--regid", user, "--clear-groups", "--pdeathsig=KILL", BINARY])
             .args(args);
-        command.args(["--from", &backups.target, "--key-file", BACKUP_KEY_FILE, "--backup", id]);
+        command.args(["--from", &backups.target, "--key-file", BACKUP_KEY_FILE]);
         command
             .current_dir("/")
             .env_clear()
@@ -145,10 +179,7 @@ impl Record {
             note(&format!("  {}", line.trim_start_matches("synod: ")));
         }
         let status = child.wait().map_err(io_error("wait for", BINARY))?;
-        status
-            .success()
-            .then_some(())
-            .ok_or_else(|| Error::System(format!("cannot restore from backup {id}")))
+        Ok(status.success())
     }
 
     /// Gives the node its cluster file, and the backup's keys and objects.
@@ -314,6 +345,7 @@ pub fn run_part() -> Result {
             }
             (Part::Finish, Stage::Loaded | Stage::Finished, _) => record.reach(Stage::Finished),
             (Part::Check, Stage::Loaded | Stage::Finished, Some(own)) => {
+                record.repair_bucket()?;
                 record.check(&connect(&own).await?).await
             }
             _ => Err(Error::System("the restore's earlier parts are missing".into())),

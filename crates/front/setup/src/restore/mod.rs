@@ -6,6 +6,7 @@
 //! - A rehearsal is marked before its node first starts, and never becomes a real cluster.
 //! - The data goes from the bucket to the first machine, and never through the user's computer.
 
+mod bucket;
 mod file;
 pub mod founder;
 mod plan;
@@ -32,6 +33,8 @@ pub struct RestoreArgs {
     /// Backup to restore [default: the newest]
     #[arg(long, value_name = "ID", requires = "from_backup")]
     backup: Option<String>,
+    #[command(flatten)]
+    bucket: bucket::BucketArgs,
     /// Restore a copy that can run beside the original: it sends no alerts, runs no schedules, makes no
     /// backups and calls nothing outside
     #[arg(long, requires = "from_backup", conflicts_with_all = ["notify", "context"])]
@@ -79,6 +82,8 @@ pub struct Restore {
     backup: Option<String>,
     #[serde(default)]
     pub is_rehearsal: bool,
+    #[serde(default)]
+    as_of_ms: Option<u64>,
     #[serde(skip)]
     despite_original: bool,
 }
@@ -87,6 +92,9 @@ pub struct Restore {
 pub struct Progress {
     backup: plan::Backup,
     pub stage: Stage,
+    /// The earlier time at which the bucket is read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    as_of_ms: Option<u64>,
     #[serde(default, rename = "rehearsal")]
     is_rehearsal: bool,
     /// What does not return as it was at the time of the backup.
@@ -119,16 +127,28 @@ impl fmt::Display for Progress {
             }
             _ => write!(f, "The restore of backup {id}, of {created}, continues."),
         }?;
+        if let Some(time_ms) = self.as_of_ms.filter(|_| self.stage == Stage::Planned) {
+            write!(
+                f,
+                "\nIt reads the bucket as it was at {}.",
+                synod_s3_client::time::iso(time_ms)
+            )?;
+        }
         self.gaps.iter().try_for_each(|gap| write!(f, "\n  gap: {gap}"))
     }
 }
 
 impl RestoreArgs {
     pub fn check(self) -> Result<Option<Restore>> {
-        let file = self.from_backup.as_deref().map(RecoveryFile::read).transpose()?;
+        let mut file = self.from_backup.as_deref().map(RecoveryFile::read).transpose()?;
+        if let Some(file) = &mut file {
+            self.bucket.apply(&mut file.backups)?;
+        }
+
         Ok(file.map(|file| Restore {
             file,
             backup: self.backup,
+            as_of_ms: self.bucket.as_of,
             is_rehearsal: self.rehearse,
             despite_original: self.despite_original,
         }))
@@ -162,6 +182,9 @@ impl Restore {
         // The machines may have got an older release, which would ignore the request.
         if progress.is_rehearsal != self.is_rehearsal {
             return Err(first.error("its release of Synod cannot rehearse".into()));
+        }
+        if self.as_of_ms.is_some() && progress.as_of_ms != self.as_of_ms {
+            return Err(first.error("its version of Synod has no --as-of".into()));
         }
         let running = progress.original_machines.join(", ");
         if progress.stage == Stage::Planned && !running.is_empty() && !self.despite_original {

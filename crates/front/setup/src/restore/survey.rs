@@ -1,6 +1,7 @@
 //! Looks at the backups and at the original before a restore begins. It runs on the first machine, with a
 //! program that is not installed yet.
 
+use super::bucket::as_of_option;
 use super::plan::{self, Backup};
 use super::{Progress, RecoveryFile, Restore, Stage};
 use crate::error::{Error, Result};
@@ -34,16 +35,40 @@ fn store(text: &str) -> Result<NamedTempFile> {
     stored.map_err(io_error("create", "a file in /run"))
 }
 
-fn read_backups(file: &RecoveryFile, args: &[&str]) -> Result<Output> {
+fn read_backups(file: &RecoveryFile, as_of_ms: Option<u64>, args: &[&str]) -> Result<Output> {
     let (key, mut command) = (store(&file.backups.key)?, Command::new(OWN_BINARY));
     command.arg("backup").args(args).args(["--from", &file.backups.target, "--key-file"]);
     command.arg(key.path()).env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
-    command.output().map_err(io_error("run", "`synod backup`"))
+    command.args(as_of_option(as_of_ms)).output().map_err(io_error("run", "`synod backup`"))
+}
+
+/// Fails if the bucket's earlier versions have more than its current files, whose restore would succeed.
+fn check_unharmed(file: &RecoveryFile) -> Result {
+    let output = read_backups(file, None, &["intact-time"])?;
+    match serde_json::from_slice::<Option<String>>(&output.stdout) {
+        Ok(None) => Ok(()),
+        Ok(Some(time)) => Err(Error::BadArgument(format!(
+            "files in {} were deleted or overwritten, but the bucket has their earlier versions. \
+             Repeat this command with `--as-of {time}`. To use only the current files, pass --backup",
+            file.backups.target
+        ))),
+        Err(_) => {
+            synod_cli_base::note(
+                "the bucket's earlier versions cannot be read, so only its current files count. \
+                 If you have replaced its access key, add --new-access-key",
+            );
+            Ok(())
+        }
+    }
 }
 
 /// Lists the backups. An unreadable one may be the newest.
-fn list_backups(file: &RecoveryFile, wanted: Option<&str>) -> Result<Vec<Backup>> {
-    let output = read_backups(file, &["list", "--output=json"])?;
+fn list_backups(
+    file: &RecoveryFile,
+    as_of_ms: Option<u64>,
+    wanted: Option<&str>,
+) -> Result<Vec<Backup>> {
+    let output = read_backups(file, as_of_ms, &["list", "--output=json"])?;
     let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
     let backups = lines.collect::<serde_json::Result<Vec<Backup>>>();
     let backups = backups.map_err(|e| Error::System(format!("unexpected list of backups: {e}")))?;
@@ -79,14 +104,19 @@ async fn still_running(workers: &[String], cluster_file: &Path) -> Result<Vec<St
 }
 
 /// Chooses the backup of a new restore.
-pub fn begin(Restore { file, backup, is_rehearsal, .. }: &Restore) -> Result<Progress> {
+pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> Result<Progress> {
     let cluster_file = store(&file.cluster_file)?;
     synod_tls::ClusterCa::open(cluster_file.path())
         .map_err(|_| Error::BadArgument("the recovery file's `cluster_file` is damaged".into()))?;
-    let backups = list_backups(file, backup.as_deref())?;
+    if backup.is_none() && as_of_ms.is_none() {
+        check_unharmed(file)?;
+    }
+
+    let backups = list_backups(file, *as_of_ms, backup.as_deref())?;
     let backup = plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?.clone();
     let (id, path) = (&backup.id, cluster_file.path());
-    let output = read_backups(file, &["survey", &path.to_string_lossy(), "--backup", id])?;
+    let output =
+        read_backups(file, *as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
     let Survey { gaps, unseals, workers } = serde_json::from_slice(&output.stdout)
         .map_err(|_| Error::System(format!("cannot read backup {id}: --backup chooses another")))?;
     if !unseals {
@@ -102,6 +132,7 @@ pub fn begin(Restore { file, backup, is_rehearsal, .. }: &Restore) -> Result<Pro
     Ok(Progress {
         backup,
         stage: Stage::Planned,
+        as_of_ms: *as_of_ms,
         is_rehearsal: *is_rehearsal,
         gaps,
         original_machines,

@@ -452,6 +452,11 @@ fn dumps_of_common_setups_load() {
 }
 
 #[test]
+fn locked_bucket_is_extended_copied_and_repaired() {
+    run("data.object_lock", &["minio-env/bin/minio"], &[]);
+}
+
+#[test]
 fn wal_archive_survives_a_protected_bucket_and_an_emptied_one() {
     run("data.protected_archive", &["deb/runc"], &[]);
 }

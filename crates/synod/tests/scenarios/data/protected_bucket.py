@@ -19,12 +19,12 @@ MESSAGES: list[bytes] = []
 LOCKED = threading.Event()
 
 
-def listing(prefix: str) -> bytes:
+def listing(prefix: str, is_recursive: bool) -> bytes:
     entries = set()
     for name, content in FILES.copy().items():
         if not name.startswith(prefix):
             continue
-        child, slash, _ = name.removeprefix(prefix).partition("/")
+        child, slash, _ = name.removeprefix(prefix).partition("\0" if is_recursive else "/")
         facts = f"<Key>{name}</Key><Size>{len(content)}</Size><LastModified>2026-01-01T00:00:00Z</LastModified>"
         entries.add(f"<CommonPrefixes><Prefix>{prefix}{child}/</Prefix></CommonPrefixes>" if slash else f"<Contents>{facts}</Contents>")
     return f"<ListBucketResult>{''.join(sorted(entries))}</ListBucketResult>".encode()
@@ -46,8 +46,10 @@ class Handler(BaseHTTPRequestHandler):
             if LOCKED.is_set():
                 return 403, b""
             FILES.pop(name, None)
+        elif url.query.startswith(("versions", "object-lock")):
+            return 501, b""
         elif url.query:
-            return 200, listing(parse_qs(url.query)["prefix"][0])
+            return 200, listing(parse_qs(url.query)["prefix"][0], "delimiter" not in url.query)
         else:
             content = FILES.get(name)
             return (404, b"") if content is None else (200, content)

@@ -1,0 +1,165 @@
+//! Someone else deletes and overwrites files with the cluster's access key.
+
+use super::store::{Policy, Store};
+use super::*;
+use crate::audit::{Audit, Inventory, Restorable};
+use crate::wal_archive::WalArchive;
+use crate::wal_archive::tests::{push, segment, set_bases};
+
+const FORGED: &str = "backups/29990101T000000.000Z-00000000";
+
+fn key() -> BackupKey {
+    BackupKey::derive(&[1; 32]).unwrap()
+}
+
+fn small_cluster() -> Cluster {
+    let mut cluster = Cluster { dump: noise(1, 500), ..Cluster::default() };
+    cluster.put(0, 100);
+    cluster
+}
+
+/// Overwrites the files whose names contain a text, and keeps their lengths.
+fn overwrite(store: &Store, text: &str) -> Vec<String> {
+    let mut files = store.state().files.clone();
+    files.retain(|name, _| name.contains(text));
+    for (name, (_, bytes)) in &files {
+        store.state().change(name, Some(vec![b'x'; bytes.len()]));
+    }
+    files.into_keys().collect()
+}
+
+#[test]
+fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
+    for (text, deletes) in [("", true), ("", false), ("chunks/", false), ("archives/", true)] {
+        let (store, repository) = Store::start(Policy::Open);
+        let mut cluster = small_cluster();
+        let backup = cluster.back_up(&repository).unwrap();
+        let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
+        let series = archive.series("9-7").unwrap();
+        series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+        set_bases(&series, &[1]);
+        push(&series, 1, 1);
+        push(&series, 1, 2);
+
+        let before = Restorable::read(&repository, &backup).unwrap();
+        assert_eq!(before.archives["db"], [(1_000, 2_000)]);
+        assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+
+        if text.is_empty() {
+            store.state().change(FORGED, Some(b"forged".to_vec()));
+        }
+        for name in overwrite(&store, text).iter().filter(|_| deletes) {
+            store.state().change(name, None);
+        }
+
+        let time_ms = last_intact_time(store.target(), &key()).unwrap().expect(text);
+        let past =
+            Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
+        assert_eq!(past.select(Selection::Latest).unwrap().id, backup.id);
+        assert_eq!(Restorable::read(&past, &backup).unwrap(), before);
+        verify(&past, &backup, &no_progress).unwrap();
+        assert!(cluster.back_up(&past).is_err());
+
+        assert!(Repair::begin(store.target(), BackupKey::derive(&[2; 32]).unwrap()).is_err());
+        let repair = || Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
+        assert!(repair().files > 0);
+        assert_eq!(repair(), RepairReport::default());
+
+        assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+        assert_eq!(repository.select(Selection::Latest).unwrap().id, backup.id);
+        assert!(series.read(&segment(1, 2)).is_ok());
+        verify(&repository, &backup, &no_progress).unwrap();
+    }
+}
+
+#[test]
+fn backups_go_on_in_a_bucket_that_is_all_overwritten() {
+    let (store, repository) = Store::start(Policy::Open);
+    let mut cluster = small_cluster();
+    cluster.back_up(&repository).unwrap();
+    overwrite(&store, "");
+
+    let reopened = Repository::open(store.target(), key()).unwrap();
+    verify(&reopened, &cluster.back_up(&reopened).unwrap(), &no_progress).unwrap();
+}
+
+#[test]
+fn audit_notices_any_chunk_and_any_backup_but_excuses_pruning() {
+    let (store, repository) = Store::start(Policy::Open);
+    let mut cluster = small_cluster();
+    let ids = Vec::from_iter((0..3).map(|_| cluster.back_up(&repository).unwrap().id));
+    let mut inventory = Inventory::default();
+    let mut audit = Audit::default();
+    audit.backup.expect_backup(&ids[2]);
+    let mut lost = || {
+        audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+        audit.backup.open_loss().map(|loss| loss.name.clone())
+    };
+
+    assert_eq!(lost(), None);
+    store.state().requests = 0;
+    assert_eq!(lost(), None);
+    assert_eq!(store.state().requests, 2);
+
+    prune(&repository, &"last=2,before-shrink=0s".parse().unwrap(), None, false).unwrap();
+    assert_eq!(store.count(&ids[0]), 0);
+    assert_eq!(lost(), None);
+    store.lose(&ids[1]);
+    assert_eq!(lost().as_ref(), Some(&ids[1]));
+
+    let latest = repository.manifest(&ids[2]).unwrap();
+    for id in crate::prune::needed_chunks(&repository, &[&latest]).unwrap() {
+        let name = id.file_name();
+        let content = store.state().files[&name].1.clone();
+        overwrite(&store, &name);
+        assert_eq!(lost().as_ref(), Some(&ids[2]));
+
+        store.state().change(&name, Some(content));
+        assert_eq!(lost(), None);
+    }
+}
+
+#[test]
+fn second_target_gets_no_damage_and_heals_its_own() {
+    let (first_store, first) = Store::start(Policy::Open);
+    let (second_store, second) = Store::start(Policy::NoDelete);
+    let mut cluster = small_cluster();
+    let backup = cluster.back_up(&first).unwrap();
+    let chunks = copy(&first, &second, None).unwrap().chunks;
+    assert_eq!(copy(&first, &second, None).unwrap().chunks, 0);
+
+    overwrite(&second_store, "chunks/");
+    assert_eq!(copy(&first, &second, None).unwrap().chunks, chunks);
+
+    cluster.dump = noise(2, 500);
+    cluster.back_up(&first).unwrap();
+    overwrite(&first_store, "chunks/");
+    assert!(copy(&first, &second, None).is_err());
+    assert_eq!(second.select(Selection::Latest).unwrap().id, backup.id);
+    verify(&second, &backup, &no_progress).unwrap();
+}
+
+#[test]
+fn key_that_may_overwrite_protects_nothing_without_versions() {
+    for (policy, survives) in
+        [(Policy::Open, false), (Policy::NoDelete, false), (Policy::Locked(9), true)]
+    {
+        let (store, _) = Store::start(policy);
+        assert_eq!(store.target().test_key().unwrap().survives_theft(), survives);
+    }
+}
+
+#[test]
+fn another_key_deletes_only_the_expired_base_backups() {
+    let (store, repository) = Store::start(Policy::NoDelete);
+    let series = WalArchive::new(&repository, "0", "shop", "db").unwrap().series("9-7").unwrap();
+    for label in ["1F", "2F", "3F"] {
+        series.put(&format!("backup/db/{label}/bundle/1"), Vec::new()).unwrap();
+    }
+    set_bases(&series, &[2]);
+    assert!(!wal_archive::prune(&repository, None, 0).unwrap());
+
+    store.state().policy = Policy::Open;
+    assert!(wal_archive::prune(&repository, None, 0).unwrap());
+    assert_eq!(["/1F/", "/2F/", "/3F/"].map(|label| store.count(label)), [0, 1, 1]);
+}

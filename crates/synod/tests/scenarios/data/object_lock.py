@@ -1,0 +1,108 @@
+"""scenarios.data.object_lock SYNOD PEERS [CASE...]: one node backs up to MinIO with Object Lock, and to a second MinIO."""
+
+import json
+import os
+import re
+import time
+from datetime import datetime
+from typing import Any
+
+from scenarios.data.protected_bucket import KEEP, record
+from scenarios.harness.base import main, start_cluster, synod, wait_for
+from scenarios.harness.cases import run_cases
+from scenarios.harness.minio import Minio
+
+TARGET = "s3://backups/synod"
+KEY = "--key-file=backup.key"
+STORES: list[Minio] = []
+
+
+def backup(*args: str, **options: Any) -> str:
+    return synod("backup", *args, f"--from={TARGET}", KEY, **options)
+
+
+def create() -> str:
+    made = str(json.loads(synod("backup", "create", f"--to={TARGET}", KEY, "--output=json"))["id"])
+    wait_for("the copy", lambda: record("upkeep").get("copy", {}).get("backup") == made, 90)
+    assert not record("upkeep")["copy"]["failed"]
+    return made
+
+
+def assert_restores(*args: str, **options: Any) -> None:
+    synod("del", "greeting")
+    backup("recover", "--prefix=greeting", *args, **options)
+    assert synod("get", "--print-value-only", "greeting").strip() == "hello"
+
+
+def rights() -> None:
+    STORES[0].must("PUT", "plain")
+    STORES[0].create_locked("governed", "GOVERNANCE")
+    assert "which may delete files" in synod("backup", "test-key", "--from=s3://plain", KEY)
+    assert "which may delete the versions" in synod("backup", "test-key", "--from=s3://governed", KEY)
+
+    found = json.loads(backup("test-key", "--output=json"))
+    assert found["survives_theft"] and found["extends_locks"] and found["reads_versions"], found
+
+
+def retention() -> None:
+    """A longer rule stands in for the passing of time. A shorter one is no error."""
+    store = STORES[0]
+    create()
+    store.set_retention("backups", 30)
+    synod("del", "synod/backup/upkeep")
+    wait_for("the chores", lambda: len(record("upkeep")) == 3, 90)
+    assert not any(chore["failed"] for chore in record("upkeep").values()), record("upkeep")
+
+    needed = [path for path in store.files("backups") if re.search("/(chunks|backups)/", path)]
+    assert len(needed) >= 2, needed
+    for path in needed:
+        [until] = re.findall(r"<RetainUntilDate>(.{19})", store.must("GET", path, "retention=").decode())
+        assert datetime.fromisoformat(f"{until}+00:00").timestamp() > time.time() + 29 * 86400, (path, until)
+
+    store.set_retention("backups", 2)
+    backup("extend-locks")
+
+
+def second() -> None:
+    made = create()
+    elsewhere = os.environ | STORES[1].variables
+    assert [json.loads(line)["id"] for line in backup("list", "--output=json", env=elsewhere).splitlines()] == [made]
+    assert_restores(env=elsewhere)
+    wait_for("the report", lambda: "copied to the second target" in synod("doctor", check=False))
+
+
+def attack() -> None:
+    made = create()
+    assert f"backup {made}, whose files are all in the target" in backup("list")
+    assert "Can be restored, as read from the target" in synod("doctor", check=False)
+
+    STORES[0].destroy("backups", delete_every=2)
+    as_of = re.findall(r"`--as-of (\S+)`", backup("list", check=False))[0]
+    assert_restores(f"--as-of={as_of}")
+
+    # This saves the five minutes until the next audit.
+    synod("put", "synod/backup/audit", json.dumps(record("audit") | {"checked_ms": 0}))
+    wait_for("a replacement", lambda: "now has a replacement" in synod("doctor", check=False), 90)
+    wait_for("the pruning", lambda: record("runs")["prune"]["ended_ms"] >= record("runs")["create"]["ended_ms"], 60)
+
+    assert f"put back backups/{made}" in backup("repair")
+    backup("check")
+    assert_restores(f"--backup={made}")
+
+
+def test() -> None:
+    STORES.extend([Minio("127.0.0.1:8101"), Minio("127.0.0.1:8102")])
+    for store, prefix in zip(STORES, ["", "SECOND_"], strict=True):
+        store.create_locked("backups")
+        os.environ.update({prefix + name: value for name, value in store.variables.items()})
+
+    synod("backup", "key", "backup.key")
+    targets = [f"--backup-to={TARGET}", f"--backup-second-to={TARGET}"]
+    start_cluster(1, *targets, "--backup-key-file=backup.key", "--backup-schedule=@yearly", f"--backup-keep={KEEP}")
+    wait_for("the first night", lambda: "prune" in record("runs") and len(record("upkeep")) == 3, 90)
+    synod("put", "greeting", "hello")
+
+    run_cases(rights, retention, second, attack)
+
+
+main(test)
