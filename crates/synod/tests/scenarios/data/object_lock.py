@@ -74,7 +74,7 @@ def second() -> None:
 def attack() -> None:
     made = create()
     assert f"backup {made}, whose files are all in the target" in backup("list")
-    assert "Can be restored, as read from the target" in synod("doctor", check=False)
+    wait_for("the report", lambda: "Can be restored, as read from the target" in synod("doctor", check=False))
 
     STORES[0].destroy("backups", delete_every=2)
     as_of = re.findall(r"`--as-of (\S+)`", backup("list", check=False))[0]
