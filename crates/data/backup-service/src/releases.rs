@@ -17,7 +17,7 @@ use synod_backup::release_notes::{ReleaseNote, saved_releases_key};
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
 use synod_client::{Change, Condition};
 use synod_jobs::model::releases::{Release, ReleaseStandings, Target, release_key};
-use synod_jobs::model::volumes::operations::{ACTIVE, Command, Operation, State};
+use synod_jobs::model::volumes::operations::{Command, Operation, State};
 use synod_jobs::now_ms;
 use synod_kv_coordination::JOB_TARGETS;
 use synod_kv_coordination::txn::single_key;
@@ -29,9 +29,11 @@ use synod_s3_client::S3Url;
 const ATTEMPT_KEY: &str = "synod/backup/release-run";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const ERROR_PAUSE: Duration = Duration::from_secs(30);
-/// The pause between two extra backups, as a multiple of the delay or of the last one's duration. Each
-/// pauses the programs of all teams, so one team's releases must not keep them running.
+/// The pause between two extra backups, as a multiple of the delay.
 const PAUSE_FACTOR: u64 = 5;
+/// An application may cause this many in a row, and then one per interval.
+const BURST: u64 = 6;
+const INTERVAL_MS: u64 = 3_600_000;
 /// How often that pause doubles after failures.
 const DOUBLINGS_MAX: u32 = 4;
 
@@ -41,24 +43,37 @@ const DOUBLINGS_MAX: u32 = 4;
 struct Attempt {
     began_ms: u64,
     ended_ms: u64,
-    /// The failures in a row, apart from those that a further release has caused.
+    /// The attempts in a row that have stored no backup.
     failures: u32,
+    /// The start of the last one that has stored a backup which lacks some data.
+    incomplete_ms: u64,
+    /// When each application has its whole burst again.
+    rested_ms: BTreeMap<String, u64>,
 }
 
 impl Attempt {
-    fn allows_next(&self, delay_ms: u64, now_ms: u64) -> bool {
-        let took_ms = self.ended_ms.saturating_sub(self.began_ms);
+    fn allows_next(&self, application: &str, delay_ms: u64, now_ms: u64) -> bool {
         let factor = PAUSE_FACTOR << self.failures.min(DOUBLINGS_MAX);
-        now_ms.abs_diff(self.ended_ms) >= took_ms.max(delay_ms).saturating_mul(factor)
+        let debt_ms = self.rested_ms.get(application).map_or(0, |ms| ms.saturating_sub(now_ms));
+
+        now_ms.abs_diff(self.ended_ms) >= delay_ms.saturating_mul(factor)
+            && debt_ms <= (BURST - 1) * INTERVAL_MS
+    }
+
+    fn charge(&mut self, application: &str, now_ms: u64) {
+        self.rested_ms.retain(|_, ms| *ms > now_ms);
+        *self.rested_ms.entry(application.to_owned()).or_insert(now_ms) += INTERVAL_MS;
     }
 }
 
-/// Warns of a failed extra backup, until any later backup is good.
+/// Warns of a failed extra backup, until a later backup has made up for it.
 pub(crate) fn warning(handle: &MemberHandle) -> Option<String> {
     let attempt: Attempt = read_record(handle, ATTEMPT_KEY)?;
     let last: LastBackup = read_record(handle, LAST_BACKUP_KEY)?;
-    let text = "it lacks the newest release, whose own backup has failed: see `synod backup operations --scheduled`";
-    (attempt.failures > 0 && last.began_ms < attempt.began_ms).then(|| text.to_owned())
+    let failed_ms = if attempt.failures > 0 { attempt.began_ms } else { attempt.incomplete_ms };
+
+    let text = "it lacks a later release, whose own backup has failed: see `synod backup operations --scheduled`";
+    (last.began_ms < failed_ms).then(|| text.to_owned())
 }
 
 fn read(handle: &MemberHandle, key: String) -> Result<KeyValue, String> {
@@ -90,7 +105,7 @@ pub(crate) fn start(config: &Config, keyspace: &Keyspace, runner: Arc<Runner>) {
             runner,
             target: None,
             standings: ReleaseStandings::default(),
-            changed_at: Instant::now(),
+            changed_at: BTreeMap::new(),
         };
         synod_task::spawn(backups.run_forever());
     }
@@ -153,7 +168,8 @@ struct ExtraBackups {
     /// The target's fingerprint, once it is known.
     target: Option<u64>,
     standings: ReleaseStandings,
-    changed_at: Instant,
+    /// When a release last ran, for the applications where that is within the delay.
+    changed_at: BTreeMap<String, Instant>,
 }
 
 impl ExtraBackups {
@@ -167,16 +183,16 @@ impl ExtraBackups {
         }
     }
 
-    /// Returns whether the bucket lacks a release, and none has run for a while.
-    async fn is_needed(&mut self) -> Result<bool, String> {
+    /// Returns the applications whose release the bucket lacks, and that have had none for a while.
+    async fn waiting(&mut self) -> Result<Vec<String>, String> {
         let standings = read_standings(self.keyspace.handle())?;
-        if standings != self.standings || standings.has_active() {
-            self.standings = standings;
-            self.changed_at = Instant::now();
+        for application in standings.run_since(&self.standings).into_keys() {
+            self.changed_at.insert(application, Instant::now());
         }
-        if self.changed_at.elapsed().as_secs() < self.config.after_release_s {
-            return Ok(false);
-        }
+        self.standings = standings;
+
+        let delay_s = self.config.after_release_s;
+        self.changed_at.retain(|_, at| at.elapsed().as_secs() < delay_s);
 
         if self.target.is_none() {
             let config = self.config.clone();
@@ -185,36 +201,44 @@ impl ExtraBackups {
             self.target = Some(found.map_err(|e| e.to_string())?);
         }
 
-        // An unreadable record only causes a backup, which replaces it.
+        let mut waiting = self.standings.ended_since(&self.saved()?);
+        waiting.retain(|application| !self.changed_at.contains_key(application));
+        Ok(waiting)
+    }
+
+    /// An unreadable record only causes a backup, which replaces it.
+    fn saved(&self) -> Result<ReleaseStandings, String> {
         let key = saved_releases_key(self.target.unwrap_or_default());
         let stored = read(self.keyspace.handle(), key)?;
-        let saved: ReleaseStandings = synod_facts::if_readable(&stored.value).unwrap_or_default();
-        Ok(!self.standings.run_since(&saved).is_empty())
+        Ok(synod_facts::if_readable(&stored.value).unwrap_or_default())
     }
 
     async fn run_if_due(&mut self) -> Result<(), String> {
-        if !self.is_needed().await? {
-            return Ok(());
-        }
+        let mut due = self.waiting().await?;
 
         let handle = self.keyspace.handle();
         let stored = read_key(handle, ATTEMPT_KEY)?.unwrap_or_default();
         let last: Attempt = synod_facts::if_readable(&stored.value).unwrap_or_default();
-        // A restore that is waiting must not find the very data that it is to replace.
-        let is_busy =
-            read_key(handle, BACKUPS.running_key)?.is_some() || !list(handle, ACTIVE)?.is_empty();
-        if is_busy
+        let delay_ms = self.config.after_release_s.saturating_mul(1_000);
+        due.retain(|application| last.allows_next(application, delay_ms, now_ms()));
+        if due.is_empty()
+            || read_key(handle, BACKUPS.running_key)?.is_some()
             || handle.leader().is_none()
             || is_rehearsal(handle)?
-            || !last.allows_next(self.config.after_release_s.saturating_mul(1_000), now_ms())
         {
             return Ok(());
         }
 
-        self.back_up(&last, Condition::Modified(ATTEMPT_KEY.into(), stored.mod_revision)).await
+        self.back_up(&due, last, Condition::Modified(ATTEMPT_KEY.into(), stored.mod_revision)).await
     }
 
-    async fn back_up(&self, last: &Attempt, unchanged: Condition) -> Result<(), String> {
+    async fn back_up(
+        &self,
+        due: &[String],
+        last: Attempt,
+        unchanged: Condition,
+    ) -> Result<(), String> {
+        let saved = self.saved()?;
         let cluster = identity::cluster_id(&self.keyspace).await?;
         let began_ms = now_ms();
         let id = format!("{:012x}", RandomState::new().hash_one(began_ms) >> 16);
@@ -228,12 +252,19 @@ impl ExtraBackups {
         tracing::info!(operation = operation.request.id, "backing up after a release");
         self.runner.run(&claim, &mut operation, &cluster).await;
 
-        let has_failed = operation.status.state == State::Failed
-            && read_standings(self.keyspace.handle()).is_ok_and(|now| now == self.standings);
-        let mut attempt = Attempt { began_ms, ended_ms: now_ms(), failures: 0 };
-        if has_failed {
+        let failures = last.failures;
+        let mut attempt = Attempt { began_ms, ended_ms: now_ms(), failures: 0, ..last };
+        for application in due {
+            attempt.charge(application, now_ms());
+        }
+
+        if operation.status.state == State::Failed {
             tracing::error!(error = operation.status.error, "the backup after a release failed");
-            attempt.failures = last.failures.saturating_add(1);
+            // One team's failing dump must not slow the backups of the others.
+            match self.saved().is_ok_and(|now| now != saved) {
+                true => attempt.incomplete_ms = began_ms,
+                false => attempt.failures = failures.saturating_add(1),
+            }
         }
 
         let json = serde_json::json!(attempt).to_string();
@@ -250,17 +281,33 @@ mod tests {
 
     const MINUTE_MS: u64 = 60_000;
 
-    fn pause_minutes(took_minutes: u64, failures: u32) -> Option<u64> {
-        let ended_ms = took_minutes * MINUTE_MS;
-        let attempt = Attempt { began_ms: 0, ended_ms, failures };
-        (0..1_000).find(|minutes| attempt.allows_next(MINUTE_MS, ended_ms + minutes * MINUTE_MS))
+    fn pause_minutes(failures: u32) -> Option<u64> {
+        let attempt = Attempt { failures, ..Attempt::default() };
+        (0..1_000).find(|minutes| attempt.allows_next("shop", MINUTE_MS, minutes * MINUTE_MS))
     }
 
     #[test]
-    fn slow_or_failing_backups_run_less_often() {
-        assert_eq!(pause_minutes(0, 0), Some(5));
-        assert_eq!(pause_minutes(10, 0), Some(50));
-        assert_eq!(pause_minutes(0, 1), Some(10));
-        assert_eq!(pause_minutes(0, 99), Some(80));
+    fn failing_backups_run_less_often() {
+        assert_eq!(pause_minutes(0), Some(5));
+        assert_eq!(pause_minutes(1), Some(10));
+        assert_eq!(pause_minutes(99), Some(80));
+    }
+
+    #[test]
+    fn fifty_releases_in_a_working_day_use_up_only_their_own_share() {
+        let mut attempt = Attempt::default();
+        let mut backups = 0;
+
+        for release in 1..=50 {
+            let at_ms = release * 10 * MINUTE_MS;
+            assert!(attempt.allows_next("blog", MINUTE_MS, at_ms));
+            if attempt.allows_next("shop", MINUTE_MS, at_ms) {
+                attempt.charge("shop", at_ms);
+                attempt.ended_ms = at_ms;
+                backups += 1;
+            }
+        }
+
+        assert_eq!(backups, 14);
     }
 }

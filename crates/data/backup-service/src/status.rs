@@ -167,6 +167,7 @@ impl BackupStatus {
             checked_ms: audit.checked_ms,
             restorable: audit.restorable().into_iter().chain(copied).collect(),
             problems: audit.warnings(),
+            successor: super::succession::successor(&self.handle),
         })
     }
 
@@ -206,7 +207,6 @@ impl BackupStatus {
         warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
         warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
         warnings.extend(try_read_record::<Audit>(&self.handle, AUDIT_KEY).err());
-        warnings.extend(super::succession::warning(&self.handle));
         warnings.extend(super::releases::warning(&self.handle));
         warnings.extend(self.trials().problems().map(
             |VolumeTrials { volume, kind, last, .. }| {

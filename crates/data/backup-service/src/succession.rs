@@ -47,14 +47,6 @@ pub fn superseded_name(handle: &MemberHandle) -> Option<String> {
     Some(format!("superseded cluster on {}", names.join(", ")))
 }
 
-pub(crate) fn warning(handle: &MemberHandle) -> Option<String> {
-    Some(format!(
-        "this cluster is superseded, because cluster {} was rebuilt in its place. Turn these machines \
-         off, or run `synod backup dismiss-successor` if that cluster is gone",
-        successor(handle)?
-    ))
-}
-
 pub(crate) fn target(config: &Config) -> Result<Target, BackupError> {
     Target::parse(&config.target, |name| std::env::var(name).ok(), |_| {})
         .map_err(BackupError::Local)

@@ -210,6 +210,7 @@ impl Holding {
             let is_own = manifest.cluster == cluster || self.expected.as_ref() == Some(&id);
             if is_own
                 && manifest.is_good()
+                && !manifest.is_extra()
                 && let Some(sample) = take_sample(repository, &manifest)?
             {
                 self.sample = sample;

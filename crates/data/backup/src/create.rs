@@ -211,7 +211,8 @@ pub fn create(
         unreadable,
     };
     repository.commit(&manifest, &lock)?;
-    backups.retain(|backup| backup.cluster == manifest.cluster);
+    // No alert follows the warnings of an extra backup, so the next whole one repeats them.
+    backups.retain(|backup| backup.cluster == manifest.cluster && !backup.is_extra());
     backups.push(manifest.clone());
     let mut warnings =
         compare_with_earlier(&History::new(backups, manifest.created_ms()), &manifest);

@@ -1,7 +1,7 @@
 //! Notes in the target that a release has begun. A WAL archive gets a migration sooner than a backup gets
 //! its code, and these notes let a restore say so.
 
-use crate::{BackupError, Manifest, Repository, Result};
+use crate::{BackupError, History, Manifest, Repository, Result, Selection};
 use serde::{Deserialize, Serialize};
 
 /// Ends the ID of an extra backup. Older versions would refuse to prune a manifest with a new field.
@@ -29,7 +29,29 @@ impl Manifest {
     }
 }
 
+impl History {
+    /// If a volume's last copy is in an extra backup, returns that, and the last other backup with a copy.
+    pub fn around_release(&self, volume: &str) -> Option<(&Manifest, &Manifest)> {
+        let has_copy = |backup: &&Manifest| backup.dumps().any(|(copy, _)| copy.has(volume));
+        let mut backups = self.backups().iter().rev().filter(has_copy);
+
+        let extra = backups.next().filter(|backup| backup.is_extra())?;
+        Some((extra, backups.find(|backup| !backup.is_extra())?))
+    }
+}
+
 impl Repository {
+    /// Like [`Self::select`], but avoids an extra backup, which has only some volumes, unless it is named.
+    pub fn select_whole(&self, selection: Selection<'_>) -> Result<Manifest> {
+        let selected = self.select(selection)?;
+        if !selected.is_extra() || matches!(selection, Selection::Backup(_)) {
+            return Ok(selected);
+        }
+
+        let history = self.history(selection)?;
+        Ok(history.backups().iter().rfind(|backup| !backup.is_extra()).cloned().unwrap_or(selected))
+    }
+
     /// Stores a note, unless the target has it.
     pub fn note_release(&self, cluster: &str, note: &ReleaseNote) -> Result<()> {
         let name = format!("releases/{cluster}/{:020}", note.revision);

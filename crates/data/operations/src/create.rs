@@ -49,8 +49,14 @@ impl ClusterSource for RunningCluster<'_> {
         repository: &Repository,
         progress: ProgressFn<'_>,
     ) -> Result<Vec<InstanceVolumes>, BackupError> {
-        let mut saved =
-            volumes::dump_all(self.runtime, self.context, repository, self.application, progress)?;
+        let mut saved = volumes::dump_all(
+            self.runtime,
+            self.context,
+            repository,
+            self.application,
+            self.releases,
+            progress,
+        )?;
         self.releases.check(self.context, &mut saved).map_err(BackupError::Cluster)?;
         Ok(saved)
     }
@@ -106,7 +112,7 @@ fn back_up(
         ));
     }
     context.host.release_on_interrupt(&repository)?;
-    let releases = &ReleaseWatch::begin(context, is_extra)?;
+    let releases = &ReleaseWatch::begin(context, fingerprint, is_extra)?;
     let started_at = SystemTime::now();
     let objects = ClusterObjects::new(&runtime, context);
     let mut source = RunningCluster { runtime: &runtime, context, objects, application, releases };
@@ -131,6 +137,12 @@ fn back_up(
         ));
     }
     warnings.iter().for_each(|warning| context.warn(&printable(warning)));
+    // Even after a failed dump, which would otherwise be repeated with each release of any team.
+    if application.is_none()
+        && let Err(reason) = releases.record(context, fingerprint)
+    {
+        context.note(&format!("cannot record which releases the backup has: {reason}"));
+    }
     if !manifest.is_good() {
         let failure = if manifest.has_failed_dump() {
             "a volume dump failed"
@@ -143,8 +155,8 @@ fn back_up(
     if application.is_some() {
         return manifest.dumps().next().map(drop).ok_or_else(|| "all volumes were left out".into());
     }
-    if let Err(reason) = releases.record(context, fingerprint) {
-        context.note(&format!("cannot record which releases the backup has: {reason}"));
+    if is_extra {
+        return Ok(());
     }
     let last = LastBackup {
         id: manifest.id.clone(),

@@ -5,10 +5,14 @@ use crate::{Context, OpResult};
 use std::collections::BTreeMap;
 use synod_backup::lineage::{DISMISSED_KEY, ORIGIN_KEY, Origin, SUCCESSORS_KEY, Successors};
 use synod_backup::release_notes::saved_releases_key;
-use synod_backup::{InstanceVolumes, Manifest, Repository, VolumeData};
+use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_facts::Record;
 use synod_jobs::model::releases::ReleaseStandings;
+use synod_jobs::{DumpTarget, VOLUME_COPIES_KEY, VolumeCopies, now_ms};
 use synod_s3_client::time::iso;
+
+/// For this long, each extra backup tries to give a volume its first copy.
+const NEW_VOLUME_MS: u64 = 86_400_000;
 
 /// Notices the releases that run during a backup. It saves the volumes before the keys, so it could have
 /// a release's code without its migration.
@@ -16,32 +20,58 @@ pub(crate) struct ReleaseWatch {
     at_start: ReleaseStandings,
     /// Whether the backup is made only because of a release.
     pub is_extra: bool,
+    /// For an extra backup: the applications whose releases it saves, and the earlier copies of volumes.
+    released: Vec<String>,
+    copies: VolumeCopies,
+}
+
+/// Reads a record whose absence only makes a backup save more.
+fn read_or_default<T: serde::de::DeserializeOwned + Default>(
+    context: &Context,
+    key: &str,
+) -> OpResult<T> {
+    let stored = with_retries(|| {
+        let jobs = Jobs::connect(context)?;
+        jobs.call(jobs.client.client().get(key))
+    })?;
+    Ok(synod_facts::if_readable(stored.as_deref().unwrap_or_default()).unwrap_or_default())
 }
 
 impl ReleaseWatch {
-    pub fn begin(context: &Context, is_extra: bool) -> OpResult<ReleaseWatch> {
+    /// `target` is the fingerprint of the backup's target.
+    pub fn begin(context: &Context, target: u64, is_extra: bool) -> OpResult<ReleaseWatch> {
         let view = with_retries(|| Jobs::connect(context)?.view())?;
-        Ok(ReleaseWatch { at_start: ReleaseStandings::of(&view), is_extra })
+        let at_start = ReleaseStandings::of(&view);
+        let mut watch =
+            ReleaseWatch { at_start, is_extra, released: Vec::new(), copies: VolumeCopies::new() };
+
+        if is_extra {
+            let saved: ReleaseStandings = read_or_default(context, &saved_releases_key(target))?;
+            watch.released = watch.at_start.ended_since(&saved);
+            watch.copies = read_or_default(context, VOLUME_COPIES_KEY)?;
+        }
+        Ok(watch)
     }
 
-    /// Marks the copies that may not fit their code. An extra backup fails instead, because it would
-    /// hide an earlier one that is consistent.
+    /// Returns whether the backup saves these volumes. An extra one pauses no other application, unless
+    /// that has a new volume, without which a rebuild would fail.
+    pub fn wants(&self, target: &DumpTarget) -> bool {
+        let is_new = |(name, created_ms): (&String, &u64)| {
+            let copied_ms = self.copies.get(&format!("{name}/{}", target.instance));
+            copied_ms < Some(created_ms) && now_ms().abs_diff(*created_ms) < NEW_VOLUME_MS
+        };
+
+        !self.is_extra
+            || self.released.contains(&target.application)
+            || target.volumes.iter().any(is_new)
+    }
+
+    /// Marks the copies that may not fit their code.
     pub fn check(&self, context: &Context, volumes: &mut [InstanceVolumes]) -> OpResult {
         let view = with_retries(|| Jobs::connect(context)?.view())?;
         let overlapping = ReleaseStandings::of(&view).run_since(&self.at_start);
-        if self.is_extra
-            && let Some((application, number)) = overlapping.first_key_value()
-        {
-            return Err(format!("release {number} of {application} has begun meanwhile"));
-        }
 
-        for copy in volumes {
-            if self.is_extra
-                && let VolumeData::Failed(reason) = &copy.data
-            {
-                return Err(format!("cannot save volume {}: {reason}", copy.labels().join(", ")));
-            }
-
+        for copy in volumes.iter_mut().filter(|copy| copy.dump().is_some()) {
             let Some(stored) = view.jobs.get(&copy.service) else { continue };
             let Some(number) = overlapping.get(stored.record.job.application_name()) else {
                 continue;

@@ -143,6 +143,9 @@ pub fn run(
         team::check(request, context, (repository, manifest), team)?;
     }
     context.note(&format!("recovering from {}", describe(manifest)));
+    if manifest.is_extra() && request.selection.backup.is_none() {
+        context.warn("this backup was made after a release, and has its changes: --backup chooses an earlier one");
+    }
     let BackupRecover { replace, dry_run, .. } = *request;
     if !earlier.is_resumable {
         if request.selection.backup.is_none() {

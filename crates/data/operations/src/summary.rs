@@ -90,7 +90,8 @@ pub fn format_age(ms: u64) -> String {
 pub fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
     let size = format_bytes(copy.dump.content_bytes());
     let age = format_age(history.age_ms(copy.backup));
-    format!("the {} in backup {} ({size}, {age} old)", kind_of(copy.volumes), copy.backup.id)
+    let cause = if copy.backup.is_extra() { ", made after a release" } else { "" };
+    format!("the {} in backup {} ({size}, {age} old{cause})", kind_of(copy.volumes), copy.backup.id)
 }
 
 pub fn kind_of(volumes: &synod_backup::InstanceVolumes) -> &'static str {

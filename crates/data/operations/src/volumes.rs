@@ -6,6 +6,7 @@ mod output;
 
 use crate::cluster::{block_on, with_retries};
 use crate::exec::CommandError;
+use crate::rebuild::ReleaseWatch;
 use crate::{Context, OpResult, exec, volume_transfer};
 use earlier::EarlierCopies;
 use output::{Output, Stored};
@@ -223,6 +224,7 @@ pub(super) fn dump_all(
     context: &Context,
     repository: &Repository,
     application: Option<&str>,
+    releases: &ReleaseWatch,
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InstanceVolumes>, BackupError> {
     let first = read_view(runtime, context)?;
@@ -236,6 +238,21 @@ pub(super) fn dump_all(
     };
     let (mut targets, mut volumes, mut saved) = (first.dump_targets(), Vec::new(), BTreeSet::new());
     targets.retain(|target| application.is_none_or(|name| target.application == name));
+
+    // An application's volumes belong together, and copying those that no service uses pauses nothing.
+    let is_skipped = |target: &DumpTarget| matches!(target.action, DumpAction::Skip(_));
+    let wanted = targets.iter().filter(|target| !is_skipped(target) && releases.wants(target));
+    let wanted = BTreeSet::from_iter(wanted.map(|target| target.application.clone()));
+    for target in targets.iter_mut().filter(|target| !is_skipped(target)) {
+        let is_unused = |id: &VolumeId| first.volume_users(&id.key()).is_empty();
+        let is_idle =
+            matches!(&target.action, DumpAction::CopyFiles(_, ids) if ids.iter().all(is_unused));
+        if !is_idle && !wanted.contains(&target.application) {
+            target.action =
+                DumpAction::Skip("the backup is for another application's release".into());
+        }
+    }
+
     for target in &targets {
         match database_of(target) {
             None => volumes.extend(saver.save(target)?),

@@ -2,7 +2,7 @@
 
 use crate::{CliResult, LocationArgs, SelectionArgs};
 use clap::Args;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
@@ -101,6 +101,36 @@ fn release_gaps(
     Ok(gaps)
 }
 
+/// Describes the applications whose data comes from a backup that precedes their release.
+fn stale_data_gaps(
+    repository: &Repository,
+    history: &History,
+    backup: &Manifest,
+    saved: &JobSnapshot,
+) -> CliResult<Vec<String>> {
+    let mut sources = BTreeMap::new();
+    for (key, volume) in &saved.volumes {
+        if let Some(copy) = history.last_copy(&key.0, key.1, Some(volume.record.data_id())) {
+            let entry = sources.entry(&copy.backup.id).or_insert((copy.backup, BTreeSet::new()));
+            entry.1.insert(volume.record.application_name());
+        }
+    }
+
+    let mut gaps = Vec::new();
+    for (source, mut applications) in sources.into_values() {
+        for note in repository.releases_after(source).map_err(|e| e.to_string())? {
+            if note.revision <= backup.revision() && applications.remove(note.application.as_str())
+            {
+                gaps.push(format!(
+                    "a volume of {} was last saved before release {}, and may lack its migrations",
+                    note.application, note.number
+                ));
+            }
+        }
+    }
+    Ok(gaps)
+}
+
 pub(super) fn unseals(
     repository: &Repository,
     backup: &Manifest,
@@ -129,7 +159,14 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
         saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
     let mut gaps = gaps(&history, backup, &saved);
     gaps.extend(release_gaps(repository, backup, &saved)?);
+    gaps.extend(stale_data_gaps(repository, &history, backup, &saved)?);
+
+    let missing = missing_releases(repository, backup)?;
+    let mut outdated = ReleaseStandings::of(&saved);
+    outdated.0.retain(|application, _| missing.contains_key(application));
+
     let survey = serde_json::json!({
+        "outdated": outdated,
         "gaps": gaps,
         "unseals": unseals(repository, backup, file)?,
         "workers": Vec::from_iter(workers),

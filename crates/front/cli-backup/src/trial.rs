@@ -33,7 +33,7 @@ pub(super) fn run(
     is_scheduled: bool,
 ) -> CliResult {
     let repository = &location.open()?;
-    let backup = &repository.select(selection.get()).map_err(|e| e.to_string())?;
+    let backup = &repository.select_whole(selection.get()).map_err(|e| e.to_string())?;
     note(&format!("trying {}", describe(backup)));
     let context = &Context { journal, ..host::context(&reachable_first(connect)?) };
     report_left_out(context, backup);

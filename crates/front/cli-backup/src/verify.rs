@@ -54,7 +54,7 @@ pub(super) fn run(
     VerifyArgs { location, selection, dir, load, connect }: &VerifyArgs,
 ) -> CliResult {
     let repository = location.open()?;
-    let manifest = repository.select(selection.get()).map_err(|e| e.to_string())?;
+    let manifest = repository.select_whole(selection.get()).map_err(|e| e.to_string())?;
     let parent = dir.clone().unwrap_or_else(std::env::temp_dir);
     let failed = |e: std::io::Error| format!("{}: {e}", parent.display());
     std::fs::create_dir_all(&parent).map_err(failed)?;

@@ -37,6 +37,9 @@ pub struct BackupTarget {
     pub restorable: Vec<String>,
     /// The losses, or the failure to read the target.
     pub problems: Vec<String>,
+    /// The ID of a cluster that was rebuilt in this one's place.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub successor: Option<String>,
 }
 
 fn last_audit(nodes: &[Node]) -> Option<&BackupTarget> {
@@ -46,6 +49,20 @@ fn last_audit(nodes: &[Node]) -> Option<&BackupTarget> {
 
 pub(crate) fn restorable(nodes: &[Node]) -> Vec<String> {
     last_audit(nodes).map(|audit| audit.restorable.clone()).unwrap_or_default()
+}
+
+pub(crate) fn supersession(nodes: &[Node]) -> Option<Warning> {
+    let successor = reporting(nodes)
+        .find_map(|(_, signals)| signals.backup_target.as_ref()?.successor.as_ref())?;
+    Some(Warning {
+        summary: format!(
+            "This cluster is superseded: cluster {successor} was rebuilt in its place"
+        ),
+        remedy:
+            "save what you need from these machines, and turn them off; if that cluster is gone, \
+                 run `synod backup dismiss-successor`"
+                .into(),
+    })
 }
 
 /// Returns one warning for each problem, however many nodes see it.

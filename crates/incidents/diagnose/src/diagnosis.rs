@@ -402,7 +402,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
     warnings.extend(crate::sealing::warnings(nodes));
     warnings.extend(crate::archives::warnings(nodes));
     warnings.extend(crate::backups::warnings(nodes));
-    warnings
+    crate::backups::supersession(nodes).into_iter().chain(warnings).collect()
 }
 
 pub(crate) fn reporting(nodes: &[Node]) -> impl Iterator<Item = (&Node, &Signals)> {

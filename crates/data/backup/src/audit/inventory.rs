@@ -63,7 +63,8 @@ impl Inventory {
             let began_ms = match self.manifests.get(&file) {
                 Some(known) => *known,
                 None => match repository.manifest(id) {
-                    Ok(one) => (one.cluster == cluster && one.is_good()).then(|| one.created_ms()),
+                    Ok(one) => (one.cluster == cluster && one.is_good() && !one.is_extra())
+                        .then(|| one.created_ms()),
                     Err(BackupError::NotFound(_) | BackupError::Damaged { .. }) => continue,
                     Err(e) => return Err(e),
                 },

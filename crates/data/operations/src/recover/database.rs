@@ -12,15 +12,13 @@ use crate::volumes::RemoteCommand;
 use crate::{OpResult, replicas};
 use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
 use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::releases::ROLLED_FORWARD;
 use synod_jobs::model::volumes::sequence::Source;
 use synod_jobs::{
     ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
     volume_label,
 };
 use synod_s3_client::time::iso;
-
-/// Follows the backup's ID in the record of a volume that was rolled forward.
-const ROLLED_FORWARD: &str = "+wal";
 
 /// The restore of one database.
 pub(super) struct DatabaseRestore<'a> {

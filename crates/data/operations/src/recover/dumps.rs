@@ -125,7 +125,10 @@ impl<'a> Plan<'a> {
 
         // Only the restore of a whole database rolls forward, and that loads no dump.
         let may_roll_forward = |job: &Job| {
-            let mut copies = recovery.manifest.dumps();
+            // An extra backup leaves most databases to the one before it.
+            let backups = recovery.history.backups();
+            let whole = backups.iter().rposition(|backup| !backup.is_extra()).unwrap_or(0);
+            let mut copies = backups[whole..].iter().flat_map(Manifest::dumps);
             job.is_reseedable()
                 && recovery.only.is_none()
                 && copies.any(|(volumes, _)| volumes.is_files && volumes.service == job.name)

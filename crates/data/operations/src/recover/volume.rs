@@ -133,6 +133,26 @@ impl<'a> Restore<'a> {
         Restore { request, backups, is_confined: false, is_resumed: false, first_revision: 0 }
     }
 
+    /// Whoever replaces data that still exists may be undoing a release, whose extra backup has the damage.
+    fn before_release(&self, context: &Context, history: History) -> OpResult<History> {
+        let view = Jobs::connect(context)?.view()?;
+        let key = parse_key(&view, &self.request.volume)?;
+        let Some((extra, earlier)) = history.around_release(&key.0) else { return Ok(history) };
+
+        let records = view.replica_records(&key);
+        let is_up = records.iter().any(|record| view.offers.contains_key(&record.node));
+        if !self.request.replace || !is_up || earlier.revision() < self.first_revision {
+            return Ok(history);
+        }
+
+        let id = earlier.id.clone();
+        context.warn(&format!(
+            "taking backup {id}, from before a release. For the newer copy, which has that release's changes, pass `--backup {}`",
+            extra.id
+        ));
+        Ok(history.ending_with(&id))
+    }
+
     fn open(&self, context: &Context) -> OpResult<(Repository, History)> {
         let repository = self.backups.open()?.for_volumes();
 
@@ -140,7 +160,10 @@ impl<'a> Restore<'a> {
         let pinned = context.journal.steps().backup.filter(|_| context.journal.is_repeated());
         let selection =
             pinned.as_deref().map_or(selected(&self.request.selection), Selection::Backup);
-        let history = read_history(context, &repository, selection)?;
+        let mut history = read_history(context, &repository, selection)?;
+        if !matches!(selection, Selection::Backup(_)) && self.request.time.is_none() {
+            history = self.before_release(context, history)?;
+        }
         if let Some(backup) = history.backups().last().filter(|_| !self.request.dry_run) {
             context.journal.store(Step::Backup(backup.id.clone()))?;
         }

@@ -308,7 +308,13 @@ impl Record {
         let healthy = wait_within(HEALTH_TIMEOUT, async || {
             Ok(view(jobs).await.and_then(|view| plan::check_services(&view)))
         });
-        healthy.await.map_err(|e| {
+        let healthy = healthy.await;
+        if !self.progress.is_rehearsal && !self.progress.outdated.0.is_empty() {
+            let now = wait_for(async || Ok(view(jobs).await)).await?;
+            plan::check_schemas(&now, &self.progress.outdated).map_err(Error::Cluster)?;
+        }
+
+        healthy.map_err(|e| {
             let hint = self
                 .progress
                 .is_rehearsal

@@ -21,6 +21,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
+use synod_jobs::model::releases::ReleaseStandings;
 use synod_kv_coordination::JOINS;
 
 pub use file::{RecoveryFile, write_recovery_file};
@@ -100,6 +101,9 @@ pub struct Progress {
     /// What does not return as it was at the time of the backup.
     #[serde(default)]
     gaps: Vec<String>,
+    /// The backup's releases that the original has replaced since.
+    #[serde(default)]
+    outdated: ReleaseStandings,
     /// The addresses at which the original answered when the restore was planned.
     #[serde(default)]
     original_machines: Vec<String>,

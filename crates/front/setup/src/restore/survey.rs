@@ -13,6 +13,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 use synod_client::Access;
+use synod_jobs::model::releases::ReleaseStandings;
 use synod_join::messages::CLIENT_PORT;
 use tempfile::NamedTempFile;
 use tokio::task::JoinSet;
@@ -24,6 +25,8 @@ const PROBED_MAX: usize = 100;
 #[derive(Deserialize)]
 struct Survey {
     gaps: Vec<String>,
+    #[serde(default)]
+    outdated: ReleaseStandings,
     unseals: bool,
     /// The addresses of the original's workers.
     workers: Vec<String>,
@@ -117,7 +120,7 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
     let (id, path) = (&backup.id, cluster_file.path());
     let output =
         read_backups(file, *as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
-    let Survey { gaps, unseals, workers } = serde_json::from_slice(&output.stdout)
+    let Survey { gaps, outdated, unseals, workers } = serde_json::from_slice(&output.stdout)
         .map_err(|_| Error::System(format!("cannot read backup {id}: --backup chooses another")))?;
     if !unseals {
         return Err(Error::BadArgument(format!(
@@ -135,6 +138,7 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
         as_of_ms: *as_of_ms,
         is_rehearsal: *is_rehearsal,
         gaps,
+        outdated,
         original_machines,
     })
 }

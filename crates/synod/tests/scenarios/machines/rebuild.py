@@ -106,6 +106,13 @@ def test() -> None:
         assert len(starts) > 1 and set(starts) == {"first"} and word == "swordfish", (starts, word)
         assert extra in [one["backup"] for one in query(laptop, "volume backups shop_data")]
 
+        phase("a restore after a release takes the copy before it")
+        wait_for("the new schedule", lambda: "prune" in d.run("synod get synod/backup/runs"), 60)
+        set_delay(d, 2)
+        deploy(laptop, "third")
+        wait_for("its extra backup", lambda: query(laptop, "backup list")[-1]["id"].endswith("-e"), 90)
+        assert "from before a release" in laptop.run("synod volume restore shop_data --replace --dry-run 2>&1")
+
         phase("the original returns")
         assert len(stored("successions")) == 1
         a.boot()

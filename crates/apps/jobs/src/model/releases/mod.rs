@@ -60,7 +60,7 @@ pub use request::{
     Unrestricted,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
-pub use standing::{ReleaseStanding, ReleaseStandings};
+pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::UnfinishedRelease;
 pub use submit::submit;
 

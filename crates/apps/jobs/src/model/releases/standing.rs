@@ -5,6 +5,9 @@ use crate::JobSnapshot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// Follows the backup's ID in the record of a volume that was rolled forward.
+pub const ROLLED_FORWARD: &str = "+wal";
+
 /// How an application's newest release stands.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct ReleaseStanding {
@@ -42,8 +45,9 @@ impl ReleaseStandings {
         self.0.insert(application.to_owned(), standing);
     }
 
-    pub fn has_active(&self) -> bool {
-        self.0.values().any(|standing| standing.is_active)
+    /// Returns the applications whose newest release has ended since `earlier`.
+    pub fn ended_since(&self, earlier: &ReleaseStandings) -> Vec<String> {
+        self.run_since(earlier).into_keys().filter(|name| !self.0[name].is_active).collect()
     }
 
     /// Returns the numbers of the releases that have run at any moment since `earlier`, by application.
@@ -65,6 +69,15 @@ mod tests {
     fn shop(run: u64, state: RunState) -> ReleaseStandings {
         let standing = ReleaseStanding { run, number: 1, state, is_active: state.is_active() };
         ReleaseStandings([("shop".to_owned(), standing)].into())
+    }
+
+    #[test]
+    fn stuck_release_hides_no_other() {
+        let mut now = shop(1, RunState::Running);
+        now.0.insert("blog".into(), shop(2, RunState::Succeeded).0["shop"].clone());
+
+        assert_eq!(now.ended_since(&ReleaseStandings::default()), ["blog"]);
+        assert!(now.ended_since(&now).is_empty());
     }
 
     #[test]

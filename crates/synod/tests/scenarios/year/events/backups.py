@@ -31,9 +31,7 @@ def restore(world: World, name: str) -> None:
     application = world.applications[name]
     began, ended = last_backup(world)
     newer = {entry for entry in application.ledger.entries if entry.store == application.store and entry.sent > ended}
-    # A release since then has caused a backup of its own.
-    wanted = [one["id"] for one in world.cluster.query("backup list") if not one["id"].endswith("-e")][-1]
-    world.cluster.must(f"synod volume restore {application.volume} --replace --backup {wanted}")
+    world.cluster.must(f"synod volume restore {application.volume} --replace")
     application.ledger.accept_loss(application.store.services[0], began)
     visitors_are_served(world)
     nothing_is_lost(world)
