@@ -446,7 +446,9 @@ configs:
           for _ in range(10):
               if sql("SELECT pg_current_wal_flush_lsn() - '0/0'")[0] >= lsn:
                   with open(DATA / "pg_wal" / name, "rb") as segment:
-                      return lsn, segment.read(lsn % size).ljust(size, b"\0")
+                      content = segment.read(lsn % size)
+                  # A segment is renamed before it is recycled.
+                  return (lsn, content.ljust(size, b"\0")) if os.path.exists(segment.name) else None
               time.sleep(0.5)
           return None
 
@@ -498,8 +500,12 @@ configs:
           def extend(self, anchor: dict[str, int]) -> bool:
               """Archives the WAL since the last report without ending its segment, which would send 16 MB to each standby."""
               import gzip, hashlib
-              now, snapshot = sql("SELECT now(), pg_current_snapshot()::text")
+              now, snapshot, name = sql("SELECT now(), pg_current_snapshot()::text, pg_walfile_name(pg_current_wal_lsn())")
               time_ms = int(now.timestamp() * 1000)
+              # Another primary may have come and gone since the last step, and has then replaced the anchor.
+              if int(name[:8], 16) != anchor["timeline"]:
+                  self.snapshot = None
+                  return False
               if time_ms - anchor["time_ms"] >= SEGMENT_INTERVALS * INTERVAL * 1000:
                   return False
 

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{IsADirectory, NotADirectory, NotFound};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 use synod_client::{Client, Error};
 use synod_jobs::model::state::keys;
@@ -87,20 +88,11 @@ pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid
     Ok(shims)
 }
 
-/// Returns whether a long pause of these volumes' tasks is better than a backup without their files. A
-/// primary would lose its role, and a database with a dump is saved anyway.
-pub(crate) fn may_pause_long(dir: &Path, volumes: &[VolumeId]) -> io::Result<bool> {
-    for (_, manifest) in manifests(dir)? {
-        let Ok(run) = manifest else { continue };
-        let mut keys = run.job.mounted_keys(run.task);
-
-        if keys.any(|key| volumes.iter().any(|id| id.key() == key))
-            && (run.job.primary_check().is_some() || run.job.automatic_dump().is_some())
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
+/// Returns the longest pause that all the runs of these shims permit, if each has said so.
+pub(crate) fn permitted_pause(dir: &Path, shims: &[Pid]) -> io::Result<Option<Duration>> {
+    let runs = manifests(dir)?.into_iter().filter_map(|(_, manifest)| manifest.ok());
+    let paused = runs.filter(|run| shims.iter().any(|pid| pid.as_raw_pid() == run.shim_pid));
+    Ok(paused.map(|run| run.job.permitted_pause()).min().flatten())
 }
 
 /// Counts the runs that may still write to a volume, with neither a grant nor a fence.

@@ -4,7 +4,8 @@
 //! **Invariants**
 //! - A received directory gets its final name only when it is complete and durable, and never that of
 //!   an existing one.
-//! - Tasks are paused only for work on the local disk, and for at most [`Exporter::pause_limit`].
+//! - Tasks are paused only for work on the local disk, and for at most [`synod_volume_archive::PAUSE_MAX`],
+//!   unless their services permit more.
 
 mod changes;
 mod connection;

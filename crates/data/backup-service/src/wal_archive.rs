@@ -60,6 +60,8 @@ fn invalid(reason: impl ToString) -> Refusal {
 }
 
 struct Gateway {
+    /// The series of each service, and the time of its latest mark after the last report to this node.
+    anchors: Mutex<BTreeMap<String, (String, Option<u64>)>>,
     config: Config,
     keyspace: Keyspace,
     /// Opened on first use, and again after an error.
@@ -80,6 +82,7 @@ pub fn route(router: &mut Router, config: Config, keyspace: &Keyspace) {
         quota: quota::Quota::new(config.archive_bytes),
         config,
         keyspace: keyspace.clone(),
+        anchors: Mutex::default(),
         repository: Mutex::default(),
         turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
         application_turns: Mutex::default(),
@@ -152,6 +155,19 @@ impl Gateway {
         Some(audit.archives.get(service)?.open_loss()?.name.clone())
     }
 
+    fn set_anchor(&self, call: &Call, time_ms: Option<u64>) {
+        let mut anchors = self.anchors.lock().unwrap_or_else(PoisonError::into_inner);
+        anchors.insert(call.service.clone(), (call.series.clone(), time_ms));
+    }
+
+    /// Returns whether a tail continues what this process has last seen in the target. Storing a tail
+    /// reads nothing, so after a change of the target or the key it would promise moments without a base.
+    fn has_anchor(&self, call: &Call, tail: &Tail) -> bool {
+        let wanted = (call.series.clone(), Some(tail.anchor.time_ms));
+        let anchors = self.anchors.lock().unwrap_or_else(PoisonError::into_inner);
+        anchors.get(&call.service) == Some(&wanted) && self.lost_base(&call.service).is_none()
+    }
+
     /// An error of the target may show its address and account, so only the log has it.
     fn refusal(&self, service: &str, error: BackupError) -> Refusal {
         match error {
@@ -211,11 +227,12 @@ impl Gateway {
                 }
                 match &call.operation {
                     Operation::Report(mark) => {
-                        report(series, *mark, gateway.lost_base(&call.service), turn)
+                        let done = report(series, *mark, gateway.lost_base(&call.service), turn);
+                        gateway.set_anchor(&call, done.as_ref().ok().and_then(|(_, ms)| *ms));
+                        done
                     }
-                    // Its anchor may be gone, and only a report leads to a new base backup.
-                    Operation::Extend(_) if gateway.lost_base(&call.service).is_some() => {
-                        Err(BackupError::Unsupported("the archive has lost files".into()))
+                    Operation::Extend(tail) if !gateway.has_anchor(&call, tail) => {
+                        Err(BackupError::Unsupported("a report must come first".into()))
                     }
                     Operation::Extend(tail) => extend(&series, tail, content),
                     _ => Ok((call.run(&series, content, turn)?, None)),

@@ -69,10 +69,10 @@ fn distance(start: u32, ChunkId([a, b, c, d, ..]): ChunkId) -> u32 {
 }
 
 /// Returns the distance of the last pack that this backup authenticates.
-fn check_reach(start: u32, packs: &[ChunkId]) -> u32 {
+fn check_reach(start: u32, packs: &[ChunkId], rounds: usize) -> u32 {
     let mut distances = Vec::from_iter(packs.iter().map(|id| distance(start, *id)));
     distances.sort_unstable();
-    let count = packs.len().div_ceil(CHECK_ROUNDS).max(CHECKED_PACKS_MIN);
+    let count = packs.len().div_ceil(rounds).max(CHECKED_PACKS_MIN);
     distances.get(count - 1).copied().unwrap_or(u32::MAX)
 }
 
@@ -128,11 +128,13 @@ impl PackedWriter {
     }
 
     /// Begins a copy that needs only the blocks that an earlier one lacks. Fails if that one is damaged.
-    pub fn since(repository: &Repository, earlier: &Dump) -> Result<PackedWriter> {
+    /// Of a spare copy, which no restore takes unasked, only the fewest packs are downloaded.
+    pub fn since(repository: &Repository, earlier: &Dump, is_spare: bool) -> Result<PackedWriter> {
         let mut writer = PackedWriter::new(repository);
         let Some(packed) = &earlier.packed else { return Ok(writer) };
         let (catalog, packs) = open(repository, earlier, packed)?;
-        let reach = check_reach(packed.next_check, packs);
+        let rounds = if is_spare { usize::MAX } else { CHECK_ROUNDS };
+        let reach = check_reach(packed.next_check, packs, rounds);
         let listed = list_lengths(repository, packs)?;
         let check = |id: &ChunkId| {
             let is_checked = distance(packed.next_check, *id) <= reach;
@@ -205,7 +207,7 @@ mod tests {
         let packs = Vec::from_iter((0..900).map(random));
         let (mut unchecked, mut start) = (packs.clone(), u32::MAX / 3);
         for left in (0..CHECK_ROUNDS).rev() {
-            let reach = check_reach(start, &packs);
+            let reach = check_reach(start, &packs, CHECK_ROUNDS);
             unchecked.retain(|id| distance(start, *id) > reach);
             assert_eq!(unchecked.len(), left * 30);
             start = start.wrapping_add(reach).wrapping_add(1);

@@ -19,6 +19,8 @@ use synod_s3_client::time::DAY_MS;
 const UNVERSIONED: &str = "null";
 /// How long before a backup the same attack may have deleted an archive.
 const ATTACK_MS_MAX: u64 = 3_600_000;
+/// How long before the latest mark of any database a tail may be the last of its own.
+const RECENT_TAIL_MS: u64 = 600_000;
 
 /// The result of [`Repair::run`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -184,6 +186,16 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
         });
         needed.extend(later_wal.map(|(name, _)| name.clone()));
         needed.push(MARKER.into());
+
+        // The last hour's WAL is only in tails, which expire at least an hour before the latest mark.
+        let marks = archived.clone().filter(|(name, _)| name.contains("/marks.json"));
+        let writes = marks.flat_map(|(_, all)| all).filter(|one| one.length.is_some());
+        let marked_ms = writes.map(|one| one.time_ms).max().unwrap_or(u64::MAX);
+        let tails = archived.clone().filter(|(name, all)| {
+            name.contains("/tails/")
+                && all.iter().all(|one| one.time_ms >= marked_ms.saturating_sub(RECENT_TAIL_MS))
+        });
+        needed.extend(tails.map(|(name, _)| name.clone()));
 
         // A series expires with its list of base backups, but only a week after its last write.
         let lists = archived.filter(|(name, _)| {

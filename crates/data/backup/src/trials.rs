@@ -11,7 +11,7 @@ pub const TRIALS_KEY: &str = "synod/backup/trials";
 pub const TRIAL_LOCK_KEY: &str = "synod/backup/trial-lock";
 /// The kind of the trials that replay a database's WAL archive.
 pub const WAL_KIND: &str = "wal";
-/// The size from which a copy may [rest](VolumeTrials::may_rest), and for how long: every fourth weekly
+/// The size from which a copy may [rest](Trials::may_rest), and for how long: every fourth weekly
 /// trial takes it.
 const RESTING_BYTES_MIN: u64 = 4 << 30;
 const REST_MS: u64 = 27 * synod_s3_client::time::DAY_MS;
@@ -114,19 +114,6 @@ impl Sample {
     }
 }
 
-impl VolumeTrials {
-    /// Returns whether the schedule may skip a copy, because most of it has recently worked.
-    pub fn may_rest(&self, copy: &Sample, now_ms: u64) -> bool {
-        let Some(tried) = &self.sample else { return false };
-        let is_recent = now_ms.checked_sub(self.last.began_ms).is_some_and(|age| age < REST_MS);
-
-        is_recent
-            && self.last.outcome.has_worked()
-            && tried.specs == copy.specs
-            && tried.chunks.intersection(&copy.chunks).count() > SAMPLED_CHUNKS / 2
-    }
-}
-
 /// The trials of a cluster's volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -171,6 +158,21 @@ impl Trials {
         self.volumes.retain(|old| (&old.volume, &old.kind) != (&new.volume, &new.kind));
         self.volumes.push(new);
         self.volumes.sort_by(|a, b| (&a.volume, &a.kind).cmp(&(&b.volume, &b.kind)));
+    }
+
+    /// Returns whether the schedule may skip a large copy that has worked with the same services: because
+    /// little has changed in a short time, or because the replays of an archive try the same data.
+    pub fn may_rest(&self, volume: &str, kind: &str, copy: &Sample, now_ms: u64) -> bool {
+        let working =
+            |kind: &str| self.find(volume, kind).filter(|it| it.last.outcome.has_worked());
+        let Some(VolumeTrials { last, sample: Some(tried), .. }) = working(kind) else {
+            return false;
+        };
+
+        let is_recent = now_ms.checked_sub(last.began_ms).is_some_and(|age| age < REST_MS);
+        let is_similar = tried.chunks.intersection(&copy.chunks).count() > SAMPLED_CHUNKS / 2;
+        let is_replayed = kind == "files" && working(WAL_KIND).is_some();
+        tried.specs == copy.specs && (is_replayed || is_recent && is_similar)
     }
 
     pub fn problems(&self) -> impl Iterator<Item = &VolumeTrials> {
@@ -223,7 +225,26 @@ mod tests {
                 ..VolumeTrials::default()
             };
             let copy = sample(first, RESTING_BYTES_MIN, specs).unwrap();
-            assert_eq!(earlier.may_rest(&copy, now_ms), rests, "{case}");
+            let trials = Trials { volumes: vec![earlier], ..Trials::default() };
+            assert_eq!(trials.may_rest("", "", &copy, now_ms), rests, "{case}");
+        }
+    }
+
+    #[test]
+    fn files_rest_while_their_archive_replays() {
+        let copy = Sample { specs: 1, chunks: BTreeSet::new() };
+        let tried = |kind: &str, outcome| VolumeTrials {
+            kind: kind.into(),
+            last: Trial { outcome, ..Trial::default() },
+            sample: Some(copy.clone()),
+            ..VolumeTrials::default()
+        };
+
+        for (replay, rests) in [(Outcome::Passed, true), (Outcome::Failed, false)] {
+            let volumes = vec![tried("files", Outcome::Partial), tried(WAL_KIND, replay)];
+            let trials = Trials { volumes, ..Trials::default() };
+            assert_eq!(trials.may_rest("", "files", &copy, REST_MS), rests);
+            assert!(!trials.may_rest("", WAL_KIND, &copy, REST_MS));
         }
     }
 

@@ -44,7 +44,7 @@ pub struct Request<'a> {
     /// Empty for all.
     pub volumes: &'a [String],
     pub only_problems: bool,
-    /// The schedule skips the copies that [may rest](VolumeTrials::may_rest).
+    /// The schedule skips the copies that [may rest](Trials::may_rest).
     pub is_scheduled: bool,
 }
 
@@ -252,7 +252,7 @@ impl Request<'_> {
             }
             if self.is_scheduled && plan.may_rest(&trials, now_ms()) {
                 context.note(&printable(&format!(
-                    "skipping the {} of volume {}, which is large, and has changed little since it last worked",
+                    "skipping the {} of volume {}, which is large, and whose data has worked in a recent trial",
                     plan.kind(),
                     plan.labels.join(", ")
                 )));

@@ -374,8 +374,13 @@ impl VolumeSaver<'_> {
     /// Copies what has changed since an earlier copy, or everything if that copy is damaged.
     fn copy_files(&mut self, target: &DumpTarget, node: &str, ids: &[VolumeId]) -> Stored {
         let repository = self.repository;
+        let database = target.volumes.keys().find_map(|name| self.view.database_with(name));
+        let primary = database.and_then(|job| self.view.sole_primary(job));
+        let is_standby = primary.is_some_and(|(instance, _)| instance != target.instance);
+
         let earlier = self.earlier.find(repository, target);
-        let incremental = earlier.map(|earlier| PackedWriter::since(repository, earlier));
+        let incremental =
+            earlier.map(|earlier| PackedWriter::since(repository, earlier, is_standby));
         let mut copy = |writer: PackedWriter| {
             let request = (VolumeOperation::Snapshot, ids.to_vec());
             let started = RemoteCommand::open(false, |frames| {

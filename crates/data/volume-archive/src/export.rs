@@ -323,13 +323,6 @@ impl Exporter {
         Ok(())
     }
 
-    /// Returns a limit for the last pass that leaves time to read the files that are still changing.
-    pub fn pause_limit(&self) -> Duration {
-        let inodes = self.volumes.iter().flat_map(|volume| volume.tree.inodes.values());
-        let busy = inodes.filter(|inode| inode.changed_ns.is_none());
-        crate::pause::limit_for(busy.map(|inode| inode.length).fold(0, u64::saturating_add))
-    }
-
     /// Returns the work of the latest pass, even if that has failed.
     pub fn effort(&self) -> &Effort {
         &self.effort

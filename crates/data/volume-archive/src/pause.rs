@@ -3,22 +3,14 @@
 use crate::export::Effort;
 use std::time::Duration;
 
-/// The longest time for which a copy pauses a volume's writers, unless they have large, busy files.
+/// The longest time for which a copy pauses a volume's writers, unless they permit more.
 pub const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Without clones, such files must be read in the pause. A slow disk's time for that is added, up to a limit.
-const SLOW_BYTES_PER_S: u64 = 100 << 20;
-const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A longer pause gets a warning, so a volume can still grow fivefold before its copy fails.
 const PAUSE_WARNING: Duration = Duration::from_secs(2);
 /// Visiting an entry takes about as long as reading this many bytes.
 const BYTES_PER_ENTRY: u64 = 16 << 10;
 /// Less work than reading this many bytes does not explain a long pause.
 const NOTABLE_BYTES: u64 = 64 << 20;
-
-/// Returns the limit of a pause in which files of this size may have to be read.
-pub(crate) fn limit_for(busy_bytes: u64) -> Duration {
-    (PAUSE_MAX + Duration::from_secs(busy_bytes / SLOW_BYTES_PER_S)).min(LONG_PAUSE_MAX)
-}
 
 impl Effort {
     /// Says why a last pass was slow, and what would shorten it.
@@ -48,7 +40,8 @@ impl Effort {
 
     /// Returns a warning if the pause for this last pass was near the limit.
     pub fn warning(&self, pause: Duration, limit: Duration) -> Option<String> {
-        (pause > PAUSE_WARNING).then(|| {
+        // The part that a service has asked for is no news, until half of it is used.
+        (pause > PAUSE_WARNING + limit.saturating_sub(PAUSE_MAX) / 2).then(|| {
             format!(
                 "its programs were paused for {:.1} s, and its backup will fail at {} s. {}",
                 pause.as_secs_f64(),
@@ -62,13 +55,6 @@ impl Effort {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn limit_grows_with_the_busy_files() {
-        assert_eq!(limit_for(1 << 20), PAUSE_MAX);
-        assert_eq!(limit_for(10 << 30).as_secs(), 112);
-        assert_eq!(limit_for(u64::MAX), LONG_PAUSE_MAX);
-    }
 
     #[test]
     fn long_pause_gets_the_remedy_for_its_cause() {

@@ -1,7 +1,7 @@
 //! Copies volumes as they were at one moment, for which their tasks are paused.
 
 use super::{CLAIM_STEP, SHORT_PASS, Transfer, WithinReserve, inspect};
-use crate::adopt::{may_pause_long, shims_with};
+use crate::adopt::{permitted_pause, shims_with};
 use crate::volumes::DATA_DIR;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -93,11 +93,17 @@ impl Transfer {
         exporter: &mut Exporter,
         spool: &mut dyn Write,
     ) -> io::Result<PauseReport> {
-        let is_patient = !self.is_for_standby && may_pause_long(&self.jobs_dir, &self.volumes)?;
-        let limit = if is_patient { exporter.pause_limit() } else { PAUSE_MAX };
-
         let (_turn, at_ms) = (self.lock_pauses()?, synod_jobs::now_ms());
         let (shims, started) = (shims_with(&self.jobs_dir, &self.volumes)?, Instant::now());
+        let permitted = permitted_pause(&self.jobs_dir, &shims)?.filter(|_| !self.is_for_standby);
+        let limit = permitted.unwrap_or_default().max(PAUSE_MAX);
+        let remedy = match self.is_for_standby {
+            true => "",
+            false => {
+                ". A service without a primary can permit a longer pause (SYNOD_BACKUP_PAUSE_S)"
+            }
+        };
+
         let (deadline, mut effort) = (started + PAUSE_MAX, Effort::default());
         let copied = Pause::new(&shims, deadline).and_then(|pause| {
             let (pass, has_ring) = inspect(&shims)?;
@@ -125,7 +131,7 @@ impl Transfer {
         }
         copied.map_err(|e| match e.kind() {
             ErrorKind::TimedOut => io::Error::other(format!(
-                "too much of it changes to be copied within a pause of {} s. {}",
+                "too much of it changes to be copied within a pause of {} s. {}{remedy}",
                 limit.min(took).as_secs(),
                 effort.advice()
             )),

@@ -14,14 +14,12 @@ use serde::Deserialize;
 const TAILS: &str = "tails";
 /// How long after its anchor a tail is kept in any case, for those who have just read the marks.
 const RETENTION_MS: u64 = 2 * 3_600_000;
-/// The most damaged tails that a reader passes over.
-const ATTEMPTS_MAX: usize = 100;
 const CHECKSUM_DIGITS: usize = 40;
 
 /// A line of JSON, followed by the segment.
 #[derive(Deserialize, PartialEq, Eq, Debug)]
 pub struct Tail {
-    anchor: Mark,
+    pub anchor: Mark,
     pub mark: Mark,
     /// The segment's SHA-1, which pgBackRest expects in its name.
     pub(super) checksum: String,
@@ -72,7 +70,7 @@ impl Series {
     pub(super) fn tail_after(&self, anchor: Mark) -> Result<Option<Tail>> {
         let dir = format!("{TAILS}/{}", anchor.time_ms);
 
-        for time_ms in self.times(&dir)?.into_iter().rev().take(ATTEMPTS_MAX) {
+        for time_ms in self.times(&dir)?.into_iter().rev() {
             let message = match self.read_whole(&format!("{dir}/{time_ms}")) {
                 Err(BackupError::Damaged { .. } | BackupError::Unsupported(_)) => continue,
                 message => message?.unwrap_or_default(),

@@ -206,8 +206,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpRes
                 format!("  warning: {lack}. A replay past that time has its migrations, but not its code")
             }));
         }
-        plan.warn_of_shrinkage(&copy);
-        plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
+        plan.warn_about(&copy);
         Work::Switch(switch, replay.map(Box::new))
     };
     plan.databases.push(DatabaseRestore { job: job.clone(), copy, work, result: None });

@@ -172,10 +172,11 @@ impl<'a> Plan<'a> {
         self.recovery.includes(key) && !self.settled.contains(key)
     }
 
-    pub(super) fn warn_of_shrinkage(&mut self, copy: &VolumeCopy<'_>) {
+    pub(super) fn warn_about(&mut self, copy: &VolumeCopy<'_>) {
         let shrinkages = self.recovery.history.shrinkages();
         let warnings = shrinkages.iter().filter(|shrinkage| shrinkage.concerns(copy));
         self.lines.extend(warnings.map(|shrinkage| format!("  warning: {shrinkage}")));
+        self.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
     }
 
     /// Returns the backup whose copy a volume gets.
@@ -300,7 +301,7 @@ impl<'a> Plan<'a> {
                 format!("{label}: load {source}{}", effects.collect::<String>())
             }
         });
-        self.warn_of_shrinkage(&copy);
+        self.warn_about(&copy);
         let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
         for mount in
             mounts.filter(|mount| mount.content().is_some() && copy.volumes.database.is_none())

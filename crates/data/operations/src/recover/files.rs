@@ -116,8 +116,7 @@ fn add<'a>(
         "volume {label}: restore {}{effect}",
         describe_copy(plan.recovery.history, &copy)
     ));
-    plan.warn_of_shrinkage(&copy);
-    plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
+    plan.warn_about(&copy);
     // The files of a volume that no service used were all the data there was.
     let is_current = copy.volumes.service.is_empty() || copy.volumes.flushed.contains(&job.name);
     if !is_current && job.volumes.iter().any(|m| m.name == key.0 && job.keeps_in_memory(m)) {

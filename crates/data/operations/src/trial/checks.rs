@@ -164,6 +164,9 @@ impl Examination<'_> {
                 self.pass(LOAD);
                 if let Some(before) = before {
                     self.check_content(before, began)?;
+                } else if let Some(gap) = self.subject.database.and_then(|it| it.dump_gap(service))
+                {
+                    self.gap(gap);
                 }
             }
             Err((_, text)) if !is_ready || self.subject.blames_neighbour(&text) => {

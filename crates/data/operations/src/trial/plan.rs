@@ -248,19 +248,17 @@ impl<'a> Plan<'a> {
         self.archive.is_some() || self.copy.volumes.is_files
     }
 
-    /// An archive has no sample, because each week's full base backup is new.
+    /// An archive has the sample of its database's copy, which shows how much of the data is new.
     pub fn sample(&self) -> Option<Sample> {
         let specs = Vec::from_iter(self.subjects.iter().map(|subject| subject.service));
         let specs = synod_base::crc32c(serde_json::json!(specs).to_string().as_bytes());
-        Sample::of(self.copy.dump, specs).filter(|_| self.archive.is_none())
+        Sample::of(self.copy.dump, specs)
     }
 
     pub fn may_rest(&self, trials: &Trials, now_ms: u64) -> bool {
         let Some(sample) = self.sample() else { return false };
 
-        self.labels.iter().all(|label| {
-            trials.find(label, self.kind()).is_some_and(|earlier| earlier.may_rest(&sample, now_ms))
-        })
+        self.labels.iter().all(|label| trials.may_rest(label, self.kind(), &sample, now_ms))
     }
 
     fn new(copy: VolumeCopy<'a>, saved: &'a JobSnapshot, id: u64) -> Plan<'a> {

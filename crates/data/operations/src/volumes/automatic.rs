@@ -89,6 +89,7 @@ impl VolumeSaver<'_> {
         };
         let is_proven = matches!(probed, Some(Ok(_)));
         let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
+            (true, _) if database.dump_gap(job).is_some() => DumpRank::Supplement,
             (true, true) => DumpRank::Preferred,
             (true, false) => DumpRank::Substitute,
             (false, _) if planned.is_recognised => DumpRank::Supplement,
@@ -210,7 +211,7 @@ fn automatic_entry(
         data: dump.map_or_else(|error| VolumeData::Failed(error.to_string()), VolumeData::Dump),
         is_files: false,
         database: Some(database.name().into()),
-        remark: None,
+        remark: database.dump_gap(job).map(String::from),
         is_primary: false,
         flushed: Vec::new(),
     }
@@ -223,7 +224,7 @@ enum DumpRank {
     Preferred,
     /// It has the same data.
     Substitute,
-    /// The files may also have the data of other programs.
+    /// The files may also have the data of other programs, or other databases.
     Supplement,
 }
 

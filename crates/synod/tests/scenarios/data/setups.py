@@ -47,7 +47,10 @@ def test() -> None:
     sql("CREATE EXTENSION pg_cron; SELECT cron.schedule('0 3 1 1 *', 'VACUUM'); CREATE TABLE notes AS SELECT 7 AS id")
     maria("CREATE TABLE notes AS SELECT 7 AS id")
 
-    [sidecar] = back_up()["shop-sidecar_var_lib_postgresql_data"]
+    copies = back_up()
+    assert "only its user's database" in copies["maria"][1]["remark"], copies
+
+    [sidecar] = copies["shop-sidecar_var_lib_postgresql_data"]
     assert sidecar["kind"] == "files" and not sidecar.get("remark"), sidecar
 
     sql("DROP TABLE notes; DELETE FROM cron.job")

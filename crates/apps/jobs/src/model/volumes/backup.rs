@@ -6,11 +6,16 @@ use crate::{
     VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use synod_base::is_planted;
 
 /// The variable in a job's environment that lists the volumes whose files are not backed up, by name
 /// or by mount path.
 const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
+/// The variable with the seconds for which a copy of its volumes may pause a job.
+const PAUSE_VARIABLE: &str = "SYNOD_BACKUP_PAUSE_S";
+/// The copies of all other applications wait meanwhile.
+const PAUSE_SECONDS_MAX: u64 = 600;
 const UNLOADED: &str = "its dump from an earlier backup has not been loaded";
 
 /// The volumes of one instance, and how a backup treats them.
@@ -57,6 +62,12 @@ pub struct AutomaticDump {
 }
 
 impl Job {
+    /// Returns the pause to which the job's owner has agreed. A primary would lose its role in it.
+    pub fn permitted_pause(&self) -> Option<Duration> {
+        let seconds: u64 = self.command_in(PAUSE_VARIABLE)?.parse().ok()?;
+        self.primary_check().is_none().then(|| Duration::from_secs(seconds.min(PAUSE_SECONDS_MAX)))
+    }
+
     pub(crate) fn excludes_from_backups(&self, volume: &str) -> bool {
         let listed = self.env.get(EXCLUDE_VARIABLE).map_or("", String::as_str);
         let mut listed = listed.split(',').map(|entry| entry.trim().trim_end_matches('/'));

@@ -90,6 +90,13 @@ impl Database {
         }
     }
 
+    /// Says what the automatic dump of a job leaves out, if anything.
+    pub fn dump_gap(self, job: &Job) -> Option<&'static str> {
+        (self == Database::Mysql && job.lacks_root_password()).then_some(
+            "its dump has only its user's database, and no accounts, because root's password is random or hashed",
+        )
+    }
+
     /// Returns whether a job only dumps another's server. Its image may still declare the data directory
     /// as a volume. Any sign of a server counts against that, because a wrong guess would cost a dump.
     fn is_dumped_by(self, job: &Job) -> bool {
@@ -476,6 +483,18 @@ mod tests {
             job.env.insert(name.into(), "shop".into());
         }
         assert_eq!(job.automatic_dump(), Some(Database::Mysql));
+        assert!(Database::Mysql.dump_gap(&job).is_some());
+    }
+
+    #[test]
+    fn long_pause_needs_the_consent_of_its_service() {
+        let mut job = service("app", "/data", &[]);
+        assert_eq!(job.permitted_pause(), None);
+
+        for (value, seconds) in [("120", Some(120)), ("86400", Some(600)), ("long", None)] {
+            job.env.insert("SYNOD_BACKUP_PAUSE_S".into(), value.into());
+            assert_eq!(job.permitted_pause().map(|pause| pause.as_secs()), seconds, "{value}");
+        }
     }
 
     #[test]
