@@ -405,7 +405,7 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     let repository = source.location.open()?;
     let context = &host::without_cluster(source.output);
     let (with_archives, mut in_archives) = (!matches!(selection, Selection::Backup(_)), Vec::new());
-    let (backup, mut damage) = match repository.select(selection) {
+    let (backup, mut damage) = match repository.select_whole(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));
             report_left_out(context, &manifest);
