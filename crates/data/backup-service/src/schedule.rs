@@ -177,6 +177,13 @@ fn last_output(operation: &Operation) -> String {
     String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..]).into_owned()
 }
 
+/// Returns whether a run began soon after both the node's start and another backup. Either alone can
+/// recur forever: a node may keep crashing, and a run may record a backup before it fails.
+fn follows_setup(began_ms: u64, started_ms: u64, backed_up_ms: Option<u64>) -> bool {
+    let is_recent = |at_ms: u64| began_ms.checked_sub(at_ms).is_some_and(|age| age < SETUP_MS);
+    is_recent(started_ms) && backed_up_ms.is_some_and(is_recent)
+}
+
 #[derive(Clone)]
 struct Scheduler {
     lane: Lane,
@@ -402,8 +409,8 @@ impl Scheduler {
         let last = read_record::<synod_backup::status::LastBackup>(handle, LAST_BACKUP_KEY);
         let ended_ms = last.map(|last| last.began_ms.saturating_add(last.took_ms));
 
-        ended_ms.is_some_and(|ended_ms| at_ms.abs_diff(ended_ms) < SETUP_MS)
-            && matches!(read_key(handle, RUNS_KEY), Ok(None))
+        matches!(read_key(handle, RUNS_KEY), Ok(None))
+            && follows_setup(at_ms, self.started_ms, ended_ms)
     }
 
     async fn remove_verify_dir(&self) {
@@ -473,5 +480,21 @@ mod tests {
         let mut runs = Runs::from([(Step::Create.name().into(), run)]);
         correct_future_times(&mut runs, HOUR_MS);
         assert_eq!(due_ms(Step::Create, &runs, &config()), Some(3 * HOUR_MS));
+    }
+
+    #[test]
+    fn setup_excuses_no_lasting_failure() {
+        let recently = HOUR_MS - 5_000;
+        let long_ago = HOUR_MS - SETUP_MS;
+
+        for (case, started_ms, backed_up_ms, is_excused) in [
+            ("the setup", recently, Some(recently), true),
+            ("there is no backup", recently, None, false),
+            ("the node keeps restarting", recently, Some(long_ago), false),
+            ("others keep making backups", long_ago, Some(recently), false),
+            ("the failed run has recorded a backup", recently, Some(HOUR_MS + 1), false),
+        ] {
+            assert_eq!(follows_setup(HOUR_MS, started_ms, backed_up_ms), is_excused, "{case}");
+        }
     }
 }

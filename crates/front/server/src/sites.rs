@@ -1,6 +1,6 @@
 //! Reads the routes and the balancers' probes from this node's replica, for the diagnosis.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_diagnose::{
@@ -27,6 +27,8 @@ const BALANCER_USER: &str = "balancer:";
 #[derive(Default)]
 struct Reader {
     had_public: bool,
+    /// By service: the start of the only healthy period that excuses a failed probe.
+    first_healthy_ms: BTreeMap<String, u64>,
     read_at: Option<Instant>,
     signals: Option<SiteSignals>,
 }
@@ -48,15 +50,8 @@ fn is_stopped(handle: &MemberHandle, service: &str) -> bool {
     job(handle, service).is_some_and(|record| record.stopped || record.job.count == 0)
 }
 
-/// Returns whether a new service became healthy so recently that a failed probe may be from before that.
-fn has_just_come_up(handle: &MemberHandle, service: &str) -> bool {
-    let is_new = job(handle, service).is_some_and(|record| {
-        record.rollout.version == 1 && now_ms().abs_diff(record.submitted_ms) < HEALTHY_DEADLINE_MS
-    });
-    let healthy_ms = get(handle, keys::task(service, 0))
-        .and_then(|stored| synod_facts::if_readable::<TaskRecord>(&stored.value)?.healthy_ms);
-
-    is_new && healthy_ms.is_some_and(|since_ms| now_ms().abs_diff(since_ms) < PROBE_LAG_MS)
+fn first_task(handle: &MemberHandle, service: &str) -> Option<TaskRecord> {
+    synod_facts::if_readable(&get(handle, keys::task(service, 0))?.value)
 }
 
 fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
@@ -81,6 +76,19 @@ fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
 }
 
 impl Reader {
+    /// Returns whether a new service became healthy so recently that a failed probe may be from before that.
+    fn has_just_come_up(&mut self, record: &JobRecord, task: &TaskRecord, now_ms: u64) -> bool {
+        let Some(healthy_ms) = task.healthy_ms else { return false };
+        let is_new = record.rollout.version == 1
+            && now_ms.abs_diff(record.submitted_ms) < HEALTHY_DEADLINE_MS;
+
+        // A service that keeps crashing, or whose checks flap, has always just become healthy.
+        let first_ms = *self.first_healthy_ms.entry(record.job.name.clone()).or_insert(healthy_ms);
+        let is_first = task.backoff.is_none() && healthy_ms == first_ms;
+
+        is_new && is_first && now_ms.abs_diff(healthy_ms) < PROBE_LAG_MS
+    }
+
     /// Returns the new signals, or `None` if the replica cannot be read.
     fn read(&mut self, handle: &MemberHandle) -> Option<Option<SiteSignals>> {
         let parse =
@@ -90,13 +98,18 @@ impl Reader {
         // A follower keeps watch too, because it may lead when the balancers are gone.
         self.had_public |= reports.iter().any(|one| one.is_public);
         let routes = if handle.is_leader() { routes(handle)? } else { Vec::new() };
+        self.first_healthy_ms.retain(|name, _| routes.iter().any(|route| route.service == *name));
         if routes.is_empty() {
             return Some(None);
         }
 
         for PublicRoute { route, service, .. } in &routes {
             for report in &mut reports {
-                if report.failures.contains_key(route) && has_just_come_up(handle, service) {
+                if report.failures.contains_key(route)
+                    && let Some(record) = job(handle, service)
+                    && let Some(task) = first_task(handle, service)
+                    && self.has_just_come_up(&record, &task, now_ms())
+                {
                     // The route is neither failing nor healthy until this balancer's next result.
                     report.failures.remove(route);
                     report.is_ready = false;
@@ -133,4 +146,45 @@ pub(crate) fn watch(handle: MemberHandle) -> Arc<dyn Fn() -> Option<SiteSignals>
         }
         reader.signals.clone()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::{RestartBackoff, TaskState};
+
+    fn service(version: u64) -> JobRecord {
+        let mut record = JobRecord::default();
+        record.rollout.version = version;
+        record
+    }
+
+    fn task(healthy_ms: Option<u64>) -> TaskRecord {
+        TaskRecord { healthy_ms, ..TaskRecord::transition(None, TaskState::Waiting) }
+    }
+
+    #[test]
+    fn only_the_first_seconds_of_a_new_service_excuse_a_failed_probe() {
+        let restarted = TaskRecord { backoff: Some(RestartBackoff::default()), ..task(Some(0)) };
+
+        for (case, version, task, now_ms, is_excused) in [
+            ("just healthy", 1, task(Some(0)), 1, true),
+            ("still failing", 1, task(Some(0)), PROBE_LAG_MS, false),
+            ("never healthy", 1, task(None), 1, false),
+            ("a crash loop", 1, restarted, 1, false),
+            ("an update", 2, task(Some(0)), 1, false),
+            ("an old service", 1, task(Some(HEALTHY_DEADLINE_MS)), HEALTHY_DEADLINE_MS, false),
+        ] {
+            let found = Reader::default().has_just_come_up(&service(version), &task, now_ms);
+            assert_eq!(found, is_excused, "{case}");
+        }
+    }
+
+    #[test]
+    fn flapping_service_is_excused_once() {
+        let mut reader = Reader::default();
+
+        assert!(reader.has_just_come_up(&service(1), &task(Some(1_000)), 2_000));
+        assert!(!reader.has_just_come_up(&service(1), &task(Some(5_000)), 6_000));
+    }
 }
