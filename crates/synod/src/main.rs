@@ -220,7 +220,7 @@ fn run_command() -> ExitCode {
 /// Prints a command's error with its hints, and returns the exit status.
 fn report_failure(error: &str) -> ExitCode {
     note(error);
-    access::hint_for(error).into_iter().for_each(note);
+    access::AccessFailure::in_message(error).map(access::hint_for).into_iter().for_each(note);
     ExitCode::FAILURE
 }
 

@@ -175,43 +175,64 @@ pub fn has_explicit_cluster() -> bool {
     has_explicit_endpoints() || EXPLICIT_TLS.get() == Some(&true)
 }
 
-/// Returns a hint for an error message that does not already suggest a fix.
-pub fn hint_for(failure: &str) -> Option<&'static str> {
-    let needs_tls =
-        failure.contains(synod_client::NO_GRPC) || failure.contains(synod_client::http::NO_HTTP);
-    let is_unanswered = failure.contains("no endpoint answers");
+/// A failure to reach or use the cluster, whose message suggests no fix.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AccessFailure {
+    NeedsTls,
+    /// The connection closed during a request.
+    Interrupted,
+    Anonymous,
+    Denied,
+    Unanswered,
+}
+
+impl AccessFailure {
+    /// Recognises a failure in a command's result, which is only a text.
+    pub fn in_message(failure: &str) -> Option<AccessFailure> {
+        if failure == "etcdserver: permission denied" {
+            return Some(AccessFailure::Denied);
+        }
+
+        let marks = [
+            (synod_client::NO_GRPC, AccessFailure::NeedsTls),
+            (synod_client::http::NO_HTTP, AccessFailure::NeedsTls),
+            (synod_client::WENT_AWAY, AccessFailure::Interrupted),
+            ("user name is empty", AccessFailure::Anonymous),
+            ("no endpoint answers", AccessFailure::Unanswered),
+        ];
+        marks.into_iter().find(|(mark, _)| failure.contains(*mark)).map(|(_, kind)| kind)
+    }
+}
+
+/// Returns what the user can do about a failure.
+pub fn hint_for(failure: AccessFailure) -> &'static str {
     if let Some(DefaultCluster::Unusable(advice)) = DEFAULT_CLUSTER.get()
-        && (needs_tls || is_unanswered)
+        && !matches!(failure, AccessFailure::Anonymous | AccessFailure::Denied)
     {
-        return Some(advice);
+        return advice;
     }
-    if needs_tls {
-        return Some(
-            "for TLS, pass the cluster file with --cluster-file, or the CA certificate with \
-             --cacert",
-        );
-    }
-    if failure.contains(synod_client::WENT_AWAY) {
-        return Some(
-            "the request may or may not have been applied: check whether it took effect, or retry",
-        );
-    }
-    if failure.contains("user name is empty") {
-        return Some("authentication is enabled: pass --user, or a client certificate with --cert");
-    }
-    if failure == "etcdserver: permission denied" {
-        return Some(
-            "use a user whose role has access to these keys, or grant that access (`synod role`)",
-        );
-    }
-    is_unanswered.then(|| {
-        if has_explicit_endpoints() || default_ca_file().is_some() {
+
+    match failure {
+        AccessFailure::NeedsTls => {
+            "for TLS, pass the cluster file with --cluster-file, or the CA certificate with --cacert"
+        }
+        AccessFailure::Interrupted => {
+            "the request may or may not have been applied: check whether it took effect, or retry"
+        }
+        AccessFailure::Anonymous => {
+            "authentication is enabled: pass --user, or a client certificate with --cert"
+        }
+        AccessFailure::Denied => {
+            "use a user whose role has access to these keys, or grant that access (`synod role`)"
+        }
+        AccessFailure::Unanswered if has_explicit_endpoints() || default_ca_file().is_some() => {
             "check that the nodes are running and reachable at these addresses"
-        } else {
+        }
+        AccessFailure::Unanswered => {
             "run `synod login`, set the cluster's address with --endpoints HOST:PORT or \
              SYNOD_ENDPOINTS, or start a local cluster with `synod up`"
         }
-    })
+    }
 }
 
 /// Returns the access settings from the command line. The default is no TLS and no user.
@@ -360,8 +381,12 @@ mod tests {
 
     #[test]
     fn unreachable_default_endpoint_suggests_the_endpoints_flag() {
-        let advice = hint_for("no endpoint answers (127.0.0.1:2379: refused)");
-        assert!(advice.is_some_and(|advice| advice.contains("--endpoints")));
-        assert_eq!(super::hint_for("there is no key"), None);
+        let of_client = synod_client::Error::Unavailable("refused".into()).to_string();
+        for message in [of_client, crate::connect::unreachable_message(&[])] {
+            assert_eq!(AccessFailure::in_message(&message), Some(AccessFailure::Unanswered));
+        }
+
+        assert!(hint_for(AccessFailure::Unanswered).contains("--endpoints"));
+        assert_eq!(AccessFailure::in_message("there is no key"), None);
     }
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
-use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_diagnose::{CERTIFICATES, CertificateRecord, CertificateRemedy};
 use synod_diagnose::{
     CellSignals, ClientErrors, ClientPattern, EXPOSED_PROXIES, LeaderChange, LockWait, PeerView,
     Signals,
@@ -261,10 +261,9 @@ fn exposed_proxies(handle: &MemberHandle) -> Vec<String> {
 }
 
 /// Describes the first certificates that are not being obtained or renewed, if this is the leader.
-/// The second list repeats those for which the CA has asked to wait.
-fn certificate_problems(handle: &MemberHandle) -> (Vec<String>, Vec<String>) {
+fn certificate_problems(handle: &MemberHandle) -> Vec<(String, CertificateRemedy)> {
     if !handle.is_leader() {
-        return Default::default();
+        return Vec::new();
     }
     let end = format!("{}0", CERTIFICATES.trim_end_matches('/'));
     let range = KeyRange { key: CERTIFICATES.into(), end: end.into() };
@@ -272,15 +271,11 @@ fn certificate_problems(handle: &MemberHandle) -> (Vec<String>, Vec<String>) {
     let (pairs, now) = (pairs.unwrap_or_default(), (unix_ms(SystemTime::now()) / 1_000) as i64);
     let reports = pairs.iter().filter_map(|kv| {
         let record: CertificateRecord = synod_facts::if_readable(&kv.value)?;
-        let report = record.report(&String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]), now)?;
-        Some((report.replace(char::is_control, " "), record.throttled_until.is_some()))
+        let host = String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]);
+        let report = record.report(&host, now)?;
+        Some((report.replace(char::is_control, " "), record.remedy(&host)))
     });
-    let (mut problems, mut throttled) = (Vec::new(), Vec::new());
-    for (report, is_throttled) in reports.take(PROXIES_MAX) {
-        throttled.extend(is_throttled.then(|| report.clone()));
-        problems.push(report);
-    }
-    (problems, throttled)
+    reports.take(PROXIES_MAX).collect()
 }
 
 /// Converts a client's request statistics to the signal type.
@@ -388,7 +383,13 @@ impl SignalSampler {
         let (futile, ..) = self.config.clients.ineffective().heaviest(TOP_REQUESTS);
         let slow_watchers = self.config.clients.load().stalled_clients();
         let (clock, up) = (SystemTime::now(), self.started.elapsed());
-        let (certificate_problems, throttled_certificates) = certificate_problems(handle);
+
+        let certificates = certificate_problems(handle);
+        let throttled =
+            certificates.iter().filter(|(_, remedy)| *remedy == CertificateRemedy::Wait);
+        let throttled_certificates = throttled.map(|(report, _)| report.clone()).collect();
+        let (certificate_problems, certificate_remedies) = certificates.into_iter().unzip();
+
         let mut signals = Signals {
             id: format_id(Some(handle.id())),
             files: synod_kv_runtime::machine::file_descriptors(),
@@ -448,6 +449,7 @@ impl SignalSampler {
             sites: (self.config.sites)(),
             certificate_problems,
             throttled_certificates,
+            certificate_remedies,
             deadlock: history.deadlock.clone(),
             previous_exit: self.previous_exit.get().cloned().unwrap_or_default(),
             exit_reason: self.exit_reason.get().cloned().unwrap_or_default(),

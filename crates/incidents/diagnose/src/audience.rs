@@ -444,6 +444,7 @@ mod tests {
         for (at_ms, is_visible) in [(9, false), (10, true)] {
             let change = ChangeEvent {
                 settings: Vec::new(),
+                is_new: None,
                 at_ms,
                 kind: ChangeKind::Deployment,
                 object: "web".into(),
@@ -591,6 +592,7 @@ mod tests {
     fn rollback_shows_its_reason_only_to_readers_of_the_job() {
         let change = ChangeEvent {
             settings: Vec::new(),
+            is_new: None,
             at_ms: 1,
             kind: ChangeKind::Rollback,
             object: "shop-web".into(),

@@ -1,9 +1,10 @@
 //! The state of the certificates that the balancers obtain by ACME, and the warnings about it.
 
 use crate::diagnosis::{Warning, reporting};
-use crate::signals::Node;
+use crate::signals::{Node, Signals};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use synod_facts::legacy;
 
 /// The key prefix of [`CertificateRecord`]s; the host name follows.
 pub const CERTIFICATES: &str = "synod/acme/host/";
@@ -18,6 +19,17 @@ const NEVER: i64 = i64::MAX;
 /// Such a certificate is reported for this long before it expires, or for the last third of its life.
 const OWN_NOTICE_S: i64 = 21 * DAY_S;
 const OWN_PROBLEM: &str = "it is your own, which Synod cannot renew";
+
+/// The way to get a certificate that is not being obtained or renewed.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum CertificateRemedy {
+    Wait,
+    Replace,
+    CheckDnsProvider,
+    #[serde(other)]
+    CheckHost,
+}
 
 /// A host that should have a certificate. Times are in Unix seconds. It holds no secret.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -171,6 +183,16 @@ impl CertificateRecord {
         }
     }
 
+    /// Returns the remedy for this host's [problem](Self::problem).
+    pub fn remedy(&self, host: &str) -> CertificateRemedy {
+        match self.throttled_until {
+            Some(_) => CertificateRemedy::Wait,
+            None if self.is_own() => CertificateRemedy::Replace,
+            None if host.starts_with("*.") => CertificateRemedy::CheckDnsProvider,
+            None => CertificateRemedy::CheckHost,
+        }
+    }
+
     /// Returns the sentence about this host for a node's signals, if it has a problem.
     pub fn report(&self, host: &str, now: i64) -> Option<String> {
         let problem = self.problem(now)?;
@@ -178,11 +200,21 @@ impl CertificateRecord {
     }
 }
 
+fn problems(signals: &Signals) -> impl Iterator<Item = (&String, CertificateRemedy)> {
+    signals.certificate_problems.iter().enumerate().map(move |(index, report)| {
+        let remedy = match signals.certificate_remedies.get(index) {
+            Some(remedy) => *remedy,
+            None if signals.throttled_certificates.contains(report) => CertificateRemedy::Wait,
+            None if legacy::is_own_certificate(report) => CertificateRemedy::Replace,
+            None if legacy::is_wildcard_certificate(report) => CertificateRemedy::CheckDnsProvider,
+            None => CertificateRemedy::CheckHost,
+        };
+        (report, remedy)
+    })
+}
+
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let reports: BTreeSet<&String> =
-        reporting(nodes).flat_map(|(_, signals)| &signals.certificate_problems).collect();
-    let throttled: BTreeSet<&String> =
-        reporting(nodes).flat_map(|(_, signals)| &signals.throttled_certificates).collect();
+    let reports = BTreeMap::from_iter(reporting(nodes).flat_map(|(_, signals)| problems(signals)));
     let wait = "wait: the certificate authority has asked for a pause, and the balancers order again when \
          it ends. To stay within its rate limits, experiment with its staging directory";
     let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
@@ -194,15 +226,12 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
          again with --certificate-file and --certificate-key";
     reports
         .into_iter()
-        .map(|summary| {
-            let remedy = if throttled.contains(summary) {
-                wait
-            } else if summary.ends_with(OWN_PROBLEM) {
-                replace
-            } else if summary.contains(" *.") {
-                wildcard
-            } else {
-                check
+        .map(|(summary, remedy)| {
+            let remedy = match remedy {
+                CertificateRemedy::Wait => wait,
+                CertificateRemedy::Replace => replace,
+                CertificateRemedy::CheckDnsProvider => wildcard,
+                CertificateRemedy::CheckHost => check,
             };
             Warning { summary: summary.clone(), remedy: remedy.into() }
         })
@@ -251,5 +280,19 @@ mod tests {
         assert_eq!(limited.clone().without_backoff(5).due_at(), 12_000);
         assert_eq!(limited.clone().without_certificate(5).due_at(), 12_000);
         assert_eq!(limited.after_failure("ca", "refused".into(), 12_000).describe_wait(0), None);
+    }
+
+    #[test]
+    fn words_choose_the_remedy_only_for_an_older_leader() {
+        let failed = CertificateRecord::default().after_failure("ca", OWN_PROBLEM.into(), 0);
+        let mut signals = Signals {
+            certificate_problems: Vec::from_iter(failed.report("*.a", 0)),
+            certificate_remedies: vec![failed.remedy("*.a")],
+            ..Signals::default()
+        };
+        assert_eq!(problems(&signals).next().unwrap().1, CertificateRemedy::CheckDnsProvider);
+
+        signals.certificate_remedies.clear();
+        assert_eq!(problems(&signals).next().unwrap().1, CertificateRemedy::Replace);
     }
 }

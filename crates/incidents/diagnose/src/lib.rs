@@ -53,7 +53,7 @@ pub use audience::{
 };
 pub use backups::{BackupProblem, BackupTarget};
 pub use cause::{Cause, ReportedCause};
-pub use certificates::{CERTIFICATES, CertificateRecord};
+pub use certificates::{CERTIFICATES, CertificateRecord, CertificateRemedy};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, IncidentContext, Warning, analyze, analyze_with,
 };

@@ -168,6 +168,9 @@ pub struct Signals {
     /// Those of these sentences in which the certificate authority has asked to wait.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub throttled_certificates: Vec<String>,
+    /// The remedy for each of the `certificate_problems`, in their order. Older nodes send none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificate_remedies: Vec<crate::CertificateRemedy>,
     /// Snapshots of the first cell that it is sending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotTransfer>,

@@ -118,13 +118,18 @@ pub struct ChangeEvent {
     /// readers need no right to see jobs.
     #[serde(skip)]
     pub settings: Vec<String>,
+    /// Whether an observed object has appeared with this change. Older nodes do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_new: Option<bool>,
 }
 
 impl ChangeEvent {
     /// Returns whether this is the first appearance of a service or deployment.
     pub(crate) fn is_first_release(&self) -> bool {
         matches!(self.kind, ChangeKind::Service | ChangeKind::Deployment)
-            && self.summary.starts_with(&format!("{:?} {} is new", self.kind, self.object))
+            && self.is_new.unwrap_or_else(|| {
+                synod_facts::legacy::is_first_appearance(&self.summary, &self.object)
+            })
     }
 }
 
@@ -197,6 +202,7 @@ impl Timeline {
             summary,
             verdict: None,
             settings: Vec::new(),
+            is_new: None,
         });
         self.unsaved = true;
     }
@@ -243,6 +249,9 @@ impl Timeline {
                 Some(before) => format!("{name}: {state} (before: {before})"),
             };
             self.record(at_ms, kind, object, summary);
+            if let Some(change) = self.changes.last_mut() {
+                change.is_new = Some(!previous.contains_key(object));
+            }
         }
         // A service that lost its instances is a fault, not a deliberate change. Jobs and
         // rollbacks are events, which merely leave the observed set.
@@ -535,5 +544,23 @@ mod tests {
             (timeline.changes.len(), timeline.changes[0].kind),
             (CHANGES_MAX, ChangeKind::Member)
         );
+    }
+
+    #[test]
+    fn first_release_is_known_without_its_words() {
+        let mut timeline = Timeline::default();
+        timeline.observe_objects(1, ChangeKind::Deployment, Vec::new());
+        for state in ["version 1", "version 2"] {
+            timeline.observe_objects(2, ChangeKind::Deployment, vec![("web".into(), state.into())]);
+        }
+
+        for (index, expected) in [(0, true), (1, false)] {
+            let change = &timeline.changes[index];
+            let reworded = ChangeEvent { summary: String::new(), ..change.clone() };
+            let older = ChangeEvent { is_new: None, ..change.clone() };
+
+            assert_eq!(reworded.is_first_release(), expected);
+            assert_eq!(older.is_first_release(), expected);
+        }
     }
 }

@@ -84,6 +84,21 @@ pub fn is_check_timeout(message: &str) -> bool {
     message.contains(CHECK_TIMED_OUT)
 }
 
+/// Returns whether an older leader's sentence is about a certificate that a user has brought.
+pub fn is_own_certificate(report: &str) -> bool {
+    report.ends_with("it is your own, which Synod cannot renew")
+}
+
+/// Returns whether such a sentence is about a wildcard.
+pub fn is_wildcard_certificate(report: &str) -> bool {
+    report.starts_with("The certificate for *.")
+}
+
+/// Returns whether a change in an older timeline is the first appearance of a service.
+pub fn is_first_appearance(summary: &str, service: &str) -> bool {
+    summary.split_once(' ').is_some_and(|(_, rest)| rest.starts_with(&format!("{service} is new")))
+}
+
 /// Returns whether the first line of a balancer's status page says that it serves.
 pub fn balancer_serves(line: &str) -> bool {
     line.contains("is up to date")

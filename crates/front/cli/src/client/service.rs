@@ -214,7 +214,10 @@ async fn call_or_exit<T>(
         Ok(done) => return done.map_err(|e| e.to_string()),
     };
     print::note(&reason);
-    access::hint_for(&reason).into_iter().for_each(print::note);
+    access::AccessFailure::in_message(&reason)
+        .map(access::hint_for)
+        .into_iter()
+        .for_each(print::note);
     std::process::exit(EXIT_UNAVAILABLE)
 }
 
