@@ -7,7 +7,8 @@ use crate::service::{JobApi, job_error};
 use crate::writes::transaction;
 use serde_json::{Value, json};
 use std::net::IpAddr;
-use synod_client::Condition;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use synod_client::{Change, Condition};
 use synod_http::Caller;
 use synod_jobs::model::history::{self, Author, Commit, Entry, Kind, Query, Setting, Verb};
 use synod_jobs::model::state::keys;
@@ -51,8 +52,25 @@ fn record(keyspace: &Keyspace, writer: &Writer, writes: &[TrackedWrite]) -> Resu
     let read = replica.reader();
     let commit = Commit { read, writes, author, now_ms: now_ms(), owner_of_name: &owner_of_name };
 
-    let changes = commit.record().map_err(|error| Error::Internal(error.to_string()))?;
+    let changes = derive(&commit, writer.has_space).map_err(Error::Internal)?;
     Ok(transaction(&[], &changes).success)
+}
+
+/// Returns the changes that record a commit. A fault that stems from the data recurs on every member,
+/// and must not block a failover. So Synod's own writes then go without entries, but a user's fails.
+fn derive(commit: &Commit<'_>, has_space: bool) -> Result<Vec<Change>, String> {
+    let record = || if has_space { commit.record() } else { commit.record_without_space() };
+    let error = match catch_unwind(AssertUnwindSafe(record)) {
+        Ok(Ok(changes)) => return Ok(changes),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "describing the change caused a panic".to_owned(),
+    };
+    if !commit.author.is_synod {
+        return Err(error);
+    }
+
+    tracing::error!(%error, "cannot add Synod's own change to its application's history");
+    commit.record_owners().map_err(|error| error.to_string())
 }
 
 /// Records a command in the background, because a shell must open without a quorum too.
@@ -115,7 +133,9 @@ impl JobApi {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use synod_jobs::model::releases::secret_file;
+    use synod_jobs::{Entries, ReadRange, VolumeRecord};
     use synod_kv_coordination::file::FilePath;
 
     #[test]
@@ -123,5 +143,40 @@ mod tests {
         let secret: FilePath = secret_file("shop", "token").parse().unwrap();
         assert!(history::tracks(&secret.key(), b""));
         assert_eq!(history::CERTIFICATES, synod_diagnose::CERTIFICATES);
+    }
+
+    fn failing(_: Bytes, _: Bytes, _: usize) -> Result<Entries, JobError> {
+        Err(JobError::Invalid("unreadable".into()))
+    }
+
+    fn panicking(_: Bytes, _: Bytes, _: usize) -> Result<Entries, JobError> {
+        panic!("odd data")
+    }
+
+    #[test]
+    fn fault_of_the_history_stops_users_and_creations_but_no_failover() {
+        let volume = |node: &str| {
+            let record = VolumeRecord {
+                application: "shop".into(),
+                node: node.into(),
+                ..VolumeRecord::default()
+            };
+            Some(Bytes::from(json!(record).to_string()))
+        };
+        let key = format!("{}shop_data/0", keys::VOLUMES);
+        let failover: TrackedWrite = (key.into(), [volume("lost"), volume("heir")]);
+        let creation: TrackedWrite = (keys::target("shop").into(), [None, Some("{}".into())]);
+
+        let passes = |read: ReadRange<'_>, author: Author, write: &TrackedWrite| {
+            let writes = std::slice::from_ref(write);
+            derive(&Commit { read, writes, author, now_ms: 1, owner_of_name: &|_| None }, true)
+                .is_ok()
+        };
+        assert!(passes(&failing, Author::synod(), &failover));
+        assert!(passes(&panicking, Author::synod(), &failover));
+
+        assert!(!passes(&failing, Author::default(), &failover));
+        assert!(!passes(&panicking, Author::default(), &failover));
+        assert!(!passes(&failing, Author::synod(), &creation));
     }
 }

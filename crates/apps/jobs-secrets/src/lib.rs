@@ -218,4 +218,28 @@ mod tests {
         assert!(!known.mask_report(&mut masked, |_| true));
         assert!(known.of_job("blog-web").is_err() && known.of_job("gone").is_err());
     }
+
+    #[test]
+    fn guess_at_another_teams_secret_stays_as_it_is() {
+        let mut known = KnownSecrets::default();
+        known.by_application.entry("shop".into()).or_default().add("sesame");
+        known.by_application.entry("blog".into()).or_default().add("hunter");
+        known.owners.insert("shop-web".into(), "shop".into());
+
+        let line = "GET /sesame/hunter";
+        assert_eq!(mask(line, &known.of_job("shop-web").unwrap()), "GET /***/hunter");
+
+        for (is_for_team, expected) in [(true, "GET /***/hunter"), (false, "GET /***/***")] {
+            let mut finding = Finding {
+                application: "shop".into(),
+                title: line.into(),
+                details: vec![line.into()],
+                ..Finding::default()
+            };
+            known.mask(&mut finding, is_for_team);
+
+            assert_eq!(finding.title, "GET /***/hunter");
+            assert_eq!(finding.details, [expected]);
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use synod_diagnose::{ChangeEvent, ChangeKind};
-use synod_jobs::model::history::{Entry, History, Kind, Verb, removed_ms};
+use synod_jobs::model::history::{self, Entry, History, Kind, Verb};
 use synod_jobs::{Entries, JobError, ReadRange};
 use synod_kv_coordination::txn::between;
 use synod_kv_runtime::MemberHandle;
@@ -36,12 +36,17 @@ pub fn with_reader<T>(handle: &MemberHandle, work: impl FnOnce(ReadRange<'_>) ->
 }
 
 /// Returns the time from which an application's past belongs to its present team. If that is unknown,
-/// none of it does.
+/// or if there is no such application, none of it does.
 pub fn owned_since_ms(handle: &MemberHandle, application: &str) -> u64 {
-    match with_reader(handle, |read| removed_ms(read, application)) {
-        Ok(removal) => removal.map_or(0, |at_ms| at_ms.saturating_add(1)),
-        Err(_) => u64::MAX,
+    match with_reader(handle, |read| history::application_exists(read, application)) {
+        Ok(true) => tenure_start_ms(handle, application),
+        Ok(false) | Err(_) => u64::MAX,
     }
+}
+
+/// Like [`owned_since_ms`], for an application that is known to exist.
+pub(crate) fn tenure_start_ms(handle: &MemberHandle, application: &str) -> u64 {
+    with_reader(handle, |read| history::owned_since_ms(read, application)).unwrap_or(u64::MAX)
 }
 
 /// Adds what the history knows to a change that the timeline has just noticed.

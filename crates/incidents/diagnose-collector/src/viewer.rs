@@ -3,7 +3,7 @@
 //! **Invariant**: a service, and all that is recorded under its name, belongs to the application of
 //! the job with that name. Without such a job it belongs to no application.
 
-use crate::history::owned_since_ms;
+use crate::history::tenure_start_ms;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -73,7 +73,7 @@ impl Owners {
         let mut known = BTreeMap::new();
         let mut tenures = BTreeMap::new();
         for (job, (_, application)) in &self.by_job {
-            let look_up = || is_wanted(application).then(|| owned_since_ms(handle, application));
+            let look_up = || is_wanted(application).then(|| tenure_start_ms(handle, application));
             if let Some(since_ms) = *known.entry(application).or_insert_with(look_up) {
                 tenures.insert(job.clone(), since_ms);
             }

@@ -187,23 +187,32 @@ fn state(record: &IncidentRecord) -> (IncidentState, String) {
     }
 }
 
+/// Removes every text that was masked with an application's secrets. Whoever can get a guess into a
+/// label, a key or a URL would see there whether it is right.
+fn outline(mut finding: Finding, may_read: bool) -> Finding {
+    // The details are masked with the secrets of all applications, and the rest with those of its own.
+    finding.details = vec![synod_diagnose::HIDDEN_OUTPUT.into()];
+    if may_read && finding.application.is_empty() && finding.service.is_empty() {
+        return finding;
+    }
+
+    let title = match may_read && !finding.service.is_empty() {
+        true => format!("{}: {}", finding.service, finding.cause),
+        false => finding.cause.clone(),
+    };
+    Finding { title, output: String::new(), remedy: String::new(), ..finding }
+}
+
 /// Returns a record as a caller may see it, or `None` if it may not.
 fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
     let (state, state_note) = state(&record);
     let IncidentRecord { id, harm, harms, former_harms, since_ms, until_ms, worst, .. } = record;
     let is_alert = harm.starts_with("alert/");
-    let may_read =
-        if is_alert { rights.reads_series } else { rights.reads_jobs || worst.service.is_empty() };
+    let may_read = !is_alert || rights.reads_series;
     let finding = match record.team_view {
-        _ if rights.sees_cluster && may_read => worst,
+        _ if rights.sees_cluster && rights.reads_jobs && may_read => worst,
         Some(view) if rights.is_team => view,
-        _ if rights.sees_cluster => Finding {
-            title: if is_alert { worst.cause.clone() } else { worst.title },
-            details: vec![synod_diagnose::HIDDEN_OUTPUT.into()],
-            output: String::new(),
-            remedy: String::new(),
-            ..worst
-        },
+        _ if rights.sees_cluster => outline(worst, may_read),
         _ => return None,
     };
     let (state, until_ms, ending) = match finding.is_event {
@@ -284,10 +293,12 @@ impl Service {
             synod_task::spawn_blocking(check).await.map_err(failed)??;
         }
 
+        let mut tenures = std::collections::BTreeMap::<String, u64>::new();
         let shown = records.into_iter().filter_map(|record| {
             let application = &record.worst.application;
+            let look_up = || owned_since_ms(self.store.0.handle(), application);
             let is_team = self.is_team(caller, application, KeyPermission::Read)
-                && record.since_ms >= owned_since_ms(self.store.0.handle(), application);
+                && record.since_ms >= *tenures.entry(application.clone()).or_insert_with(look_up);
             show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })
         });
         let shown = shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms));
@@ -323,5 +334,39 @@ mod tests {
         assert_eq!(seen(false, false, true).unwrap(), "own own own");
         assert_eq!(seen(true, false, false).unwrap().trim_end(), synod_diagnose::HIDDEN_OUTPUT);
         assert_eq!(seen(false, false, false), None);
+    }
+
+    #[test]
+    fn stranger_cannot_tell_whether_a_guess_was_masked() {
+        for (key, application, service) in [
+            ("alert/1", "", ""),
+            ("alert/1", "shop", "shop-web"),
+            ("node/a", "", ""),
+            ("job/shop-web", "shop", "shop-web"),
+            ("release/shop", "shop", ""),
+        ] {
+            let seen = |text: &str, reads_jobs: bool| {
+                let own = if application.is_empty() { "unmasked" } else { text };
+                let finding = Finding {
+                    key: key.into(),
+                    application: application.into(),
+                    service: service.into(),
+                    title: own.into(),
+                    output: own.into(),
+                    remedy: own.into(),
+                    details: vec![text.into()],
+                    ..Finding::default()
+                };
+                let mut tracker = Tracker::default();
+                tracker.observe(&[Symptom { finding, ..Symptom::default() }], |_, _| false, 1);
+
+                let rights =
+                    Rights { sees_cluster: true, reads_jobs, reads_series: true, is_team: false };
+                json!(show(tracker.unsaved().remove(0), rights).unwrap())
+            };
+
+            assert_eq!(seen("***", false), seen("guess", false), "{key}");
+            assert_ne!(seen("***", true), seen("guess", true), "{key}");
+        }
     }
 }

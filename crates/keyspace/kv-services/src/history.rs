@@ -3,7 +3,8 @@
 //! **Invariants**
 //! - An entry is in the same branch as its change, so both take effect or neither does.
 //! - The command is conditional on the values from which its entries were derived.
-//! - A command whose entries cannot be derived is refused.
+//! - A command is refused if the historian fails.
+//! - The limits on a request's size and operations apply to the caller's command, not to its entries.
 //! - The caller is authorized for its own command, and gets that command's outcome.
 
 use crate::access::{CallerContext, current_caller};
@@ -29,6 +30,8 @@ tokio::task_local! {
 pub struct Writer {
     pub caller: CallerContext,
     pub is_scheduler: bool,
+    /// False once the keyspace has refused the command as full. It then accepts only deletions.
+    pub has_space: bool,
 }
 
 /// A key, with its values before and after a write.
@@ -88,7 +91,6 @@ struct Amendment {
     historian: Historian,
     keyspace: Keyspace,
     writer: Writer,
-    has_space: bool,
     guards: Vec<Compare>,
 }
 
@@ -140,9 +142,7 @@ impl Amendment {
         }
 
         if !writes.is_empty() {
-            let mut added = (self.historian.record)(&self.keyspace, &self.writer, &writes)?;
-            added.retain(|op| self.has_space || matches!(op, Op::Delete(_)));
-            branch.extend(added);
+            branch.extend((self.historian.record)(&self.keyspace, &self.writer, &writes)?);
         }
         Ok(())
     }
@@ -175,8 +175,7 @@ impl Recorder {
         let mut amendment = Amendment {
             historian: self.historian,
             keyspace: keyspace.clone(),
-            writer: Writer { caller: current_caller(), is_scheduler },
-            has_space: self.has_space,
+            writer: Writer { caller: current_caller(), is_scheduler, has_space: self.has_space },
             guards: Vec::new(),
         };
         let mut branch = vec![self.original.clone()];
@@ -186,7 +185,7 @@ impl Recorder {
         });
         let built = built.await.unwrap_or_else(|error| Err(Error::Internal(error.to_string())));
 
-        // The fault is in this node's store, so another member can take the command.
+        // If the fault is in this node's store, another member can take the command.
         let txn = built.map_err(|error| {
             tracing::error!(%error, "cannot add a change to its application's history");
             Error::Unavailable(format!("nothing was written, because this node cannot add the change to the history: {error}"))

@@ -1,5 +1,7 @@
 //! Calls the services of an in-process member directly.
 
+mod history;
+
 use bytes::Bytes;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;

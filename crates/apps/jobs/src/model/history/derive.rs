@@ -2,6 +2,7 @@
 
 use super::settings::{self, is_size, shorten};
 use super::store::{append, close, get, scan};
+use super::tenure::{self, application_exists};
 use super::{Author, Entry, Kind, Verb};
 use crate::model::releases::Target;
 use crate::model::state::change::RESTART_PREEMPTOR;
@@ -80,7 +81,7 @@ fn verb_of(sides: &Sides) -> Verb {
     }
 }
 
-fn application_in(job_record: &[u8]) -> Option<String> {
+pub(super) fn application_in(job_record: &[u8]) -> Option<String> {
     Some(decode::<JobRecord>(job_record)?.job.application_name().to_owned())
 }
 
@@ -138,11 +139,66 @@ impl Commit<'_> {
         entries.retain(|entry| validate_name("application", &entry.application).is_ok());
         self.sign(&mut entries)?;
 
-        let mut changes = Vec::new();
+        let mut changes = self.begin_tenures()?;
         for removal in entries.extract_if(.., |entry| removed.contains(&entry.application)) {
             changes.extend(close(self.read, &removal)?);
         }
         changes.extend(append(self.read, entries)?);
+        Ok(changes)
+    }
+
+    /// Returns only those changes of [`Commit::record`] that separate the owners of a name.
+    pub fn record_owners(&self) -> Result<Vec<Change>, JobError> {
+        let mut changes = self.begin_tenures()?;
+        for name in self.removed_applications()? {
+            let mut removal = Entry::new(&name, Kind::Application, &name, Verb::Removed);
+            removal.at_ms = self.now_ms;
+            removal.author = self.author.clone();
+            changes.extend(close(self.read, &removal)?);
+        }
+        Ok(changes)
+    }
+
+    /// Returns the changes for a full keyspace, which refuses a transaction unless it only deletes.
+    pub fn record_without_space(&self) -> Result<Vec<Change>, JobError> {
+        let mut changes = self.record_owners()?;
+        for name in self.removed_applications()? {
+            // Among stopped jobs, the next deployment is no creation. So this removal must wait for space.
+            if self.keeps_a_job(&name)? {
+                return Ok(changes);
+            }
+        }
+
+        // Space may have been freed meanwhile, so a creation must still bring its tenure.
+        if self.writes.iter().all(|(_, [_, after])| after.is_none()) {
+            changes.retain(|change| !matches!(change, Change::Put(..)));
+            return Ok(changes);
+        }
+        self.record()
+    }
+
+    /// Begins a tenure for each application that gets its first job or its first release.
+    fn begin_tenures(&self) -> Result<Vec<Change>, JobError> {
+        let mut grown = BTreeSet::<String>::new();
+        for (key, sides) in self.writes {
+            match (keys::parse(key), sides) {
+                (Some(Key::Target(name)), [None, Some(_)]) => {
+                    grown.insert(name);
+                }
+                (Some(Key::Job(_)), [old, Some(new)]) => {
+                    let earlier = old.as_deref().and_then(application_in);
+                    grown.extend(application_in(new).filter(|name| earlier.as_ref() != Some(name)));
+                }
+                _ => {}
+            }
+        }
+
+        let mut changes = Vec::new();
+        for name in &grown {
+            if validate_name("application", name).is_ok() && !application_exists(self.read, name)? {
+                changes.push(tenure::begin(self.read, name, self.now_ms)?);
+            }
+        }
         Ok(changes)
     }
 
@@ -361,6 +417,8 @@ impl Commit<'_> {
                 removed.insert(name);
             }
         }
+
+        removed.retain(|name| validate_name("application", name).is_ok());
         Ok(removed)
     }
 

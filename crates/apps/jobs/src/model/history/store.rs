@@ -4,17 +4,18 @@
 //! |---|---|
 //! | `entry/APPLICATION/LANE/POSITION-HASH` | an entry. Positions count down, so the newest comes first |
 //! | `removal/HASH` | the entry for the last removal of an application, by the hash of its name |
+//! | `tenure/APPLICATION/start` | where the present application's own past begins |
 //!
 //! Concurrent changes may take the same position. They do not conflict, because their hashes differ.
 
 use super::derive::{application_of_job, service_of_route};
-use super::{Entry, Kind, Verb};
+use super::{Entry, Kind, Verb, tenure};
 use crate::model::state::records::{decode, encode};
 use crate::{Entries, JobError, ReadRange, Visibility};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_base::hash64;
 use synod_client::Change;
 use synod_kv_coordination::{ROUTES, prefix_range};
@@ -64,6 +65,11 @@ fn delete(key: &[u8]) -> Change {
 
 /// Returns the changes that store entries, and delete the oldest ones beyond the limits.
 pub fn append(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, JobError> {
+    let mut changes = Vec::new();
+    for application in BTreeSet::from_iter(entries.iter().map(|entry| &entry.application)) {
+        changes.extend(tenure::adopt(read, application)?);
+    }
+
     let mut lanes = BTreeMap::<String, Vec<Bytes>>::new();
     for mut entry in entries {
         entry.omitted = entry.settings.len().saturating_sub(SETTINGS_MAX);
@@ -72,7 +78,6 @@ pub fn append(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, J
         lanes.entry(prefix).or_default().push(encode(&entry));
     }
 
-    let mut changes = Vec::new();
     for (prefix, values) in lanes {
         let stored = scan(read, &prefix, 0)?;
         let newest = stored.keys().find_map(|key| {
@@ -108,7 +113,10 @@ pub fn append(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, J
 /// Returns the changes that replace an application's history with the entry for its removal.
 pub(super) fn close(read: ReadRange<'_>, removal: &Entry) -> Result<Vec<Change>, JobError> {
     let own_key = removal_key(&removal.application);
-    let mut changes = vec![Change::DeleteAll(format!("{ENTRIES}{}/", removal.application))];
+    let mut changes = vec![
+        Change::DeleteAll(format!("{ENTRIES}{}/", removal.application)),
+        Change::Delete(tenure::key(&removal.application)),
+    ];
 
     let has_expired = |old: Entry| removal.at_ms.saturating_sub(old.at_ms) > REMOVAL_RETENTION_MS;
     for (key, stored) in scan(read, REMOVALS, 0)? {
@@ -135,7 +143,7 @@ fn entry_in(application: &str, value: &[u8]) -> Entry {
     decode(value).unwrap_or_else(|| Entry::new(application, Kind::Unknown, "", Verb::Changed))
 }
 
-/// The entries of an application, newest first.
+/// The entries of an application, newest first, without those of its name's earlier owners.
 #[derive(Clone, Debug, Default)]
 pub struct History(pub Vec<Entry>);
 
@@ -143,6 +151,9 @@ impl History {
     pub fn read(read: ReadRange<'_>, application: &str) -> Result<History, JobError> {
         let stored = scan(read, &format!("{ENTRIES}{application}/"), 0)?;
         let mut stored = Vec::from_iter(stored.into_values());
+
+        let first = tenure::first_revision(read, application)?;
+        stored.retain(|stored| stored.modified >= first);
         stored.sort_by_key(|stored| Reverse(stored.created));
         Ok(History(stored.iter().map(|stored| entry_in(application, &stored.value)).collect()))
     }
@@ -234,26 +245,35 @@ impl Query {
         let limit = self.limit.unwrap_or(PAGE_ENTRIES_MAX).min(PAGE_ENTRIES_MAX);
         let is_filtered = self.job.is_some() || self.until_ms.is_some();
         let keys_max = if is_filtered { 0 } else { limit + 1 };
+        let sees_all = matches!(visibility, Visibility::All);
 
         let mut names = applications(read)?;
         names.retain(|name| self.application.as_ref().is_none_or(|wanted| wanted == name));
         let mut sources = Vec::new();
         for name in names.iter().filter(|name| visibility.includes(name)) {
+            let first = if sees_all { 0 } else { tenure::first_revision(read, name)? };
             for lane in [CHANGES, ACTIVITY] {
-                sources.push((name.as_str(), lane_prefix(name, lane), keys_max));
+                sources.push((name.as_str(), lane_prefix(name, lane), keys_max, first));
             }
         }
 
         // A removal names a member of the earlier team.
-        if matches!(visibility, Visibility::All) {
-            sources.push(("", self.application.as_deref().map_or(REMOVALS.into(), removal_key), 0));
+        if sees_all {
+            sources.push((
+                "",
+                self.application.as_deref().map_or(REMOVALS.into(), removal_key),
+                0,
+                0,
+            ));
         }
 
         let mut found = Vec::<(i64, Entry)>::new();
-        for (name, prefix, keys_max) in sources {
+        for (name, prefix, keys_max, first) in sources {
             let oldest = found.get(limit).map_or(0, |(revision, _)| *revision);
             let stored = scan(read, &prefix, keys_max)?.into_values();
-            for stored in stored.filter(|stored| stored.modified > oldest) {
+            for stored in
+                stored.filter(|stored| stored.modified > oldest && stored.modified >= first)
+            {
                 let entry = entry_in(name, &stored.value);
                 if self.matches(&entry) {
                     found.push((stored.modified, entry));

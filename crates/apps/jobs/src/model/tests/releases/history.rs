@@ -2,7 +2,10 @@
 
 use super::ROLLBACK;
 use super::world::{File, SHOP, World, file};
-use crate::model::history::{Author, CERTIFICATES, Entry, History, Kind, Query, Verb, removed_ms};
+use crate::model::history::{
+    Author, CERTIFICATES, Commit, Entry, History, Kind, Query, Verb, application_exists,
+    owned_since_ms, removed_ms,
+};
 use crate::model::releases::{Action, Intent, Plan};
 use crate::model::state::keys;
 use crate::model::volumes::operations::{self, Operation};
@@ -257,6 +260,120 @@ fn neither_another_team_nor_the_next_owner_sees_a_history() {
     assert_eq!((removal.verb, removal.author.user.as_deref()), (Verb::Removed, Some("bob")));
     let boundary = world.with_cluster(|cluster| removed_ms(cluster.read, SHOP)).unwrap();
     assert_eq!(boundary, Some(removal.at_ms));
+}
+
+/// Returns the users whose entries a reader sees.
+fn authors(world: &World, visibility: Visibility<'_>) -> Vec<String> {
+    let page = world.with_cluster(|cluster| Query::default().answer(cluster.read, visibility));
+    let users = page.unwrap().entries.into_iter().filter_map(|entry| entry.author.user);
+    Vec::from_iter(BTreeSet::from_iter(users))
+}
+
+fn authors_for_team(world: &World) -> Vec<String> {
+    authors(world, Visibility::Applications(&|name: &str| name == SHOP))
+}
+
+/// Stores a job without a release.
+fn put_job(world: &mut World, name: &str, application: &str) {
+    let mut record = deployed().view.jobs[WEB].record.clone();
+    record.job.name = name.into();
+    record.job.application = application.into();
+    put(world, &keys::job(name), json!(record).to_string());
+}
+
+fn delete_web(world: &mut World) {
+    assert!(world.write(&[], vec![Change::Delete(keys::job(WEB))]));
+}
+
+/// Deletes a key as a full keyspace would, and returns whether that is accepted.
+fn delete_without_space(world: &mut World, key: String) -> bool {
+    let before = world.keys.entries[key.as_bytes()].value.clone();
+    let writes = [(bytes::Bytes::from(key.clone()), [Some(before), None])];
+    let mut changes = world.with_cluster(|cluster| {
+        let commit = Commit {
+            read: cluster.read,
+            writes: &writes,
+            author: Author::synod(),
+            now_ms: cluster.now_ms,
+            owner_of_name: &|_| None,
+        };
+        commit.record_without_space().unwrap()
+    });
+
+    changes.push(Change::Delete(key));
+    world.author = None;
+    !changes.iter().any(|change| matches!(change, Change::Put(..))) && world.write(&[], changes)
+}
+
+/// Checks that the next owner of the name sees nothing of an application that `end` does away with.
+fn check_succession(end: fn(&mut World)) {
+    // An older version records no creation.
+    for creator in [Some(Author::synod()), None] {
+        let mut world = World::new();
+        world.author = creator;
+        put_job(&mut world, WEB, SHOP);
+        as_user(&mut world, "ann", |world| put(world, TOKEN_KEY, "1".into()));
+        assert_eq!(authors_for_team(&world), ["ann"]);
+
+        end(&mut world);
+        assert!(authors_for_team(&world).is_empty() && history(&world).0.is_empty());
+        assert!(!world.with_cluster(|cluster| application_exists(cluster.read, SHOP)).unwrap());
+
+        world.now += 1_000;
+        as_user(&mut world, "eve", |world| put_job(world, WORKER, SHOP));
+        assert_eq!(authors_for_team(&world), ["eve"]);
+        assert_eq!(history(&world).0.len(), 1);
+
+        let since_ms = world.with_cluster(|cluster| owned_since_ms(cluster.read, SHOP));
+        assert_eq!(since_ms.unwrap(), world.now);
+    }
+}
+
+#[test]
+fn next_owner_inherits_nothing_from_a_discarded_job() {
+    check_succession(|world| {
+        put(world, &keys::job(WEB), "{".into());
+        delete_web(world);
+        assert_eq!(authors(world, Visibility::All), ["ann"]);
+    });
+}
+
+#[test]
+fn next_owner_inherits_nothing_while_another_job_is_unreadable() {
+    check_succession(|world| {
+        put(world, &keys::job("other"), "{".into());
+        delete_web(world);
+    });
+}
+
+#[test]
+fn next_owner_inherits_nothing_from_a_job_that_was_taken_over() {
+    check_succession(|world| put_job(world, WEB, "blog"));
+}
+
+#[test]
+fn next_owner_inherits_nothing_from_a_removal_by_an_older_version() {
+    check_succession(|world| {
+        world.author = None;
+        delete_web(world);
+    });
+}
+
+#[test]
+fn next_owner_inherits_nothing_from_a_removal_in_a_full_keyspace() {
+    check_succession(|world| assert!(delete_without_space(world, keys::job(WEB))));
+
+    // Its jobs would stay.
+    assert!(!delete_without_space(&mut deployed(), keys::target(SHOP)));
+}
+
+#[test]
+fn team_sees_who_has_prepared_its_first_deployment() {
+    let mut world = World::new();
+    as_user(&mut world, "bob", |world| put(world, TOKEN_KEY, "1".into()));
+    run(&mut world, "ann", |world| world.deploy(&file(1)));
+
+    assert_eq!(authors_for_team(&world), ["ann", "bob"]);
 }
 
 #[test]
