@@ -53,16 +53,35 @@ fn split(line: &str) -> (String, Vec<&str>, Vec<&str>) {
     (name, flags, operands)
 }
 
+/// Returns whether another program than Docker's interprets the file.
+fn has_foreign_syntax(text: &str) -> bool {
+    text.lines().any(|line| {
+        let line = line.replace([' ', '\t'], "").to_ascii_lowercase();
+        line.contains("#syntax=") && !line.contains("docker/dockerfile")
+    })
+}
+
+/// Returns whether an image is in Docker's library, which has `ONBUILD` only in tags of that name.
+fn is_official(image: &str) -> bool {
+    !image.trim_start_matches("docker.io/").trim_start_matches("library/").contains('/')
+}
+
 impl Dockerfile {
     /// Reads a Dockerfile for a build with these arguments.
     pub fn parse(text: &str, args: &Variables) -> Dockerfile {
+        let is_foreign = has_foreign_syntax(text);
         let text = instructions(text);
         let mut dockerfile = Dockerfile { images: images(&text, args), ..Dockerfile::default() };
         text.lines().for_each(|line| dockerfile.read_sources(line));
 
         // These are the signs of a base image whose `ONBUILD` instructions do the copying.
         let is_bare = text.lines().all(|line| split(line).0 == "FROM");
-        if dockerfile.images.iter().any(|name| is_bare || name.contains("onbuild")) {
+        let may_copy = |name: &String| {
+            is_bare
+                || name.contains("onbuild")
+                || dockerfile.sources.is_empty() && !is_official(name)
+        };
+        if is_foreign || dockerfile.images.iter().any(may_copy) {
             dockerfile.add_source(EVERYTHING);
         }
         dockerfile
@@ -83,6 +102,9 @@ impl Dockerfile {
                     if crate::canonical::is_remote(&path) {
                         self.adds_url |= !has_flag("--checksum=");
                     } else if !path.starts_with("<<") {
+                        // The variable may hold a URL.
+                        let is_variable = path.trim_start_matches('"').starts_with('$');
+                        self.adds_url |= name == "ADD" && is_variable && !has_flag("--checksum=");
                         self.add_source(&path);
                     }
                 }
@@ -166,6 +188,9 @@ mod tests {
             ("RUN --mount=type=cache,target=/a --mount=source=b,target=/b make", "b"),
             ("RUN --mount=type=bind,target=/a make", "."),
             ("", "."),
+            ("FROM team/builder\nRUN make", "."),
+            ("FROM docker.io/library/postgres:17\nRUN make", ""),
+            ("# syntax=team/frontend\nINCLUDE other", "."),
         ] {
             let dockerfile = Dockerfile::parse(&format!("FROM base\n{lines}"), &Variables::new());
             assert_eq!(Vec::from_iter(dockerfile.sources).join(" "), expected, "{lines}");

@@ -97,6 +97,7 @@ impl Project {
         deployment.restore_points.is_off = self.skips_restore_points;
         deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
         deployment.stop.extend(self.scaled_to_zero(view));
+        deployment.idle.extend(self.idle.iter().map(|service| service.job.name.clone()));
         deployment
     }
 

@@ -25,8 +25,8 @@ pub enum Provenance {
     Built {
         /// Identifies the files and settings, unless some of them could not be read.
         inputs: Option<Digest>,
-        /// Identifies each base image that the engine had in its own store.
-        bases: BTreeMap<String, Digest>,
+        /// The base images, each with its identity if the engine had it in its own store.
+        bases: BTreeMap<String, Option<Digest>>,
     },
 }
 

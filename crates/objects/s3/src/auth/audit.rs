@@ -91,6 +91,15 @@ pub fn log_object_denial(call: &S3Request, key: &str, error: &S3Error) {
     }
 }
 
+/// Logs that a request has removed an image, or else that the image has expired.
+pub fn log_image_removal(call: Option<&S3Request>, image: &str) {
+    let user = call.and_then(|call| call.requester.name());
+    let address = call.and_then(|call| audit_context(&call.head)?.address);
+    let address = address.map(tracing::field::display);
+    let method = if call.is_some() { "ImageRemove" } else { "ImageExpire" };
+    tracing::info!(target: "synod::audit", event = "image", user, address, method, key = image, "an image was removed");
+}
+
 /// Logs a rotation of the secrets.
 pub fn log_rotation(call: &S3Request) {
     let address = audit_context(&call.head).and_then(|attempt| attempt.address);

@@ -159,3 +159,17 @@ async fn only_unused_images_of_deployments_expire_and_their_data_stays_for_a_day
     docker.log_in("ann", &[("other", rights)]).await;
     assert!(listed(&docker).await.is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn base_outlives_the_build_that_names_it() {
+    let docker = Docker::start().await;
+    let bases = BTreeMap::from([("registry.test/app:base".to_owned(), None)]);
+    let built = Provenance::Built { inputs: None, bases };
+    store(&docker, "base", &built).await;
+    store(&docker, "child", &built).await;
+
+    after(&docker, 8 * 24).await;
+    let images = listed(&docker).await;
+    assert_eq!(Vec::from_iter(images.iter().map(StoredImage::name)), ["app:base"]);
+    assert!(images[0].is_unused());
+}

@@ -10,6 +10,7 @@ use super::path::Reference;
 use super::{BUCKET, blob_key, blobs, json_response, links, ownership, resolve, tag_key};
 use crate::api::bucket_config::no_content;
 use crate::api::router::S3Request;
+use crate::auth::audit::log_image_removal;
 use crate::context::StoreContext;
 use crate::disk::blob_id::hex;
 use crate::error::{S3Error, S3Result};
@@ -111,7 +112,27 @@ fn scan(snapshot: &dyn Snapshot) -> Result<Vec<StoredImage>, KeyspaceError> {
             Ok(())
         })?;
     }
+    mark_bases(&mut images);
     Ok(images)
+}
+
+/// Counts a build as a user of the tags that it is based on. Any host may be a name of this registry.
+fn mark_bases(images: &mut [StoredImage]) {
+    let mut builds = BTreeMap::<String, BTreeSet<String>>::new();
+    for image in images.iter() {
+        let Some(Provenance::Built { bases, .. }) = &image.provenance else { continue };
+        let paths = bases.keys().filter_map(|base| base.split('@').next()?.split_once('/'));
+        for (_, path) in paths.filter(|(host, _)| host.contains(['.', ':'])) {
+            let base = if path.contains(':') { path.to_owned() } else { format!("{path}:latest") };
+            if base != image.name() {
+                builds.entry(base).or_default().insert(format!("the build of {}", image.name()));
+            }
+        }
+    }
+
+    for image in images {
+        image.used_by = builds.remove(&image.name()).unwrap_or_default();
+    }
 }
 
 /// Adds the digests and the users to a scan. Drops the manifests that have a tag or no user.
@@ -127,8 +148,8 @@ async fn complete(
         if let Some(tag) = &image.tag {
             image.digest = resolve(ctx, &image.repository, &Reference::Tag(tag.clone())).await.ok();
         }
-        image.used_by =
-            image.digest.as_ref().and_then(|digest| users.get(digest)).cloned().unwrap_or_default();
+        let records = image.digest.as_ref().and_then(|digest| users.get(digest));
+        image.used_by.extend(records.into_iter().flatten().cloned());
 
         let is_first = seen.insert((image.repository.clone(), image.digest.clone()));
         if image.tag.is_some() || is_first && !image.used_by.is_empty() {
@@ -171,7 +192,7 @@ pub(super) async fn list(call: &S3Request) -> S3Result<Response<Body>> {
         }
         // Other teams' applications may use it too.
         if !image.used_by.is_empty() && !ownership::may_read_bucket(call) {
-            image.used_by = ["a job or release".to_owned()].into();
+            image.used_by = ["a job, release or build".to_owned()].into();
         }
     }
     Ok(json_response(&serde_json::json!(images)))
@@ -197,11 +218,7 @@ async fn untag(
         }
     }
 
-    let is_removed = delete_unchanged(ctx, key, revision).await?;
-    if is_removed {
-        tracing::info!(tag = key, %digest, "removed an unused image");
-    }
-    Ok(is_removed)
+    delete_unchanged(ctx, key, revision).await
 }
 
 /// Answers a deletion with [`UNUSED_PARAM`].
@@ -226,10 +243,12 @@ pub(super) async fn remove_unused(
     }
 
     let revision = call.query.get(UNUSED_PARAM).and_then(|text| text.parse().ok()).unwrap_or(0);
-    match untag(ctx, &tag_key(name, tag), revision, &digest, crate::time::now()).await? {
-        true => Ok(no_content()),
-        false => Err(conflict("has changed meanwhile")),
+    if !untag(ctx, &tag_key(name, tag), revision, &digest, crate::time::now()).await? {
+        return Err(conflict("has changed meanwhile"));
     }
+
+    log_image_removal(Some(call), &format!("{name}:{tag}@{digest}"));
+    Ok(no_content())
 }
 
 /// Returns the tags of a scan that expire if they are unused.
@@ -260,8 +279,9 @@ pub(super) async fn expire(ctx: &Arc<StoreContext>, now: u64) -> S3Result<()> {
     for image in complete(ctx, old).await? {
         if let (Some(tag), Some(digest)) = (&image.tag, &image.digest)
             && image.is_unused()
+            && untag(ctx, &tag_key(&image.repository, tag), image.revision, digest, now).await?
         {
-            untag(ctx, &tag_key(&image.repository, tag), image.revision, digest, now).await?;
+            log_image_removal(None, &format!("{}@{digest}", image.name()));
         }
     }
     Ok(())

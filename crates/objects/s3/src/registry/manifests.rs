@@ -9,6 +9,7 @@ use crate::api::checksum::ChecksumAlgorithm;
 use crate::api::objects::set;
 use crate::api::payload::Payload;
 use crate::api::router::S3Request;
+use crate::auth::audit::log_image_removal;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use http::header::CONTENT_TYPE;
@@ -162,10 +163,12 @@ pub async fn delete(
     for tag in tags {
         if tagged(&call.ctx, name, &tag).await?.as_ref() == Some(&digest) {
             blobs::remove(&call.ctx, &tag_key(name, &tag)).await?;
+            log_image_removal(Some(&call), &format!("{name}:{tag}@{digest}"));
         }
     }
     if by_digest {
         links::remove(&mut call, name, &digest).await?;
+        log_image_removal(Some(&call), &format!("{name}@{digest}"));
     }
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::ACCEPTED;

@@ -173,6 +173,12 @@ def routes() -> None:
     succeeds("deploy")
     assert get("127.0.0.1:80", "/", "front.test") == "hello\n"
 
+    synod("route", "set", "front.test", "front-web", "--allow=192.0.2.0/24")
+    for replicas in (0, 0, 1):
+        write("front", web=web | {"expose": [8000], "scale": replicas})
+        succeeds("deploy")
+        assert "192.0.2.0/24" in synod("get", "synod/route/front.test")
+
 
 def settings() -> None:
     web = box(IDLE, platform="${X:-}", depends_on=["worker"]) | BOX | {"x-Synod": {"hosts": ["a.test"]}}

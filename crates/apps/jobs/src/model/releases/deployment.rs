@@ -3,6 +3,7 @@
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, Deployment, ReleaseKind, Service, secret_file};
+use crate::model::spec::routed::port_of_route;
 use crate::{Job, JobError};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -132,7 +133,12 @@ impl Draft<'_> {
             kept().any(|one| one.spec.mounted_files().any(|(name, _)| name == file))
         };
         let (mut routes, mut secrets) = (current.routes.clone(), current.secrets.clone());
-        routes.retain(|_, route| kept().any(|service| service.job == route.service));
+        let is_taken = |port: u16| content.services.iter().any(|one| one.spec.has_fixed_port(port));
+        routes.retain(|name, route| {
+            kept().any(|service| service.job == route.service)
+                || deployment.idle.contains(&route.service)
+                    && !port_of_route(name).is_some_and(is_taken)
+        });
         routes.extend(deployment.routes.clone());
         secrets.retain(|file, _| is_mounted(file));
         (content.routes, content.secrets) = (routes, secrets);

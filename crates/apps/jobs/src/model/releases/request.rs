@@ -61,6 +61,9 @@ pub struct Deployment {
     pub services: Vec<Service<Option<Job>>>,
     /// The jobs to stop first.
     pub stop: Vec<String>,
+    /// The jobs without replicas. They keep their routes, which may have been restricted by hand.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub idle: Vec<String>,
     /// The routes of the services that have a spec, by `HOST/PATH`.
     pub routes: BTreeMap<String, Route>,
     /// The values of the secrets that those services mount, by file, in Base64. An external one has none.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_cli_base::note;
 use synod_compose::{Build, Project};
 use synod_jobs::Registry;
-use synod_oci::Digest;
+use synod_oci::{Digest, ImageReference};
 use synod_s3_client::inventory::Provenance;
 
 /// The result for one image.
@@ -35,6 +35,12 @@ pub(super) struct Builder<'a> {
     engine: OnceCell<Option<&'static str>>,
     /// The images that the engine has built for this deployment.
     built: BTreeSet<String>,
+}
+
+/// Returns whether an image has a digest, or a tag with a number. Tags such as `main` follow commits.
+fn has_version(image: &str) -> bool {
+    let tag = image.rsplit('/').next().and_then(|last| last.split_once(':'));
+    tag.is_some_and(|(_, tag)| tag.bytes().any(|byte| byte.is_ascii_digit()))
 }
 
 impl<'a> Builder<'a> {
@@ -116,16 +122,18 @@ impl<'a> Builder<'a> {
             return false;
         }
 
-        // The user may have rebuilt or pulled a base. One that this engine lacks is no change.
-        let local = self.local_bases(inputs, settings);
-        bases.iter().all(|(name, then)| local.get(name).is_none_or(|now| now == then))
+        // The user may have rebuilt or pulled a base. Only an engine can ask a registry for `latest`.
+        self.local_bases(inputs, settings).iter().all(|(name, now)| match now {
+            Some(_) => bases.get(name) == Some(now),
+            None => has_version(name) || self.engine().is_none(),
+        })
     }
 
-    fn local_bases(&self, inputs: &Inputs, settings: &Build) -> BTreeMap<String, Digest> {
-        let identify = |name: &String| {
-            Some((name.clone(), build::identify_base(self.engine()?, name, settings)?))
-        };
-        inputs.foreign_bases.iter().filter_map(identify).collect()
+    fn local_bases(&self, inputs: &Inputs, settings: &Build) -> BTreeMap<String, Option<Digest>> {
+        let identify = |name: &str| build::identify_base(self.engine()?, name, settings);
+        let names =
+            inputs.foreign_bases.iter().filter(|name| name.parse::<ImageReference>().is_ok());
+        names.map(|name| (name.clone(), identify(name))).collect()
     }
 
     /// Builds the bases even if the cluster has them, because the engine may have other versions or none.

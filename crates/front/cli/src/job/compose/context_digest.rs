@@ -65,7 +65,16 @@ pub(super) fn of_directory(
     Ok(Digest::from_sha256(walk.sum.finish().as_ref()))
 }
 
-/// Returns the commit that a `.git` directory has checked out. Its other files differ between clones.
+/// Returns the commit and the tags of a `.git` directory, from which builds derive their version. Its
+/// other files differ between clones.
+fn describe_repository(git: &Path) -> Option<String> {
+    let commit = checked_out(git)?;
+    let packed = fs::read_to_string(git.join("packed-refs")).unwrap_or_default();
+    let packed = Vec::from_iter(packed.lines().filter(|line| line.contains(" refs/tags/")));
+    let loose = of_directory(&git.join("refs/tags"), None, EVERYTHING).ok();
+    Some(serde_json::json!([commit, packed, loose]).to_string())
+}
+
 fn checked_out(git: &Path) -> Option<String> {
     let read = |name: &str| Some(fs::read_to_string(git.join(name)).ok()?.trim().to_owned());
     let head = read("HEAD")?;
@@ -116,7 +125,7 @@ impl Walk {
         }
 
         let mode = metadata.permissions().mode() & MODE_MASK;
-        let commit = if path.ends_with(".git") { checked_out(path) } else { None };
+        let commit = if path.ends_with(".git") { describe_repository(path) } else { None };
         let summary = match &commit {
             Some(commit) => format!("commit {commit}"),
             None if metadata.is_symlink() => format!("link {}", fs::read_link(path)?.display()),
@@ -168,6 +177,7 @@ mod tests {
             (".", "logs/keep", true),
             (".", ".git/index", false),
             (".", ".git/refs/heads/main", true),
+            (".", ".git/refs/tags/v2", true),
             ("./src/", "README", false),
             ("src/*.c", "src/new.c", true),
             ("src/*.c", "src/new.h", false),

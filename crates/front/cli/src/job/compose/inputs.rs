@@ -132,17 +132,17 @@ impl InputReader {
 
         let bases =
             bases.values().map(|base| base.digest.clone()).collect::<CliResult<Vec<_>>>()?;
-        let option =
-            |start: &str| build.options.iter().find_map(|option| option.strip_prefix(start));
-        let platform = option("--platform=").or(self.platform);
-        let target = option("--target=");
+        let platform = build.options.iter().find_map(|option| option.strip_prefix("--platform="));
+        let platform = platform.or(self.platform);
+        let mut options = build.options.clone();
+        options.retain(|option| !option.starts_with("--cache-from"));
         let secrets = Vec::from_iter(build.secrets.keys());
 
         let all = json!([
             text,
             remote_file,
             build.args,
-            target,
+            options,
             platform,
             secrets,
             files,

@@ -84,7 +84,7 @@ fn data_from_before_an_upgrade_is_refused() {
     let directory = Directory { node: "a".into(), id: id.clone() };
     let mut view = running("postgres:17");
     view.volumes.get_mut(&id.key()).unwrap().record.former_major =
-        Some(Box::new(FormerMajor { major: 16, directory, left_ms: 9 }));
+        Some(Box::new(FormerMajor { major: 16, directory, left_ms: 9, image: None }));
 
     let job = database("postgres:17", OLD_PATH);
     let saved = running("postgres:16");

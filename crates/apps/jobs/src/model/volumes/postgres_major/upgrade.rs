@@ -31,6 +31,8 @@ pub struct FormerMajor {
     pub major: u32,
     pub directory: Directory,
     pub left_ms: u64,
+    /// The image that can read the data. The registry keeps it for as long as a record names it.
+    pub image: Option<PinnedImage>,
 }
 
 /// A request that the cluster's state allows.
@@ -254,8 +256,12 @@ impl Upgrade {
         mut switch: VolumeSwitch,
         now_ms: u64,
     ) -> Result<Cutover, String> {
-        let former =
-            FormerMajor { major: self.from, directory: self.source.clone(), left_ms: now_ms };
+        let former = FormerMajor {
+            major: self.from,
+            directory: self.source.clone(),
+            left_ms: now_ms,
+            image: self.old.image.clone(),
+        };
         for record in switch.records.values_mut().chain(switch.emptied.values_mut()) {
             record.former_major = Some(Box::new(former.clone()));
             record.origin_ms = self.record.origin_ms;
