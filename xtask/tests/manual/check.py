@@ -16,6 +16,7 @@ WITHOUT_PYTHON = {
     "network",
     "point-in-time",
     "ports",
+    "release-verdicts",
     "releases",
     "route-options",
     "standby",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use synod_client::Entry;
 use synod_jobs::{Entries, JobError, JobSnapshot, Obstacles, Scope, Visibility, now_ms};
 use synod_kv_coordination::txn::between;
+use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyValue, RangeRequest};
 
@@ -25,7 +26,11 @@ pub(crate) struct Replica {
 impl Replica {
     /// Takes the latest state that this node has applied.
     pub fn from_keyspace(keyspace: &Keyspace) -> Replica {
-        let state = keyspace.handle().published();
+        Replica::from_handle(keyspace.handle())
+    }
+
+    pub fn from_handle(handle: &MemberHandle) -> Replica {
+        let state = handle.published();
         let revision = state.revision();
         let read = move |from: Bytes, to: Bytes, limit: usize| -> Result<Entries, JobError> {
             let (range, limit) = (between(from, to), limit as i64);

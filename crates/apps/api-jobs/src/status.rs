@@ -1,6 +1,7 @@
 //! Job status from a node's local replica: metrics, and signals for the diagnosis.
 
 use crate::original_nodes::OriginalNodes;
+use crate::replica::Replica;
 use crate::unreadable::UnreadableKeys;
 use crate::workers;
 use bytes::Bytes;
@@ -10,11 +11,11 @@ use std::time::Duration;
 use synod_client::Entry;
 use synod_diagnose::{
     DamagedStandby, FailingInstance, FullVolume, JobSignals, OperationSignal, VolumeDisk,
-    WaitingVolume,
+    WaitingVolume, WorseReleaseSignal,
 };
 use synod_facts::{Record, Schema};
 use synod_http::{InProcess, Request, query_param};
-use synod_jobs::model::releases::UnfinishedRelease;
+use synod_jobs::model::releases::{Cluster, UnfinishedRelease, verdict};
 use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::model::services::network::machines;
 use synod_jobs::model::volumes::standby::StandbyStatus;
@@ -159,6 +160,7 @@ struct Scan {
     retried: Vec<String>,
     unreadable: Vec<String>,
     unfinished_releases: Vec<UnfinishedRelease>,
+    worse_releases: Vec<WorseReleaseSignal>,
     network: Option<NetworkStatus>,
 }
 
@@ -287,6 +289,21 @@ fn full_disks(view: &JobSnapshot) -> Vec<VolumeDisk> {
     disks.take(SIGNALLED_MAX).collect()
 }
 
+fn worse_releases(
+    handle: &MemberHandle,
+    jobs: &JobSnapshot,
+    now_ms: u64,
+) -> Vec<WorseReleaseSignal> {
+    let replica = Replica::from_handle(handle);
+    let all = verdict::worse_releases(Cluster { jobs, read: replica.reader(), now_ms });
+
+    let signals = all.into_iter().filter_map(|worse| {
+        let job = worse.assessment.regressions.first()?.subject.job.clone();
+        Some(WorseReleaseSignal { job, summary: worse.summary(), remedy: worse.remedy })
+    });
+    signals.take(SIGNALLED_MAX).collect()
+}
+
 fn scan(
     handle: &MemberHandle,
     stall: &mut StallDetector,
@@ -331,6 +348,7 @@ fn scan(
                 .take(SIGNALLED_MAX)
                 .collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
+            worse_releases: worse_releases(handle, &view, now_ms),
             failed_schedules: failed_schedules(&view, &totals),
             retried: view.retried_jobs(now_ms).into_iter().take(SIGNALLED_MAX).collect(),
             totals,
@@ -436,6 +454,7 @@ impl JobScanner {
             retried,
             unreadable,
             unfinished_releases,
+            worse_releases,
             network,
             original_nodes,
             ..
@@ -487,6 +506,7 @@ impl JobScanner {
                 .collect(),
             unreadable,
             unfinished_releases: unfinished_releases.iter().map(release_signal).collect(),
+            worse_releases,
             overdue_write,
             noisy_applications,
         }

@@ -1,10 +1,11 @@
 //! Reads what services have done from the stored samples. `increase` would extrapolate, which on a
 //! quiet site invents requests.
 
-use crate::service_signals::{CALLER, REQUESTS, SERVICE};
+use crate::service_signals::{CALLER, LOG_LINES, REQUESTS, SERVICE};
 use crate::statements::{STATEMENT_CALLS, STATEMENT_ERRORS, STATEMENT_SECONDS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use synod_jobs::logs::STACK_TRACE;
 use synod_jobs::model::releases::verdict::{Counts, SLOT_MS, Slot, Traffic};
 use synod_promql::{Labels, Matcher, NAME, Sample, SeriesSource};
 
@@ -13,9 +14,12 @@ const PAGE_SECONDS: &str = "synod_service_request_path_seconds_total";
 const PAGE_ERRORS: &str = "synod_service_request_path_errors_total";
 const EXITS: &str = "synod_task_restarts_total";
 const MEMORY: &str = "synod_task_memory_bytes";
+const CPU_USED: &str = "synod_task_cpu_seconds_total";
+const CPU_WAITED: &str = "synod_task_cpu_waiting_seconds_total";
+const CPU_THROTTLED: &str = "synod_task_cpu_throttled_seconds_total";
 
 /// Each metric, and its label that names the job.
-const METRICS: [(&str, &str); 9] = [
+const METRICS: [(&str, &str); 13] = [
     (REQUESTS, SERVICE),
     (PAGE_REQUESTS, SERVICE),
     (PAGE_SECONDS, SERVICE),
@@ -25,6 +29,10 @@ const METRICS: [(&str, &str); 9] = [
     (STATEMENT_ERRORS, CALLER),
     (EXITS, SERVICE),
     (MEMORY, SERVICE),
+    (CPU_USED, SERVICE),
+    (CPU_WAITED, SERVICE),
+    (CPU_THROTTLED, SERVICE),
+    (LOG_LINES, SERVICE),
 ];
 /// An increase between samples that are further apart belongs to no slot, and perhaps to another release.
 const SAMPLE_GAP_MAX_MS: i64 = 30_000;
@@ -41,6 +49,10 @@ fn count(slot: &mut Slot, metric: &str, labels: &Labels, amount: f64) {
     match metric {
         MEMORY => slot.memory = slot.memory.max(amount),
         EXITS => slot.exits += amount,
+        CPU_USED => slot.cpu.used += amount,
+        CPU_WAITED => slot.cpu.waited += amount,
+        CPU_THROTTLED => slot.cpu.waited -= amount,
+        LOG_LINES => slot.has_stack_trace = true,
         REQUESTS => {
             // A request without a task is a balancer's own answer. Statements count for their sender.
             let has_status =
@@ -48,6 +60,9 @@ fn count(slot: &mut Slot, metric: &str, labels: &Labels, amount: f64) {
             if has_status && !labels.get("task").is_empty() {
                 slot.requests.total += amount;
                 count_errors(&mut slot.requests, labels, amount);
+                if labels.get("code_class") == "3xx" {
+                    slot.redirects += amount;
+                }
             }
         }
         _ => {
@@ -75,7 +90,11 @@ fn read_slots(
     let from_ms = time_ms.start as i64 - SAMPLE_GAP_MAX_MS;
 
     for (metric, label) in METRICS {
-        let matchers = [Matcher::new(NAME, "=", metric)?, Matcher::new(label, "=", job)?];
+        let mut matchers = vec![Matcher::new(NAME, "=", metric)?, Matcher::new(label, "=", job)?];
+        if metric == LOG_LINES {
+            matchers.push(Matcher::new("template", "=", STACK_TRACE)?);
+        }
+
         for mut series in source.select(&matchers, from_ms, time_ms.end as i64)? {
             series.samples.retain(|sample| sample.value.is_finite());
 

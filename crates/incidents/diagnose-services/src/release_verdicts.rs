@@ -4,7 +4,7 @@ use crate::ranking::{METRICS, WORSE_RELEASE_METRIC};
 use crate::release_traffic;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use synod_diagnose_collector::history::with_reader;
 use synod_http::Router;
 use synod_jobs::model::releases::Cluster;
@@ -25,6 +25,10 @@ use synod_promql::{SeriesSource, quoted};
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between rounds while releases take their steps.
 const PAUSE: Duration = Duration::from_secs(5);
+/// The time of a round after which it reads no further baseline. A new leader has to read them all.
+const BASELINES_TIME: Duration = Duration::from_secs(2);
+/// The least new time that is read, so that one application's steps do not have all others judged.
+const STEP_MS: u64 = 2 * SLOT_MS;
 /// The time in which a report's samples are stored.
 const STORING_MS: u64 = 2_000;
 /// The longest time whose samples are in memory at once.
@@ -94,6 +98,7 @@ impl Reading {
 struct Round {
     readings: Readings,
     writes: Vec<Transaction>,
+    baselines_time: Duration,
     /// The applications whose running release is worse.
     worse: Vec<String>,
 }
@@ -115,8 +120,20 @@ impl Round {
 
             let key = (watch.application.clone(), watch.run);
             let reading = match earlier.remove(&key) {
-                Some(reading) => reading,
-                None => Reading::begin(monitor, &watch)?,
+                None if self.baselines_time < BASELINES_TIME => {
+                    let started = Instant::now();
+                    let begun = Reading::begin(monitor, &watch);
+                    self.baselines_time += started.elapsed();
+                    begun?
+                }
+                Some(reading) if cluster.now_ms >= reading.until_ms + STEP_MS + STORING_MS => {
+                    reading
+                }
+                waiting => {
+                    self.readings.extend(waiting.map(|reading| (key, reading)));
+                    self.writes.extend(watch.conclude(cluster, None));
+                    continue;
+                }
             };
             let (reading, judgement) = reading.advance(monitor, &watch, cluster.now_ms)?;
 

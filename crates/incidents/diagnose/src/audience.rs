@@ -271,12 +271,14 @@ impl Audience {
         all.down.retain(|job| self.own_jobs.contains(job));
         all.recovering.retain(|(job, _)| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
+        all.worse_releases.retain(|release| self.own_jobs.contains(&release.job));
         all.unfinished_releases.retain(|release| self.own_jobs.contains(&release.job));
         all.operations
             .retain(|operation| operation.services.iter().any(|job| self.own_jobs.contains(job)));
         let jobs = JobSignals {
             operations: all.operations,
             unfinished_releases: all.unfinished_releases,
+            worse_releases: all.worse_releases,
             nodes: all.nodes,
             has_scheduler: all.has_scheduler,
             unschedulable: all.unschedulable,
@@ -605,6 +607,21 @@ mod tests {
         assert!(shown(team("shop-web")).contains(SECRET));
         assert!(!shown(team("shop-web")).contains("blog"));
         assert_eq!(shown(team("blog-web")), "None");
+    }
+
+    #[test]
+    fn worse_release_is_not_well_for_its_own_team() {
+        let diagnose = |audience: Audience| {
+            let worse = crate::WorseReleaseSignal { job: "shop-web".into(), ..Default::default() };
+            let mut nodes = crate::diagnosis::tests::cluster();
+            nodes[0].signals.as_mut().unwrap().jobs.worse_releases.push(worse);
+            audience.diagnose(nodes, Vec::new(), MonitorFindings::default())
+        };
+
+        for audience in [team("shop-web"), Audience::unrestricted()] {
+            assert!(diagnose(audience).summary.contains("shop-web is worse since"));
+        }
+        assert_eq!(diagnose(team("blog-web")).summary, "All is well with your services.");
     }
 
     #[test]

@@ -208,6 +208,9 @@ pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
     let jobs = leader_jobs(nodes)?;
     Some(match jobs.incomplete.first() {
         Some(service) => format!("an instance of service {service} is not running"),
+        None if jobs.crashing.is_empty() => {
+            format!("service {} is worse since the last release", jobs.worse_releases.first()?.job)
+        }
         None => format!("an instance of service {} is unhealthy", jobs.crashing.first()?.0),
     })
 }
@@ -265,6 +268,10 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
             synod_advice::job_trigger(job)
         ),
     });
+    let worse = jobs.worse_releases.iter().map(|release| Warning {
+        summary: release.summary.clone(),
+        remedy: release.remedy.clone(),
+    });
     let retried = jobs.retried.iter().map(|job| Warning {
         summary: format!("A task of job {job} fails and is retried again and again"),
         remedy: format!("{} shows how its runs have ended", synod_advice::job_status(job)),
@@ -272,7 +279,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let waiting = overflow.into_iter().chain(unschedulable).chain(long_pending);
     let network = jobs.network_problems.iter().cloned();
     let network = network.map(|(summary, remedy)| Warning { summary, remedy });
-    network.chain(waiting).chain(crashing).chain(schedules).chain(retried).collect()
+    network.chain(waiting).chain(crashing).chain(worse).chain(schedules).chain(retried).collect()
 }
 
 #[cfg(test)]

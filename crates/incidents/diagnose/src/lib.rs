@@ -73,7 +73,7 @@ pub use sealing::SealingProblem;
 pub use signals::{
     CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,
     LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
-    Signals, SnapshotTransfer, UnfinishedRelease, ZooKeeperSignals,
+    Signals, SnapshotTransfer, UnfinishedRelease, WorseReleaseSignal, ZooKeeperSignals,
 };
 pub use sites::{
     BALANCER_REPORTS, Balancers, FailingRoute, PROBE_REPORTS, PROBES_MAX, ProbeReport, PublicRoute,

@@ -370,6 +370,19 @@ pub struct JobSignals {
     /// The releases that have left their applications between two versions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unfinished_releases: Vec<UnfinishedRelease>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub worse_releases: Vec<WorseReleaseSignal>,
+}
+
+/// A running release that was judged worse than the one before. It quotes no page or statement,
+/// because its readers need no right to the application.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WorseReleaseSignal {
+    /// The job with the gravest difference.
+    pub job: String,
+    pub summary: String,
+    pub remedy: String,
 }
 
 /// A release that has changed some jobs, and has then failed or was cancelled.

@@ -214,7 +214,7 @@ fn releases(cases: &str) {
 }
 
 #[test]
-fn three_bad_releases_are_called_worse_once_and_a_scanned_one_is_not() {
+fn bad_releases_are_called_worse_once_and_a_scanned_one_is_not() {
     require_program("nft", "apt-get install nftables");
     run("compose.verdicts", &["deb/runc", "deb/busybox-static"], &[]);
 }

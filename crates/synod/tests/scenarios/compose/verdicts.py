@@ -1,4 +1,4 @@
-"""verdicts.py SYNOD PEERS: three bad releases and a harmless one succeed, and are judged while the leadership moves.
+"""verdicts.py SYNOD PEERS: five bad releases and a harmless one succeed, and are judged while the leadership moves.
 
 The applications run side by side, because a verdict takes four minutes.
 """
@@ -26,6 +26,7 @@ PAGE = "/cgi-bin/shop"
 BASELINE_SECONDS = 85
 #: A new leader waits for its predecessor's messages before it sends any.
 HANDOVER_SECONDS = 20
+TRACE = r'Traceback (most recent call last):\n  File "shop.py", line 1\n    buy()\nKeyError: 1\n'
 IS_OPEN = threading.Event()
 
 
@@ -41,13 +42,16 @@ SITES = {
     "limited": Site("[ $((RANDOM % 10)) -ge 7 ] || status='429 Too Many Requests'", [PAGE], "client_errors"),
     "broken": Site("status='500 Internal Server Error'", ["/", "/", PAGE], "server_errors"),
     "slow": Site("sleep 2", [PAGE], "latency"),
+    "moved": Site("status='302 Found'", [PAGE], "redirects"),
+    "throwing": Site(f"printf '{TRACE}' >>/www/log", [PAGE], "exceptions"),
     "harmless": Site("unused=1", ["/", PAGE], None),
 }
 
 
 def deploy(name: str, change: str) -> None:
     program = f"#!/bin/sh\nstatus='200 OK'\n{change}\n" + r'printf "Status: $status\r\nContent-Length: 3\r\n\r\nok\n"'
-    script = f"mkdir -p /www/cgi-bin; echo front >/www/index.html; printf %s {shlex.quote(program)} >/www{PAGE}; chmod +x /www{PAGE}; {serve('/www')}"
+    script = f"mkdir -p /www/cgi-bin; echo front >/www/index.html; printf %s {shlex.quote(program)} >/www{PAGE}; chmod +x /www{PAGE}"
+    script += f"; touch /www/log; tail -f /www/log & {serve('/www')}"
     web = box(script, image="box:1", pull_policy="never", stop_grace_period="1s", healthcheck=check("wget -qO- localhost"))
     web["x-synod"] = {"hosts": [f"{name}.example"], "port": 80}
 
@@ -138,7 +142,8 @@ def test() -> None:
 
     move_leadership()
     time.sleep(HANDOVER_SECONDS)
-    assert {name: len(messages(name)) for name in SITES} == {"limited": 1, "broken": 1, "slow": 1, "harmless": 0}, inbox
+    assert {name: len(messages(name)) for name in SITES} == {name: int(name != "harmless") for name in SITES}, inbox
+    wait_for("the warning", lambda: "Release 2 of limited is worse" in synod("explain", "--output=json", check=False))
 
     IS_OPEN.clear()
     advised = re.search("`synod ([^`]*rollback[^`]*)`", messages("broken")[0])

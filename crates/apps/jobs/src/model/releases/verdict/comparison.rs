@@ -1,7 +1,7 @@
 //! Compares the traffic of a release with that of the release before.
 
-use super::statistics::{capital, mean, quantile, upper_bound};
-use super::traffic::{Point, levels, total};
+use super::statistics::{capital, lowest_median, mean, quantile, upper_bound};
+use super::traffic::{Point, is_plain, levels, total};
 use super::{Measure, Regression, SLOT_MS, Subject, Traffic, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +31,13 @@ const HIGH_FACTOR: f64 = 1.5;
 const DEMAND_FACTOR: f64 = 2.0;
 /// The growth of a page's latency that no warm-up explains.
 const DRASTIC: Growth = Growth { factor: 10.0, amount: 0.5 };
+/// The same program can take this many times as long on another machine.
+const MACHINE_FACTOR: f64 = 2.0;
+/// A wait for CPUs excuses a delay of which it is this share. The balancer's wait is not measured.
+const STARVED_SHARE: f64 = 0.25;
+/// Many releases add a redirect or a 304 on purpose, so only a service that does little else is worse.
+const REDIRECTS_MIN: f64 = 0.95;
+const EXCEPTIONS_FACTOR: f64 = 3.0;
 const EXITS_MIN: usize = 3;
 /// Scanners find this page, and nobody sends passwords to it.
 const FRONT_PAGE: &str = "GET /";
@@ -61,8 +68,8 @@ impl Rule {
         match subject.measure {
             Measure::ServerErrors | Measure::StatementErrors => Rule::Share { margin: 0.01 },
             Measure::ClientErrors if subject.part.is_empty() => Rule::Share { margin: 0.1 },
-            Measure::ClientErrors => Rule::Share { margin: 0.4 },
-            // The same program can take twice as long on another machine.
+            Measure::ClientErrors | Measure::Redirects => Rule::Share { margin: 0.4 },
+            Measure::Exceptions => Rule::Share { margin: 0.05 },
             Measure::Latency | Measure::StatementLatency => {
                 Rule::Median(Growth { factor: 2.5, amount: 0.05 })
             }
@@ -88,7 +95,7 @@ fn span(points: &[Point]) -> u64 {
     (points[points.len() - 1].at_ms - points[0].at_ms) / SLOT_MS + 1
 }
 
-/// Counts the requests without a 4xx status, up to `cap` in each slot.
+/// Counts the requests without the measured status, up to `cap` in each slot.
 fn accepted(points: &[Point], cap: f64) -> f64 {
     points.iter().map(|point| cap.min(point.count * (1.0 - point.level))).sum()
 }
@@ -133,7 +140,7 @@ struct Excess {
 
 fn demand(subject: &Subject, points: &[Point], traffic: &Traffic) -> f64 {
     let count = match subject.measure {
-        Measure::Memory => traffic.requests(&subject.job),
+        Measure::Memory | Measure::Exceptions => traffic.requests(&subject.job),
         _ => total(points),
     };
     count / traffic.slots(&subject.job)
@@ -212,21 +219,41 @@ impl Norm {
         let capital = self.test(points, traffic.clock(&subject.job))?;
         let level = mean(&levels(points));
 
-        // The refusals of scanners and of wrong passwords come on top of the accepted requests. Those
-        // of a bad release take their place.
-        if subject.measure == Measure::ClientErrors && subject.part != FRONT_PAGE {
-            let usual_demand = self.demand * (1.0 - self.usual);
-            let has_surged = demand(subject, points, traffic) > DEMAND_FACTOR * usual_demand;
-
-            let seen = accepted(points, self.cap);
-            let at_most = seen + 2.0 * (seen + 1.0).sqrt();
-            let expected = self.accepted * traffic.slots(&subject.job);
-            if has_surged || at_most > expected * (1.0 - (level - self.usual) / 2.0) {
-                return None;
+        let is_own = match subject.measure {
+            Measure::ClientErrors if subject.part == FRONT_PAGE => true,
+            Measure::ClientErrors if subject.part.is_empty() => {
+                // A service that refuses its visitors also does so on the pages that scanners spare.
+                let plain = traffic.plain_refusals(&subject.job);
+                let is_confirmed = plain.is_empty() || mean(&plain) > self.limit;
+                is_confirmed && self.has_lost_requests(subject, points, traffic)
             }
-        }
+            Measure::ClientErrors => self.has_lost_requests(subject, points, traffic),
+            Measure::Redirects => {
+                level >= REDIRECTS_MIN && self.has_lost_requests(subject, points, traffic)
+            }
+            Measure::Exceptions => {
+                level >= EXCEPTIONS_FACTOR * self.usual
+                    && demand(subject, points, traffic) <= DEMAND_FACTOR * self.demand
+            }
+            _ => true,
+        };
+        is_own.then_some(Excess { level, capital, is_ripe: true })
+    }
 
-        Some(Excess { level, capital, is_ripe: true })
+    /// The refusals of scanners and of wrong passwords come on top of the accepted requests. Those of a
+    /// bad release take their place.
+    fn has_lost_requests(&self, subject: &Subject, points: &[Point], traffic: &Traffic) -> bool {
+        let usual_demand = self.demand * (1.0 - self.usual);
+        let has_surged = demand(subject, points, traffic) > DEMAND_FACTOR * usual_demand;
+
+        // Where strangers are refused, this count is the only evidence, and it is looked at often.
+        let deviations = if is_plain(&subject.part) { 2.0 } else { 3.0 };
+        let seen = accepted(points, self.cap);
+        let at_most = seen + deviations * (seen + 1.0).sqrt();
+
+        let expected = self.accepted * traffic.slots(&subject.job);
+        let growth = mean(&levels(points)) - self.usual;
+        !has_surged && at_most <= expected * (1.0 - growth / 2.0)
     }
 
     fn median(
@@ -238,7 +265,8 @@ impl Norm {
     ) -> Option<Excess> {
         let capital = self.test(points, traffic.clock(&subject.job))?;
         // The earlier half has the warm-up.
-        let level = quantile(levels(&points[points.len() / 2..]), 0.5);
+        let later = &points[points.len() / 2..];
+        let level = quantile(levels(later), 0.5);
         if !growth.is_reached(self.usual, level) {
             return None;
         }
@@ -248,10 +276,15 @@ impl Norm {
         let is_ratio = subject.measure == Measure::StatementsPerRequest;
         let is_comparable = change <= DEMAND_FACTOR && (!is_ratio || change >= 1.0 / DEMAND_FACTOR);
 
+        let delay = (level - self.usual) * total(later);
+        let is_starved = !is_ratio && traffic.starvation(later) >= STARVED_SHARE * delay;
+        let is_certain = lowest_median(levels(later)) >= MACHINE_FACTOR * self.usual;
+        let is_own = is_comparable && is_certain && !is_starved;
+
         let is_drastic =
             subject.measure == Measure::Latency && DRASTIC.is_reached(self.usual, level);
         let has_lasted = self.is_settled && span(points) >= LONG_SLOTS;
-        Some(Excess { level, capital, is_ripe: is_comparable && (is_drastic || has_lasted) })
+        Some(Excess { level, capital, is_ripe: is_own && (is_drastic || has_lasted) })
     }
 }
 
@@ -272,13 +305,14 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Memory and exits count only for the `updated` services, because a database fills its cache under
-    /// any release.
+    /// Memory, exits and exceptions count only for the `updated` services. A database fills its cache
+    /// under any release.
     pub fn new(traffic: &Traffic, updated: &BTreeSet<String>) -> Baseline {
         let mut baseline = Baseline { norms: BTreeMap::new(), busy_jobs: BTreeSet::new() };
 
         for (subject, points) in &traffic.series {
-            let is_of_process = matches!(subject.measure, Measure::Memory | Measure::Exits);
+            let is_of_process =
+                matches!(subject.measure, Measure::Memory | Measure::Exits | Measure::Exceptions);
             let is_relevant = !is_of_process || updated.contains(&subject.job);
             if !is_relevant || points.len() < BASELINE_POINTS_MIN {
                 continue;

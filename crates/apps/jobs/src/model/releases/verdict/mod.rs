@@ -20,5 +20,5 @@ mod watch;
 pub use comparison::{Baseline, Judgement};
 pub(super) use record::key;
 pub use record::{Assessment, Measure, Regression, Subject, Verdict};
-pub use traffic::{Counts, SLOT_MS, Slot, Traffic};
+pub use traffic::{Counts, CpuTime, SLOT_MS, Slot, Traffic};
 pub use watch::{Watch, WorseRelease, watches, worse_releases};

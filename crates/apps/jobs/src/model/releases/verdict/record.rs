@@ -26,10 +26,14 @@ pub enum Measure {
     ServerErrors,
     /// The share of requests with a 4xx status.
     ClientErrors,
+    /// The share of requests with a 3xx status.
+    Redirects,
     /// The share of statements that fail.
     StatementErrors,
     /// Unexpected exits in an hour.
     Exits,
+    /// The share of slots in which a stack trace is logged.
+    Exceptions,
     /// A page's median latency, s.
     Latency,
     /// A statement's median latency, s.
@@ -60,7 +64,11 @@ impl fmt::Display for Regression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Subject { measure, part, job } = &self.subject;
         let [before, after] = [self.before, self.after].map(|number| match measure {
-            Measure::ServerErrors | Measure::ClientErrors | Measure::StatementErrors => {
+            Measure::ServerErrors
+            | Measure::ClientErrors
+            | Measure::Redirects
+            | Measure::Exceptions
+            | Measure::StatementErrors => {
                 format!("{:.0} %", number * 100.0)
             }
             Measure::Latency | Measure::StatementLatency => format!("{:.0} ms", number * 1e3),
@@ -73,6 +81,8 @@ impl fmt::Display for Regression {
             Measure::ServerErrors => format!("{after} of {requests} get a 5xx status"),
             Measure::ClientErrors => format!("{after} of {requests} get a 4xx status"),
             Measure::StatementErrors => format!("{after} of its statements fail"),
+            Measure::Redirects => format!("{after} of {requests} get a 3xx status"),
+            Measure::Exceptions => format!("it logs stack traces {after} of the time"),
             Measure::Exits => format!("it exits {after} times an hour"),
             Measure::Latency | Measure::StatementLatency => format!("{part} takes {after}"),
             Measure::StatementsPerRequest => format!("it sends {after} statements per request"),

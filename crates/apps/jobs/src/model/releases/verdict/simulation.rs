@@ -4,7 +4,7 @@
 //! slow spells, scanners and password guessers. The release starts cold, on a machine of another speed.
 
 use super::watch::WARM_UP_MS;
-use super::{Baseline, Counts, Judgement, Measure, SLOT_MS, Slot, Traffic, Verdict};
+use super::{Baseline, Counts, CpuTime, Judgement, Measure, SLOT_MS, Slot, Traffic, Verdict};
 use std::collections::BTreeSet;
 use std::f64::consts::TAU;
 use synod_base::Rng;
@@ -335,6 +335,40 @@ fn refusals_count_in_place_of_successes_and_not_on_top_of_them() {
 
     let scanned = after_calm(|_| requests(19.0, 1.0, 8.0));
     assert_eq!(scanned.verdict, Verdict::NoWorse);
+}
+
+#[test]
+fn redirects_are_worse_only_if_nothing_else_is_left() {
+    let all = after_calm(|_| Slot { redirects: 10.0, ..requests(10.0, 0.0, 0.0) });
+    assert_eq!(all.regressions[0].subject.measure, Measure::Redirects);
+
+    let many = after_calm(|_| Slot { redirects: 7.0, ..requests(10.0, 0.0, 0.0) });
+    assert_eq!(many.verdict, Verdict::NoWorse);
+}
+
+#[test]
+fn stack_traces_are_worse_unless_a_scanner_causes_them() {
+    let own = after_calm(|age| Slot { has_stack_trace: age % 3 == 1, ..requests(10.0, 0.0, 0.0) });
+    assert_eq!(own.regressions[0].subject.measure, Measure::Exceptions);
+
+    let scanned = after_calm(|_| Slot { has_stack_trace: true, ..requests(19.0, 0.0, 9.0) });
+    assert_eq!(scanned.verdict, Verdict::NoWorse);
+}
+
+#[test]
+fn loaded_machine_is_not_blamed_on_the_release() {
+    let slower_with = |cpu: CpuTime| {
+        let judgement = watch(&mut |now| {
+            let seconds = if now < RELEASE_SLOT { 0.5 } else { 8.0 };
+            let counts = Counts { total: 10.0, seconds, ..Counts::default() };
+            Slot { pages: [("GET /".to_owned(), counts)].into(), cpu, ..requests(10.0, 0.0, 0.0) }
+        });
+        judgement.verdict
+    };
+
+    assert_eq!(slower_with(CpuTime { used: 0.5, waited: 5.0 }), Verdict::TooLittleTraffic);
+    assert_eq!(slower_with(CpuTime { used: 5.0, waited: 3.0 }), Verdict::Worse, "it computes");
+    assert_eq!(slower_with(CpuTime { used: 0.1, waited: 0.3 }), Verdict::Worse, "it sleeps");
 }
 
 #[test]

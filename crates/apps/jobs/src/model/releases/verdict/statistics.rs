@@ -15,6 +15,12 @@ pub(super) fn quantile(mut values: Vec<f64>, share: f64) -> f64 {
     *values.select_nth_unstable_by(index, f64::total_cmp).1
 }
 
+/// Returns a lower bound on the median, at two standard deviations.
+pub(super) fn lowest_median(values: Vec<f64>) -> f64 {
+    let share = 0.5 - 1.0 / (values.len() as f64).sqrt();
+    quantile(values, share.max(0.0))
+}
+
 /// Returns Wilson's upper bound on a share, at two standard deviations.
 pub(super) fn upper_bound(share: f64, count: f64) -> f64 {
     let deviation = (share * (1.0 - share) / count + 1.0 / count / count).sqrt();

@@ -34,15 +34,26 @@ impl Counts {
     }
 }
 
+/// The seconds that processes have run, and have waited for a CPU although their limit allowed one.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct CpuTime {
+    pub used: f64,
+    pub waited: f64,
+}
+
 /// What one service has done in [`SLOT_MS`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Slot {
     /// The requests that have reached an instance.
     pub requests: Counts,
+    /// Those with a 3xx status.
+    pub redirects: f64,
     pub pages: BTreeMap<String, Counts>,
     /// The statements that it has sent, by shape.
     pub statements: BTreeMap<String, Counts>,
     pub exits: f64,
+    pub has_stack_trace: bool,
+    pub cpu: CpuTime,
     /// The bytes of its largest instance, or 0.
     pub memory: f64,
 }
@@ -59,11 +70,18 @@ pub(super) struct Point {
 pub struct Traffic {
     /// Each has points, oldest first.
     pub(super) series: BTreeMap<Subject, Vec<Point>>,
+    /// By slot, the CPU wait of the services that have waited longer than they ran, s. A program that
+    /// is merely busy runs longer than it waits.
+    starvation: BTreeMap<u64, f64>,
 }
 
 impl Traffic {
     /// Adds the slot that begins at a time. Slots may come in any order.
     pub fn add(&mut self, job: &str, at_ms: u64, slot: &Slot) {
+        if slot.cpu.waited > slot.cpu.used {
+            *self.starvation.entry(at_ms).or_default() += slot.cpu.waited;
+        }
+
         let mut put = |measure: Measure, part: &str, sum: f64, count: f64| {
             if count <= 0.0 {
                 return;
@@ -106,6 +124,13 @@ impl Traffic {
             put(Measure::StatementsPerRequest, "", sent.total, slot.requests.total);
         }
 
+        put(Measure::Redirects, "", slot.redirects.min(slot.requests.total), slot.requests.total);
+
+        // Some frameworks log a stack trace for each missing page.
+        if slot.requests.total == 0.0 || !slot.requests.may_be_scan() {
+            put(Measure::Exceptions, "", f64::from(slot.has_stack_trace), 1.0);
+        }
+
         put(Measure::Exits, "", slot.exits, 1.0);
         if slot.memory > 0.0 {
             put(Measure::Memory, "", slot.memory, 1.0);
@@ -134,6 +159,21 @@ impl Traffic {
         self.clock(job).len() as f64
     }
 
+    /// Returns the seconds for which the application was starved of CPUs in the slots of some points.
+    pub(super) fn starvation(&self, points: &[Point]) -> f64 {
+        points.iter().filter_map(|point| self.starvation.get(&point.at_ms)).sum()
+    }
+
+    /// Returns the shares of 4xx statuses on a service's [plain](is_plain) pages, by page and slot.
+    pub(super) fn plain_refusals(&self, job: &str) -> Vec<f64> {
+        let pages = self.series.iter().filter(|(subject, _)| {
+            subject.measure == Measure::ClientErrors
+                && subject.job == job
+                && is_plain(&subject.part)
+        });
+        pages.flat_map(|(_, points)| levels(points)).collect()
+    }
+
     /// Counts a service's requests.
     pub(super) fn requests(&self, job: &str) -> f64 {
         total(self.of_service(job, Measure::ClientErrors))
@@ -144,6 +184,11 @@ impl Traffic {
         let requests = self.series.iter().filter(|one| one.0.measure == Measure::ClientErrors);
         requests.map(|(_, points)| points.len()).max().unwrap_or(0)
     }
+}
+
+/// Returns whether a page takes in neither a scanner's paths nor the passwords of a form.
+pub(super) fn is_plain(page: &str) -> bool {
+    page.starts_with("GET ") && !page.contains('*')
 }
 
 pub(super) fn total(points: &[Point]) -> f64 {
