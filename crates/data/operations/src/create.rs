@@ -62,7 +62,9 @@ impl ClusterSource for RunningCluster<'_> {
     }
 
     fn open_cells(&mut self) -> OpResult<Box<dyn Read + '_>> {
-        Ok(Box::new(StateStream::open(self.runtime, self.context)?))
+        let cells = StateStream::open(self.runtime, self.context)?;
+        self.releases.check_majors(self.context)?;
+        Ok(Box::new(cells))
     }
 
     fn application(&self) -> Option<&str> {

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Jobs, with_retries};
 use crate::{Context, OpResult};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::lineage::{DISMISSED_KEY, ORIGIN_KEY, Origin, SUCCESSORS_KEY, Successors};
 use synod_backup::release_notes::saved_releases_key;
 use synod_backup::{InstanceVolumes, Manifest, Repository};
@@ -18,6 +18,7 @@ const NEW_VOLUME_MS: u64 = 86_400_000;
 /// a release's code without its migration.
 pub(crate) struct ReleaseWatch {
     at_start: ReleaseStandings,
+    major_changes: BTreeSet<(String, u64)>,
     /// Whether the backup is made only because of a release.
     pub is_extra: bool,
     /// For an extra backup: the applications whose releases it saves, and the earlier copies of volumes.
@@ -42,8 +43,13 @@ impl ReleaseWatch {
     pub fn begin(context: &Context, target: u64, is_extra: bool) -> OpResult<ReleaseWatch> {
         let view = with_retries(|| Jobs::connect(context)?.view())?;
         let at_start = ReleaseStandings::of(&view);
-        let mut watch =
-            ReleaseWatch { at_start, is_extra, released: Vec::new(), copies: VolumeCopies::new() };
+        let mut watch = ReleaseWatch {
+            at_start,
+            major_changes: view.major_changes(),
+            is_extra,
+            released: Vec::new(),
+            copies: VolumeCopies::new(),
+        };
 
         if is_extra {
             let saved: ReleaseStandings = read_or_default(context, &saved_releases_key(target))?;
@@ -82,6 +88,17 @@ impl ReleaseWatch {
             ));
         }
         Ok(())
+    }
+
+    /// Fails if the specs may name another major version of PostgreSQL than the copied files have.
+    pub fn check_majors(&self, context: &Context) -> OpResult {
+        let changes = with_retries(|| Jobs::connect(context)?.view())?.major_changes();
+        match changes.difference(&self.major_changes).next() {
+            Some((volume, _)) => Err(format!(
+                "volume {volume} has changed its version of PostgreSQL during the backup: run it again"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Tells the cluster which releases the target with this fingerprint has now.

@@ -15,9 +15,6 @@ use synod_jobs::model::volumes::postgres_major::{Task, Upgrade, compare_inventor
 use synod_jobs::model::volumes::sequence::Directory;
 use synod_jobs::{VolumeSwitch, volume_label};
 
-/// Both temporary servers and the new directory may be on one node.
-const COPIES: u64 = 3;
-
 /// An upgrade whose new version has accepted the database's settings and schema.
 pub(super) struct Conversion<'a> {
     jobs: &'a Jobs<'a>,
@@ -63,8 +60,7 @@ impl<'a> Conversion<'a> {
             upgrade.old.name, upgrade.to
         ));
         workbench::clear(jobs)?;
-        let disk_bytes = server.bytes.saturating_mul(COPIES);
-        let new = Workbench::reserve(jobs, &upgrade.new, Side::New, disk_bytes)?;
+        let new = Workbench::reserve(jobs, &upgrade.new, Side::New, &server)?;
 
         let (empty, created) = new.serve()?;
         created.check(&upgrade.new)?;
@@ -83,7 +79,7 @@ impl<'a> Conversion<'a> {
         configured.check(&upgrade.new)?;
         primary.pipe(Task::DumpSchema, &target, Task::Load)?;
 
-        let old = Workbench::reserve(jobs, &upgrade.old, Side::Old, disk_bytes)?;
+        let old = Workbench::reserve(jobs, &upgrade.old, Side::Old, &server)?;
         Ok(Conversion { jobs, upgrade, primary, system_id: server.system_id, old, new, target })
     }
 

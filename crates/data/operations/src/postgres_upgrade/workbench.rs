@@ -18,6 +18,8 @@ use synod_jobs::{
 /// The stopped database keeps its own reservation, so these servers reserve little.
 const RESERVED_BYTES_MAX: u64 = 256 << 20;
 const RESERVED_MILLICORES_MAX: u64 = 100;
+/// Both temporary servers and the new directory may be on one node.
+const COPIES: u64 = 3;
 const SHUTDOWN_MS: u64 = 600_000;
 /// How long a node may take to report an exit.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
@@ -38,7 +40,7 @@ pub(super) struct Workbench<'a> {
     data: VolumeKey,
 }
 
-fn temporary_server(service: &Job, side: Side) -> Option<Job> {
+fn temporary_server(service: &Job, side: Side, has_workers: bool) -> Option<Job> {
     let name = format!("{:.80}-pg{}", service.name, service.postgres_major()?);
     let mut job = temporary_service(&Job { name, ..service.clone() }, 0, new_id())?;
 
@@ -46,6 +48,15 @@ fn temporary_server(service: &Job, side: Side) -> Option<Job> {
     if service.archives_wal() {
         let setup = if side == Side::New { include_str!("new_replica.sh") } else { "" };
         job = with_script(&job, &[setup, include_str!("../trial/lone_postgres.sh")].concat());
+    }
+
+    if has_workers {
+        // This word replaces the image's command, or is the script's `$0`.
+        let has_entrypoint = job.isolation.as_ref()?.container.entrypoint.is_some();
+        if service.archives_wal() || job.command.is_empty() && !has_entrypoint {
+            job.command.push("postgres".into());
+        }
+        job.command.push("--max_worker_processes=0".into());
     }
 
     // A health check's connection would keep the load from replacing its database.
@@ -87,9 +98,10 @@ impl<'a> Workbench<'a> {
         jobs: &'a Jobs<'a>,
         service: &Job,
         side: Side,
-        disk_bytes: u64,
+        original: &Server,
     ) -> OpResult<Workbench<'a>> {
-        let job = temporary_server(service, side).ok_or("it runs in no container of its own")?;
+        let job = temporary_server(service, side, original.has_workers)
+            .ok_or("it runs in no container of its own")?;
         let mount = service.postgres_mount().and_then(|real| job.mount_with(&real.path));
         let data = mount.ok_or("its data is in no volume")?.key(0);
 
@@ -99,7 +111,7 @@ impl<'a> Workbench<'a> {
             application: service.application_name(),
             volumes: volumes.collect(),
             jobs: vec![&job],
-            disk_bytes,
+            disk_bytes: original.bytes.saturating_mul(COPIES),
         };
         let site = jobs.view()?.plan_trial(&needs, now_ms());
         let site = site.map_err(|reason| format!("there is no room: {reason}"))?;
@@ -146,7 +158,10 @@ impl<'a> Workbench<'a> {
             std::thread::sleep(REPORT_DELAY);
             check_no_exit(&self.jobs.view()?, &self.job)?;
         }
-        Ok((instance, server?))
+
+        let server = server?;
+        server.check_idle()?;
+        Ok((instance, server))
     }
 
     /// Starts a container in which no server runs.

@@ -4,7 +4,7 @@ owner=$(stat -c %u "$PGDATA") group=$(stat -c %g "$PGDATA")
 rm -f "$PGDATA/postmaster.pid" "$PGDATA/standby.signal" "$PGDATA/recovery.signal"
 # Patroni's value can be invalid while there is no standby, and only the last one counts.
 [ ! -f "$PGDATA/postgresql.conf" ] || echo "synchronous_standby_names = ''" >>"$PGDATA/postgresql.conf"
-set -- postgres -D "$PGDATA" -c archive_mode=off -c synchronous_standby_names= -c ssl=off
+set -- postgres -D "$PGDATA" -c archive_mode=off -c synchronous_standby_names= -c ssl=off "$@"
 mkdir -p /run/postgresql || :
 [ "$(id -u)" = 0 ] || exec "$@"
 chown "$owner:$group" /run/postgresql || :

@@ -117,6 +117,7 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     if args.dry_run {
         return Ok(());
     }
+    upgrades.confirm(args.yes)?;
     uploads.store(&jobs.client(), &name).await?;
     upgrades.run(application).await?;
     release(application, &project, intent, deploy.detach).await

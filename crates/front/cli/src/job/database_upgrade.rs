@@ -4,6 +4,7 @@ use super::follow::Application;
 use super::operations::run_in_cluster;
 use crate::{CliResult, host};
 use synod_base::format_timestamp;
+use synod_cli_base::input::Confirmation;
 use synod_jobs::JobSnapshot;
 use synod_jobs::model::releases::{Action, Deployment, Intent, Plan};
 use synod_jobs::model::volumes::operations::Command;
@@ -48,8 +49,9 @@ impl Upgrades {
 
             plan.notices.push(match back {
                 Some(former) => format!(
-                    "{service}: returns to PostgreSQL {to}, and discards what was written after the \
-                     upgrade of {}. The data of {from} is kept as an orphan",
+                    "{service}: returns to PostgreSQL {to}, and discards all writes since its upgrade, \
+                     which began at {}. Other volumes keep their present data. The data of {from} is \
+                     kept as an orphan",
                     format_timestamp(former.left_ms)
                 ),
                 None => format!(
@@ -59,6 +61,15 @@ impl Upgrades {
             });
         }
         plan
+    }
+
+    /// Asks before an undo discards the writes that the plan has named.
+    pub fn confirm(&self, yes: bool) -> CliResult {
+        for (request, _) in self.0.iter().filter(|(request, _)| request.undo) {
+            let question = format!("Discard all writes to {} since its upgrade?", request.service);
+            Confirmation::of(yes).require(&question, "nothing was deployed")?;
+        }
+        Ok(())
     }
 
     /// Has the cluster carry them out, or else does that here.

@@ -27,6 +27,9 @@ UNDO = "--undo-database-upgrade"
 HOME = "/var/lib/postgresql"
 SCHEMA = """
 CREATE ROLE writer LOGIN PASSWORD 'secret';
+CREATE ROLE manager CREATEROLE;
+CREATE ROLE staff;
+GRANT staff TO writer GRANTED BY manager;
 CREATE TABLE rows (id serial PRIMARY KEY);
 ALTER TABLE rows OWNER TO writer;
 CREATE UNLOGGED TABLE unlogged AS SELECT generate_series(1, 1000) AS id;
@@ -115,7 +118,8 @@ class Application:
 
     def undo(self, major: int) -> None:
         refused(UNDO, *self.deployment(major))
-        synod(*self.deployment(major), UNDO)
+        refused("pass --yes", *self.deployment(major), UNDO, input="")
+        synod(*self.deployment(major), UNDO, "--yes")
         self.assert_serves(major)
         assert self.sql("SELECT to_regclass('later') IS NULL, min(id) FROM rows") == "t|1"
 
@@ -136,12 +140,18 @@ def single() -> None:
 
     synod(*solo.deployment(18, HOME), UPGRADE)
     solo.assert_upgraded(18)
+    refused("has no restore point", "rollback", "--with-data", "--dry-run")
 
     started = solo.started()
     synod(*solo.deployment(18, HOME), UPGRADE)
     refused("15 cannot read", "rollback", "--to=1")
     refused("of PostgreSQL 15", "volume", "restore", "solo_rows", "--replace")
     assert solo.started() == started
+
+    # Later releases build on the new version.
+    synod("env", "db", "COLOUR=blue")
+    synod("rollback")
+    solo.assert_serves(18)
 
     synod("backup", "create")
     solo.assert_restores("solo_rows")

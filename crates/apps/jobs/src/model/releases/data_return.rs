@@ -205,6 +205,8 @@ impl DataReturn {
                 ));
             }
 
+            view.check_postgres_orphan(id)?;
+
             let current = view.volumes.get(&id.key()).map(|stored| &stored.record);
             if current.is_some_and(|current| current.application_name() != self.application) {
                 return Err(format!("volume {label} belongs to another application"));

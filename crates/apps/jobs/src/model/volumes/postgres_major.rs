@@ -15,6 +15,7 @@ pub use script::{Server, Task, compare_inventories};
 pub use upgrade::{DatabaseUpgrade, FormerMajor, Upgrade};
 
 use crate::{ImageReference, Job, JobSnapshot, VolumeId, VolumeMount};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -120,6 +121,14 @@ impl JobSnapshot {
         let replicas = self.volumes.iter().filter(|(key, _)| key.0 == volume);
         let all = replicas.filter_map(|(_, stored)| stored.record.former_major.as_deref());
         all.max_by_key(|former| former.left_ms)
+    }
+
+    /// Returns the volumes whose major version has changed, each with the time of that change.
+    pub fn major_changes(&self) -> BTreeSet<(String, u64)> {
+        let changes = self.volumes.iter().filter_map(|(key, stored)| {
+            Some((key.0.clone(), stored.record.former_major.as_ref()?.left_ms))
+        });
+        changes.collect()
     }
 
     /// Fails if a spec would start PostgreSQL on the data of another major version.

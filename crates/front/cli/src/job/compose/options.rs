@@ -25,6 +25,9 @@ pub(in crate::job) struct ComposeArgs {
     /// Return a PostgreSQL to its data from before its upgrade, without what was written since
     #[arg(long, conflicts_with_all = ["down", "print_config", "upgrade_database"], help_heading = "Compose files")]
     pub undo_database_upgrade: bool,
+    /// With --undo-database-upgrade, discard those writes without asking
+    #[arg(long, requires = "undo_database_upgrade", help_heading = "Compose files")]
+    pub yes: bool,
     /// Deploy only this service and those that it depends on; repeatable
     #[arg(long = "service", value_name = "NAME", conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub services: Vec<String>,

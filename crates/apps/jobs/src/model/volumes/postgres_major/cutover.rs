@@ -99,16 +99,7 @@ impl Cutover {
         };
         self.check_premises(view)?;
 
-        let stored = &view.jobs[&self.old.name];
-        let mut record = stored.record.with_update(&self.new, true, now_ms);
-        record.rollout.in_progress = false;
-        record.rollout.previous = None;
-        record.rollout.caution = None;
-        record.rollout.release = None;
-
-        let spec = JobWrite::replacing(Some(stored), record);
-        write.conditions.extend(spec.conditions);
-        write.changes.extend(spec.changes);
+        write.replace_spec(view, &self.new, now_ms);
         Ok(Some(write))
     }
 }

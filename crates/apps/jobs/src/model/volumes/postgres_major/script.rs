@@ -35,7 +35,7 @@ impl Task {
             Task::ImportSettings => "import_settings",
             Task::CheckArchiver => "check_archiver",
             Task::DumpSchema => "dump_schema",
-            Task::Dump => "dump",
+            Task::Dump => "dump_data",
             Task::Load => "load",
             Task::ExportGrants => "export_grants",
             Task::ImportGrants => "import_grants",
@@ -53,6 +53,8 @@ pub struct Server {
     pub major: u32,
     pub system_id: String,
     pub bytes: u64,
+    /// Whether an extension runs jobs that may change data without a client.
+    pub has_workers: bool,
     pub data_dir: String,
 }
 
@@ -65,15 +67,26 @@ impl Server {
         }
 
         let read = || {
-            let mut fields = facts.splitn(4, '|');
+            let mut fields = facts.splitn(5, '|');
             Some(Server {
                 major: fields.next()?.parse().ok()?,
                 system_id: fields.next()?.to_owned(),
                 bytes: fields.next()?.parse().ok()?,
+                has_workers: fields.next()? == "t",
                 data_dir: fields.next()?.to_owned(),
             })
         };
         read().ok_or_else(|| format!("cannot read the server's answer {facts:?}"))
+    }
+
+    /// Fails if a temporary server may change its data by itself.
+    pub fn check_idle(&self) -> Result<(), String> {
+        if self.has_workers {
+            return Err("its background workers cannot be turned off: first deploy it with a \
+                        command that begins with `postgres`"
+                .into());
+        }
+        Ok(())
     }
 
     /// Fails unless the server is what its spec has led the plan to expect.

@@ -95,18 +95,21 @@ fn data_from_before_an_upgrade_is_refused() {
     assert!(view.check_postgres_copy(&job, &saved, &volumes).is_err());
     assert!(view.check_postgres_copy(&saved.jobs["db"].record.job, &saved, &volumes).is_err());
 
+    assert_eq!(view.major_changes(), BTreeSet::from([("rows".to_owned(), 9)]));
     assert_eq!(view.check_postgres_archive(&job, 17), Ok(()));
     assert_eq!(view.check_postgres_copy(&job, &view, &volumes), Ok(()));
 }
 
 #[test]
 fn server_must_fit_its_spec_and_hold_nothing_that_a_dump_loses() {
-    let server = Server::parse("17|42|900|/var/lib/postgresql/data\n").unwrap();
+    let server = Server::parse("17|42|900|f|/var/lib/postgresql/data\n").unwrap();
 
     assert_eq!(server.check(&database("postgres:17", OLD_PATH)), Ok(()));
     assert!(server.check(&database("postgres:16", OLD_PATH)).is_err());
     assert!(server.check(&database("postgres:17", "/elsewhere")).is_err());
-    assert_eq!(Server::parse("17|42|900|/data\nfirst\nsecond\n"), Err("first; second".into()));
+    assert_eq!(server.check_idle(), Ok(()));
+    assert!(Server::parse("17|42|900|t|/data").unwrap().check_idle().is_err());
+    assert_eq!(Server::parse("17|42|900|f|/data\nfirst\nsecond\n"), Err("first; second".into()));
 }
 
 #[test]

@@ -3,6 +3,9 @@ export PGOPTIONS='-c statement_timeout=0 -c synchronous_commit=local -c client_m
 SETTING_FILES='\.(conf|crt|crl|key|pem)$|^conf\.d$'
 [ -n "$PGDATA" ] || fail "PGDATA is not set"
 
+# No worker runs here, and the user's own setting must outlast the load.
+set_cron_jobs() { :; }
+
 in_each_database() {
     statements=$(cat)
     connect
@@ -18,7 +21,9 @@ describe() {
     await answers
     sql -At template1 <<'END'
 SELECT current_setting('server_version_num')::int / 10000, system_identifier,
-(SELECT sum(pg_database_size(oid)) FROM pg_database), current_setting('data_directory') FROM pg_control_system();
+(SELECT sum(pg_database_size(oid)) FROM pg_database),
+current_setting('shared_preload_libraries') ~ 'pg_cron|pg_net|pg_task|_bgw' AND current_setting('max_worker_processes') <> '0',
+current_setting('data_directory') FROM pg_control_system();
 SELECT 'the server is a standby' WHERE pg_is_in_recovery();
 SELECT 'TimescaleDB needs its own procedure' WHERE current_setting('shared_preload_libraries') ~ 'timescaledb';
 SELECT format('tablespace %I is outside the data directory: move its tables, and drop it', spcname) FROM pg_tablespace WHERE oid >= 16384;
@@ -51,9 +56,18 @@ check_archiver() {
         --log-level-file=off --repo1-path=/run/postgresql/probe --pg1-path="$PGDATA" --pg1-socket-path="$PGHOST" >&2
 }
 
+# From version 16 on, a role's grantor must hold its ADMIN option. A newer pg_dumpall omits older grantors too.
+dump_data() {
+    if [ "$(cat "$PGDATA/PG_VERSION")" -ge 16 ]; then
+        dump
+    else
+        dump | sed '1,/^\\connect /s/^\(GRANT .*\) GRANTED BY .*;$/\1;/'
+    fi
+}
+
 dump_schema() {
     pg_dumpall() { command pg_dumpall --schema-only "$@"; }
-    dump
+    dump_data
 }
 
 # Before version 15 this right is a default, which a dump leaves out.
