@@ -1,6 +1,6 @@
 //! Compares the traffic of a release with that of the release before.
 
-use super::statistics::{capital, lowest_median, mean, quantile, upper_bound};
+use super::statistics::{capital, highest_median, lowest_median, mean, quantile, upper_bound};
 use super::traffic::{Point, is_plain, levels, total};
 use super::{Measure, Regression, SLOT_MS, Subject, Traffic, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,6 +118,7 @@ fn is_lasting(points: &[Point], scores: &[f64], limit: f64, clock: &[Point]) -> 
 struct Norm {
     rule: Rule,
     usual: f64,
+    highest_median: f64,
     /// The highest mean score that is no worse.
     limit: f64,
     /// Whether it was measured for [`LONG_SLOTS`].
@@ -167,6 +168,7 @@ impl Norm {
         Norm {
             rule,
             usual,
+            highest_median: highest_median(levels(points)),
             limit,
             is_settled: span(points) >= LONG_SLOTS,
             demand: demand(subject, points, traffic),
@@ -278,7 +280,7 @@ impl Norm {
 
         let delay = (level - self.usual) * total(later);
         let is_starved = !is_ratio && traffic.starvation(later) >= STARVED_SHARE * delay;
-        let is_certain = lowest_median(levels(later)) >= MACHINE_FACTOR * self.usual;
+        let is_certain = lowest_median(levels(later)) >= MACHINE_FACTOR * self.highest_median;
         let is_own = is_comparable && is_certain && !is_starved;
 
         let is_drastic =

@@ -21,6 +21,12 @@ pub(super) fn lowest_median(values: Vec<f64>) -> f64 {
     quantile(values, share.max(0.0))
 }
 
+/// Returns an upper bound on the median of at least two values, at one standard deviation.
+pub(super) fn highest_median(values: Vec<f64>) -> f64 {
+    let share = 0.5 + 0.5 / (values.len() as f64).sqrt();
+    quantile(values, share)
+}
+
 /// Returns Wilson's upper bound on a share, at two standard deviations.
 pub(super) fn upper_bound(share: f64, count: f64) -> f64 {
     let deviation = (share * (1.0 - share) / count + 1.0 / count / count).sqrt();
