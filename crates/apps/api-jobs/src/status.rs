@@ -112,6 +112,10 @@ pub const METRICS: &[Family] = &[
         "On a leader: nodes by the path of their containers' calls to other nodes.",
     ),
     gauge("synod_network_problems", "On a leader: problems that `synod admin network` lists."),
+    gauge(
+        "synod_restore_point_bytes",
+        "On a leader: disk space that each application's restore points take.",
+    ),
     gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
     gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
     gauge(
@@ -149,6 +153,7 @@ struct Scan {
     overdue_write: Option<(String, u64)>,
     noisy_applications: Vec<(String, String)>,
     volumes: Vec<VolumeUsage>,
+    point_bytes: BTreeMap<String, u64>,
     standbys: BTreeMap<VolumeKey, StandbyStatus>,
     damaged_standbys: Vec<DamagedStandby>,
     lost_volumes: Vec<WaitingVolume>,
@@ -338,6 +343,7 @@ fn scan(
             original_nodes: OriginalNodes::read(handle)
                 .map(|original| original.remaining(&view))
                 .unwrap_or_default(),
+            point_bytes: view.point_bytes(),
             damaged_standbys: damaged_standbys(&view, &standbys),
             standbys,
             unreadable: view
@@ -586,9 +592,18 @@ impl JobScanner {
         let label = |queue: &str| format!("queue={}", synod_promql::quoted(queue));
         let shares = totals.queues.iter().map(|(queue, share)| (label(queue), share));
         page.samples("synod_job_queue_share", shares);
+        write_point_metrics(page, &self.last_scan().point_bytes);
         write_volume_metrics(page, &volumes);
         write_standby_metrics(page, &self.last_scan().standbys);
     }
+}
+
+fn write_point_metrics(page: &mut MetricsPage, totals: &BTreeMap<String, u64>) {
+    let label = |name: &str| format!("application={}", synod_promql::quoted(name));
+    page.samples(
+        "synod_restore_point_bytes",
+        totals.iter().map(|(name, bytes)| (label(name), *bytes)),
+    );
 }
 
 fn write_volume_metrics(page: &mut MetricsPage, volumes: &[VolumeUsage]) {

@@ -9,7 +9,7 @@ use crate::task_runner::AgentContext;
 use crate::volume_transfer::points::{self, PointOrder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 use synod_disk::{CacheEntry, EvictableCache};
@@ -59,14 +59,11 @@ impl Shelf {
                 continue;
             }
 
-            let Some(report) = points::read_report(&path) else { continue };
+            let Some(mut report) = points::read_report(&path) else { continue };
+            report.bytes = points::measure(&path);
             if listed.contains(&id) && !protected.contains(&id) {
                 let last_used = UNIX_EPOCH + Duration::from_millis(report.taken_ms);
-                evictable.push(CacheEntry {
-                    path,
-                    last_used,
-                    unique_bytes: Some(report.added_bytes),
-                });
+                evictable.push(CacheEntry { path, last_used, unique_bytes: Some(report.bytes) });
             }
             reports.push(report);
         }
@@ -104,6 +101,7 @@ fn order_of(agent: &AgentContext, application: &str, target: &Target) -> Option<
         bytes: sizes.filter(|size| volumes.contains(&size.volume)).map(|size| size.bytes).sum(),
         volumes,
         earlier: target.points.taken.iter().map(|point| point.id).collect(),
+        demand: Weak::new(),
     })
 }
 
@@ -130,14 +128,15 @@ pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Ve
     synod_disk::register(&shelf);
     let mut mirror = agent.client.mirror(keys::TARGETS);
     let mut copies = JoinSet::<Option<PointReport>>::new();
-    let mut begun = BTreeMap::<u64, Option<PointReport>>::new();
+    let mut begun = BTreeMap::<u64, Arc<()>>::new();
+    let mut failures = Vec::<PointReport>::new();
     let mut is_current = false;
 
     loop {
         tokio::select! {
             changed = mirror.changed() => is_current = changed.is_ok(),
             Some(ended) = copies.join_next(), if is_current => {
-                begun.extend(ended.ok().flatten().map(|failure| (failure.id, Some(failure))));
+                failures.extend(ended.ok().flatten());
             }
             () = tokio::time::sleep(SCAN_INTERVAL), if is_current => {}
         }
@@ -158,15 +157,82 @@ pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Ve
         let Ok(mut found) = sweep.await else { continue };
 
         begun.retain(|id, _| orders.iter().any(|order| order.id == *id));
-        found.extend(begun.values().flatten().cloned());
+        failures.retain(|failure| begun.contains_key(&failure.id));
+        found.extend(failures.iter().cloned());
         reports.send_if_modified(|sent| std::mem::replace(sent, found) != *sent);
 
         for order in orders {
             if copies.len() >= COPIES_MAX || begun.contains_key(&order.id) {
                 continue;
             }
-            begun.insert(order.id, None);
-            copies.spawn(take(jobs_dir.clone(), order));
+            let demand = Arc::downgrade(begun.entry(order.id).or_default());
+            copies.spawn(take(jobs_dir.clone(), PointOrder { demand, ..order }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use synod_jobs::Stored;
+
+    /// Returns a view with the points 3 and 2, each before the release with its number.
+    fn view(taken_ms: u64, last_success: u64) -> JobSnapshot {
+        let taken = [3, 2].map(|id| json!({ "id": id, "before": id, "taken_ms": taken_ms }));
+        let earlier = json!([{ "number": last_success, "state": "succeeded" }]);
+        let target = json!({ "earlier": earlier, "points": { "taken": taken } });
+        let record = serde_json::from_value(target).unwrap();
+
+        let mut view = JobSnapshot::default();
+        view.targets.insert("shop".into(), Stored { record, created: 1, modified: 1, session: 0 });
+        view
+    }
+
+    #[test]
+    fn eviction_spares_points_that_are_needed_in_use_or_unknown() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = Shelf { dir: dir.path().to_owned(), evictable: Mutex::default() };
+        for id in 1..=3 {
+            let part = shelf.dir.join(id.to_string());
+            fs::create_dir(&part).unwrap();
+            fs::write(part.join("report.json"), json!({ "id": id }).to_string()).unwrap();
+        }
+
+        let left_after_eviction = |view: JobSnapshot, are_all_readable: bool| {
+            shelf.sweep(&view, are_all_readable);
+            for entry in shelf.entries() {
+                shelf.evict(&entry.path).unwrap();
+            }
+            Vec::from_iter(shelf.sweep(&view, are_all_readable).iter().map(|report| report.id))
+        };
+
+        let reader = fs::File::open(shelf.dir.join("2")).unwrap();
+        reader.lock_shared().unwrap();
+        assert_eq!(left_after_eviction(view(now_ms(), 3), false), [1, 2, 3]);
+        assert_eq!(left_after_eviction(view(now_ms(), 3), true), [2, 3]);
+
+        reader.unlock().unwrap();
+        assert_eq!(left_after_eviction(view(now_ms(), 3), true), [3], "it is recent");
+        assert_eq!(left_after_eviction(view(0, 2), true), [3], "its release has not succeeded");
+        assert!(left_after_eviction(view(0, 3), true).is_empty());
+    }
+
+    #[test]
+    fn copy_needs_room_and_a_release_that_waits() {
+        let dir = tempfile::tempdir().unwrap();
+        let demand = Arc::new(());
+        let order = PointOrder {
+            id: 1,
+            application: "shop".into(),
+            volumes: Vec::new(),
+            bytes: 1 << 60,
+            earlier: Vec::new(),
+            demand: Arc::downgrade(&demand),
+        };
+        assert_eq!(order.take(dir.path()).unwrap_err().kind(), io::ErrorKind::StorageFull);
+
+        drop(demand);
+        assert_eq!(order.take(dir.path()).unwrap_err().to_string(), "its release has ended");
     }
 }

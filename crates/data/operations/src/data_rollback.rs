@@ -146,7 +146,7 @@ impl Rollback<'_> {
             self.context.note(&format!("unpacking the restore point on {node}"));
             let request = (VolumeOperation::RestorePoint { id: self.request.point }, ids);
             let unpacked = run_on_node(self.context, view, node, request).await;
-            unpacked.map_err(|reason| format!("nothing was changed: {reason}"))?;
+            unpacked.map_err(|reason| format!("nothing was changed: {reason}. Without --with-data, only the code returns, which needs no room"))?;
         }
         Ok(())
     }

@@ -100,7 +100,8 @@ impl RunArgs {
             Command::DatabaseUpgrade(request) => {
                 synod_operations::postgres_upgrade::run(context, &request)
             }
-            Command::DataRollback(request) => {
+            Command::DataRollback(mut request) => {
+                request.is_confined = operation.is_confined;
                 let application = application.ok_or("a rollback needs an application")?;
                 let jobs = Jobs::connect(context)?;
                 let user = operation.user.clone();

@@ -46,7 +46,7 @@ export function describe_difference({ setting, old, new: next }, of_secret = "ch
 }
 
 /**
- * Lists differences, beginning with those that widen access.
+ * Lists differences, beginning with a warning of migrated data, and those that widen access.
  * @param {Difference[]} differences
  * @param {string} [of_secret]
  */
@@ -54,9 +54,10 @@ export function draw_diff(differences, of_secret) {
   if (!differences.length) return quiet("No setting differs.");
 
   const notes = differences.flatMap((difference) => difference.notes ?? [{ text: describe_difference(difference, of_secret), widens: false }]);
-  const widenings = notes.filter((note) => note.widens).map((note) => bad(note.text));
-  const others = new Set(notes.filter((note) => !note.widens).map((note) => note.text));
-  return make("ul.steps", ...[...widenings, ...others].map((line) => make("li", line)));
+  const of_data = differences.find(({ setting }) => setting === "data")?.notes?.[0];
+  const warnings = notes.filter((note) => note.widens || note === of_data).map((note) => bad(note.text));
+  const others = new Set(notes.filter((note) => !note.widens && note !== of_data).map((note) => note.text));
+  return make("ul.steps", ...[...warnings, ...others].map((line) => make("li", line)));
 }
 
 /** Splits `NAME:NUMBER,…`. @param {string} steps */

@@ -42,9 +42,14 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
 
     // A rollback starts from the routes as they are, and does not restore all that differs.
     let is_rollback = query.contains_key("rollback") && parameter::<bool>(query, "rollback")?;
+    let mut by_setting = BTreeMap::<String, Vec<Value>>::new();
     let (settings, notes) = if is_rollback {
         let application = parameter::<String>(query, "name")?;
         let jobs = replica.view(&Scope::Application(application.clone()), visibility)?;
+        if let Some(text) = jobs.rollback_warning(&application, parameter(query, "to")?) {
+            by_setting.insert("data".into(), vec![json!({ "text": text, "widens": false })]);
+        }
+
         let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
         let notes = cluster.preview_route_rollback(&application, new.clone())?;
         (compare_services(&old, &new, true), notes)
@@ -52,7 +57,6 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
         (compare(&old, &new, true), route_notes(&old, &new))
     };
 
-    let mut by_setting = BTreeMap::<String, Vec<Value>>::new();
     for note in &notes {
         let RouteNote { route, widens, .. } = note;
         let shown = json!({ "text": note.to_string(), "widens": widens });

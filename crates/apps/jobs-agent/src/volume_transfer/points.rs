@@ -8,21 +8,22 @@ use super::Transfer;
 use std::cell::Cell;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Weak;
 use std::time::Duration;
 use synod_disk::{DiskSpace, WriteClass};
 use synod_jobs::VolumeId;
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::releases::PointReport;
 use synod_jobs_placement::format_bytes;
-use synod_volume_archive::{Index, PackDir};
+use synod_volume_archive::{Index, PAUSE_MAX, PackDir};
 
 /// It is among the volumes, which may have a disk of their own.
 const POINTS_DIR: &str = "points";
 const REPORT_FILE: &str = "report.json";
 /// A command that starts during the pause, such as a health check, spoils a copy.
-const ATTEMPTS_MAX: usize = 5;
+const ATTEMPTS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub(crate) fn root(jobs_dir: &Path) -> PathBuf {
@@ -32,6 +33,12 @@ pub(crate) fn root(jobs_dir: &Path) -> PathBuf {
 /// Returns the report of a complete part.
 pub(crate) fn read_report(dir: &Path) -> Option<PointReport> {
     serde_json::from_slice(&fs::read(dir.join(REPORT_FILE)).ok()?).ok()
+}
+
+/// Returns [`PointReport::bytes`].
+pub(crate) fn measure(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.len() / file.nlink().max(1)).sum()
 }
 
 fn clear(dir: &Path) -> io::Result<()> {
@@ -61,9 +68,30 @@ pub(crate) struct PointOrder {
     pub bytes: u64,
     /// The application's other points, newest first.
     pub earlier: Vec<u64>,
+    /// It lives while a release waits for the part.
+    pub demand: Weak<()>,
+}
+
+/// Ends a copy for which no release waits any more, before it pauses a task.
+struct WhileWanted<'a>(&'a PointOrder, &'a mut dyn Write);
+
+impl Write for WhileWanted<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.check_wanted()?;
+        self.1.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.check_wanted()?;
+        self.1.flush()
+    }
 }
 
 impl PointOrder {
+    fn check_wanted(&self) -> io::Result<()> {
+        self.demand.upgrade().map(drop).ok_or_else(|| io::Error::other("its release has ended"))
+    }
+
     pub fn take(&self, jobs_dir: &Path) -> io::Result<()> {
         let dir_of = |id: &u64| root(jobs_dir).join(id.to_string());
         let dir = dir_of(&self.id);
@@ -74,17 +102,30 @@ impl PointOrder {
             return Ok(());
         }
 
+        let transfer = Transfer {
+            jobs_dir: jobs_dir.to_owned(),
+            volumes: self.volumes.clone(),
+            is_for_standby: false,
+            pause: Cell::default(),
+        };
+        let mut paused = Duration::ZERO;
         let mut attempt = 1;
         loop {
             // The earlier point may be what is wrong, so the last attempt does without it.
             let earlier = self.earlier.iter().map(dir_of).find(|dir| read_report(dir).is_some());
             let earlier = earlier.filter(|_| attempt < ATTEMPTS_MAX);
             clear(&dir)?;
-            let Err(error) = self.copy(jobs_dir, &dir, earlier.as_deref()) else {
+            self.check_wanted()?;
+            let Err(error) = self.copy(&transfer, &dir, earlier.as_deref()) else {
                 return lock.sync_all();
             };
 
-            if attempt == ATTEMPTS_MAX || error.kind() == ErrorKind::StorageFull {
+            // A database that is too busy must not stand still again and again.
+            paused += Duration::from_millis(transfer.pause.take().took_ms);
+            if attempt == ATTEMPTS_MAX
+                || paused >= PAUSE_MAX / 2
+                || error.kind() == ErrorKind::StorageFull
+            {
                 return clear(&dir).and(Err(error));
             }
             attempt += 1;
@@ -92,7 +133,7 @@ impl PointOrder {
         }
     }
 
-    fn copy(&self, jobs_dir: &Path, dir: &Path, earlier: Option<&Path>) -> io::Result<()> {
+    fn copy(&self, transfer: &Transfer, dir: &Path, earlier: Option<&Path>) -> io::Result<()> {
         // A copy that cannot fit must not first take the room that the services write to.
         let space = DiskSpace::measure(dir)?;
         let available = space.available(WriteClass::Bulk);
@@ -105,14 +146,8 @@ impl PointOrder {
             return Err(io::Error::new(ErrorKind::StorageFull, reason));
         }
 
-        let transfer = Transfer {
-            jobs_dir: jobs_dir.to_owned(),
-            volumes: self.volumes.clone(),
-            is_for_standby: false,
-            pause: Cell::default(),
-        };
         let mut export = |index: Index, output: &mut dyn Write| {
-            transfer.snapshot(index, output).map(|(index, _)| index)
+            transfer.snapshot(index, &mut WhileWanted(self, output)).map(|(index, _)| index)
         };
         let check_room = |bytes: u64| synod_disk::claim(dir, WriteClass::Bulk, bytes).map(drop);
         let added_bytes = PackDir(dir).store(earlier.map(PackDir), &mut export, &check_room)?;
@@ -122,7 +157,7 @@ impl PointOrder {
             application: self.application.clone(),
             taken_ms: transfer.pause.get().at_ms,
             added_bytes,
-            error: None,
+            ..PointReport::default()
         };
         let draft = dir.join(REPORT_FILE).with_extension("new");
         fs::write(&draft, serde_json::to_vec(&report)?)?;

@@ -87,7 +87,7 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     if !connect.is_json() && !unreported.is_empty() {
         note(format_section("ignored or changed", unreported).trim_start());
     }
-    let deployment = Deployment {
+    let mut deployment = Deployment {
         secrets: uploads.secrets.clone(),
         source: project.source.clone(),
         commit: load::git_commit(file),
@@ -95,6 +95,8 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
         take_over: deploy.take_over,
         ..project.deployment(&view)
     };
+    deployment.restore_points.is_skipped = args.no_restore_point;
+
     let upgrades = match args.upgrade_database || args.undo_database_upgrade {
         true => Upgrades::find(&view, &deployment, args.undo_database_upgrade)?,
         false => Upgrades::default(),

@@ -300,7 +300,7 @@ fn describe_point(view: &JobSnapshot, target: &Target, run: &Run, is_slow: bool)
         let busy = point.parts.keys().filter(|node| view.point_report(node, point.id).is_none());
         return busy
             .map(|node| {
-                format!("{node} is copying the restore point; `synod release cancel` ends the wait")
+                format!("{node} is copying the restore point; to go on without one, deploy again with --no-restore-point")
             })
             .collect();
     }

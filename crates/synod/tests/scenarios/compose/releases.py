@@ -163,7 +163,9 @@ def with_data(shop: Shop) -> None:
 
     without: dict[str, Any] = {"x-synod": {"restore_point": False}}
     shop.write(4, **without)
-    assert "no restore point is taken" in said("deploy")
+    assert "no restore point is taken" in said("deploy", "--dry-run")
+    shop.write(4)
+    assert "no restore point is taken" in said("deploy", "--no-restore-point")
     fails("the last change has no restore point", "rollback", "--with-data", "--yes")
 
 

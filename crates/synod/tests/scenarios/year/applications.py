@@ -30,7 +30,7 @@ Versions = dict[str, int]
 class Application(ABC):
     name: str
     image_names: tuple[str, ...] = ()
-    #: Whether a seed may choose it.
+    #: Whether a seed may begin with it.
     is_random = True
     first_page = "/"
     #: A text on its first page.

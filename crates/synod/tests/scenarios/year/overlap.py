@@ -16,6 +16,7 @@ from scenarios.year.world import World, eventually
 
 #: How long the fault lasts for a command that does not end.
 PATIENCE_SECONDS = 120
+SKIP_POINT = "--no-restore-point"
 
 
 @dataclass(frozen=True)
@@ -102,13 +103,20 @@ class Overlap:
                 self.work.on_success()
         return self.result
 
-    def during_fault(self, machine: str) -> None:
-        self.command = Command(self.world.cluster.laptop, self.login + self.work.command, self.work.project)
+    def during_fault(self, machine: str, options: str = "") -> None:
+        self.command = Command(self.world.cluster.laptop, self.login + self.work.command + options, self.work.project)
         has_ended = eventually(lambda: self.command.process.poll() is not None, PATIENCE_SECONDS)
         if has_ended and self.collect().status == 0:
             return
 
         output = self.collect().output if has_ended else self.command.printed()
+        if self.event == "release" and SKIP_POINT in output and not options:
+            self.command.kill()
+            self.collect()
+            self.result = None
+            self.during_fault(machine, f" {SKIP_POINT}")
+            return
+
         outcome = f"`{self.work.command}` {'fails' if has_ended else 'waits'}"
         if not self.has_excuse(machine):
             self.world.report(f"overlap: {outcome}, although it does not need {machine}: {output[-1500:]}")

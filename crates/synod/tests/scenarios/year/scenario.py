@@ -11,6 +11,7 @@ APPLICATIONS_PER_SEED = 3
 CONDITIONS = ("docker", "ipv6", "nat", "small", "ufw")
 #: The faults of one machine that last long enough for the operator to work during them.
 LASTING = ("full-disk", "partition", "power-cut")
+MIGRATIONS = ("undone-migration", "interrupted-migration")
 COLLEAGUE = " by colleague"
 
 
@@ -52,6 +53,15 @@ def draw(chance: random.Random, event: str, earlier: list[Step]) -> Step:
     return replace(step, meanwhile=draw(chance, work, earlier), is_colleague=chance.random() < 1 / 3)
 
 
+def end_with_migration(chance: random.Random, steps: list[Step], minutes: int) -> list[Step]:
+    """Replaces the last steps, unless that would leave no events that overlap."""
+    ending = [Step("deploy", "hub"), Step(chance.choice(MIGRATIONS), "hub")]
+    kept = list(steps)
+    while kept and sum(map(Step.seconds, kept + ending)) > minutes * 60:
+        kept.pop()
+    return kept + ending if any(step.meanwhile for step in kept) else steps
+
+
 def generate(seed: int, minutes: int) -> list[Step]:
     """Deals the events like cards, so that none comes twice before all have had their turn."""
     chance = random.Random(seed)
@@ -72,7 +82,7 @@ def generate(seed: int, minutes: int) -> list[Step]:
             if sum(map(Step.seconds, steps)) + step.seconds() <= minutes * 60:
                 steps.append(step)
         if len(steps) == count:
-            return steps
+            return end_with_migration(chance, steps, minutes) if seed % 5 == 0 else steps
 
 
 def choose_conditions(seed: int) -> set[str]:

@@ -49,7 +49,7 @@ class Rules(unittest.TestCase):
         for seed in range(200):
             self.assertEqual(parse(unparse(generate(seed, 15))), generate(seed, 15))
             steps |= set(generate(seed, 15))
-        self.assertEqual({step.event for step in steps}, set(EVENTS) - {"upgrade", "torn-write", "undone-migration", "interrupted-migration"})
+        self.assertEqual({step.event for step in steps}, set(EVENTS) - {"upgrade", "torn-write"})
         for fault in KNOWN:
             self.assertTrue(any(triage(str(step), [], [fault])[1] for step in steps), fault.name)
 

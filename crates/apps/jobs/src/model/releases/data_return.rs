@@ -31,6 +31,8 @@ pub struct Returned {
     /// The newest release at the time of the switch.
     pub after: u64,
     pub user: Option<String>,
+    /// Whether that user is confined to the application, as the run then is.
+    pub is_confined: bool,
     /// Whether the leader has yet to submit that run. No other request is accepted until then.
     pub is_pending: bool,
     /// Why the leader could not submit it.
@@ -55,12 +57,25 @@ impl DataRollback {
     /// Returns the mark that its switch leaves. Its ID is the same in each attempt.
     pub fn mark(&self, user: Option<String>) -> Returned {
         let id = synod_base::hash64(&[&self.point.to_le_bytes(), &self.seen.to_le_bytes()]) >> 12;
-        Returned { id, to: self.to, after: self.seen, user, is_pending: true, error: String::new() }
+        Returned {
+            id,
+            to: self.to,
+            after: self.seen,
+            user,
+            is_confined: self.is_confined,
+            is_pending: true,
+            error: String::new(),
+        }
     }
 
     /// Returns a dry run that makes the checks for the code's part.
     pub fn trial(&self, application: &str) -> ReleaseRequest {
-        ReleaseRequest { id: TRIAL_ID, dry_run: true, ..self.mark(None).request(application) }
+        ReleaseRequest {
+            id: TRIAL_ID,
+            dry_run: true,
+            seen: Some(self.seen),
+            ..self.mark(None).request(application)
+        }
     }
 }
 
@@ -183,6 +198,18 @@ impl DataReturn {
                 ));
             }
         }
+
+        for spec in self.content.services.iter().map(|service| &service.spec) {
+            if let Some(mount) = spec.postgres_mount().filter(|mount| !self.is_kept(&mount.name))
+                && let Some(major) = point.postgres_majors.get(&mount.name)
+                && spec.postgres_major() != Some(*major)
+            {
+                return Err(format!(
+                    "the restore point has data of PostgreSQL {major}, which release {} cannot read. To return the rest, pass --keep-volume {}",
+                    point.release, mount.name
+                ));
+            }
+        }
         Ok(())
     }
 
@@ -209,7 +236,23 @@ impl DataReturn {
 
             let current = view.volumes.get(&id.key()).map(|stored| &stored.record);
             if current.is_some_and(|current| current.application_name() != self.application) {
-                return Err(format!("volume {label} belongs to another application"));
+                return Err(format!(
+                    "volume {label} belongs to another application: pass --keep-volume {}",
+                    id.name
+                ));
+            }
+
+            // Whoever has the name after a deletion must not get the deleted data.
+            let has_survived = view.volumes.iter().any(|(key, stored)| {
+                key.0 == id.name
+                    && !stored.record.removing
+                    && stored.record.data_id() <= point.taken_ms.max(*data_id)
+            });
+            if !has_survived {
+                return Err(format!(
+                    "volume {label} was deleted or replaced after the restore point. To return the rest, pass --keep-volume {}",
+                    id.name
+                ));
             }
 
             let record = VolumeRecord {
@@ -380,6 +423,11 @@ impl DataReturn {
 
         if fingerprint(spec) == fingerprint(&live.job) && live.rollout.previous.is_none() {
             return Ok(());
+        }
+
+        if self.request.is_confined {
+            view.check_claims(spec)?;
+            view.check_volume_owners(spec)?;
         }
 
         let outcome = target.outcomes().find(|outcome| outcome.number == self.request.to);

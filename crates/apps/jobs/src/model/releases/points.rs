@@ -6,10 +6,11 @@
 //! - A release takes no step before its point is complete, and fails if a node that is up cannot copy.
 //! - A release does not wait for a node that is down. Its point then lacks that node's volumes.
 //! - Once a risky release has begun, the data no longer counts as that of the last success. A further
-//!   attempt therefore keeps the first point, and takes none.
+//!   attempt therefore keeps the first point, and takes none, unless that success still serves a day later.
 
 use super::advance::Round;
 use super::data_return::Returned;
+use super::record::fingerprint;
 use super::submit::{Draft, Wanted};
 use super::{Action, ReleaseKind, Run, RunState, Step, Target};
 use crate::{Job, JobError, JobSnapshot, VolumeId, volume_label};
@@ -30,6 +31,8 @@ const PROTECTION_MS: u64 = 24 * 3_600_000;
 #[serde(default)]
 pub struct PointSettings {
     pub is_off: bool,
+    /// Like `is_off`, for one deployment. A target does not keep it.
+    pub is_skipped: bool,
     /// By job: `true` if its new code may migrate other services' data, and `false` to leave its volumes out.
     pub services: BTreeMap<String, bool>,
 }
@@ -63,6 +66,8 @@ pub struct RestorePoint {
     pub parts: BTreeMap<String, Vec<(VolumeId, u64)>>,
     /// By volume's label: why it could not be copied.
     pub gaps: BTreeMap<String, String>,
+    /// By volume's name: the major version of its PostgreSQL, which can change without a release.
+    pub postgres_majors: BTreeMap<String, u32>,
 }
 
 /// A node's part of a point.
@@ -74,6 +79,8 @@ pub struct PointReport {
     pub taken_ms: u64,
     /// The bytes that it does not share with the point before it.
     pub added_bytes: u64,
+    /// The room that it takes now. Parts that share a file count equal shares of it.
+    pub bytes: u64,
     /// If there is one, the node has no copy.
     pub error: Option<String>,
 }
@@ -93,6 +100,7 @@ impl RestorePoint {
     /// Chooses the directories to copy. Another choice gets another ID, so that no earlier report counts.
     fn choose_parts(&mut self, view: &JobSnapshot) {
         let earlier = std::mem::take(&mut self.parts);
+        let old_nodes = view.nodes_without_points();
         self.gaps.clear();
 
         for (key, stored) in &view.volumes {
@@ -106,6 +114,9 @@ impl RestorePoint {
                 Some(Some((number, _))) if number != key.1 => continue,
                 Some(None) => "its database has no primary".to_owned(),
                 _ if !view.offers.contains_key(&record.node) => format!("{} is down", record.node),
+                _ if old_nodes.contains(&record.node.as_str()) => {
+                    format!("{} is not upgraded", record.node)
+                }
                 _ if view.is_out_of_reach(key) || view.pending_loads.contains_key(key) => {
                     "its data is missing".to_owned()
                 }
@@ -213,6 +224,35 @@ impl JobSnapshot {
         }
     }
 
+    /// Returns the warning for a plain rollback to a release, if a later one may have migrated data.
+    pub fn rollback_warning(&self, application: &str, to: u64) -> Option<String> {
+        let target = &self.targets.get(application)?.record;
+        let has_returned = target.last_return().is_some_and(|returned| returned.to == to);
+        if has_returned || target.points.taken.first()?.before <= to {
+            return None;
+        }
+
+        let risk =
+            format!("Release {to} may be unable to read data that a later one has migrated.");
+        Some(match target.point_of(to).filter(|point| self.has_point(point)) {
+            Some(point) => format!(
+                "{risk} {} also returns the data to {}, and discards later writes.",
+                synod_advice::rollback_to(application, to).flag("--with-data"),
+                format_timestamp(point.taken_ms)
+            ),
+            None => risk,
+        })
+    }
+
+    /// Returns the room that each application's points take on the nodes that are up.
+    pub fn point_bytes(&self) -> BTreeMap<String, u64> {
+        let mut totals = BTreeMap::<String, u64>::new();
+        for report in self.offers.values().flat_map(|offer| &offer.record.restore_points) {
+            *totals.entry(report.application.clone()).or_default() += report.bytes;
+        }
+        totals
+    }
+
     /// Like [`JobSnapshot::migration_warning`], for a service that may have changed without a release.
     pub fn migration_warning_of(&self, record: &crate::JobRecord) -> String {
         let warning = self.migration_warning(record.job.application_name());
@@ -242,6 +282,11 @@ impl Draft<'_> {
     /// Returns whether one of a release's steps may migrate data.
     pub fn is_risky(&self, wanted: &Wanted, steps: &[Step]) -> Result<bool, JobError> {
         if matches!(wanted.kind, ReleaseKind::Rollback(_)) {
+            return Ok(false);
+        }
+
+        // A change of variables brings no code, unless it takes over the steps of a deployment.
+        if wanted.kind != ReleaseKind::Deployment && self.target.pending_point().is_none() {
             return Ok(false);
         }
 
@@ -281,11 +326,27 @@ impl Draft<'_> {
         names.difference(&excluded).map(|name| (*name).clone()).collect()
     }
 
+    /// Returns whether all services of a release run with its specs, and so can read the present data.
+    fn still_serves(&self, number: u64) -> bool {
+        let view = self.cluster.jobs;
+        let Ok(release) = self.archive.whole_release(number) else { return false };
+
+        let specs = release.content.services.iter().map(|service| &service.spec);
+        specs.filter(|spec| spec.is_service).all(|spec| {
+            view.record(&spec.name).is_some_and(|live| {
+                view.has_completed(live)
+                    || view.serves(live) && fingerprint(&live.job) == fingerprint(spec)
+            })
+        })
+    }
+
     /// Makes a risky release wait for its restore point, and adds that to the plan.
-    pub fn plan_point(&mut self, number: u64) {
+    pub fn plan_point(&mut self, number: u64, is_skipped: bool) {
         let view = self.cluster.jobs;
         let Some((release, since)) = self.target.fitting_release() else { return };
-        if let Some(first) = self.target.points.taken.first().filter(|point| point.before > since) {
+        if let Some(first) = self.target.points.taken.first().filter(|point| point.before > since)
+            && (self.cluster.now_ms < first.taken_ms + PROTECTION_MS || !self.still_serves(release))
+        {
             let notice = match view.has_point(first) {
                 true => format!(
                     "the restore point of {} stays, with the data of release {release}",
@@ -304,6 +365,9 @@ impl Draft<'_> {
         let old_nodes = view.nodes_without_points();
         if self.target.points.settings.is_off {
             self.notice("no restore point is taken, as `x-synod.restore_point` asks".into());
+        } else if is_skipped {
+            names.clear();
+            self.notice("no restore point is taken, as --no-restore-point asks".into());
         } else if !old_nodes.is_empty() && !names.is_empty() {
             names.clear();
             if old_nodes.len() < view.offers.len() {
@@ -350,7 +414,7 @@ impl Round<'_> {
             let Some(report) = view.point_report(node, point.id) else { continue };
             if let Some(error) = &report.error {
                 let reason = format!(
-                    "nothing was changed, because {node} cannot take a restore point: {error}. To deploy without one, set `x-synod: {{ restore_point: false }}`"
+                    "nothing was changed, because {node} cannot take a restore point: {error}. To deploy without one, pass --no-restore-point"
                 );
                 run.undoes_failure = false;
                 self.txn.events.push(run.enter(
@@ -365,6 +429,11 @@ impl Round<'_> {
         if times.len() < point.parts.len() {
             points.pending = Some(point);
             return false;
+        }
+
+        for live in view.jobs_of(self.archive.application) {
+            let volume = live.job.postgres_mount().map(|mount| mount.name.clone());
+            point.postgres_majors.extend(volume.zip(live.job.postgres_major()));
         }
 
         point.taken_ms = times.into_iter().min().unwrap_or(self.cluster.now_ms);

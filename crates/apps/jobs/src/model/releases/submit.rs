@@ -278,7 +278,8 @@ impl<'a> Draft<'a> {
             error: String::new(),
             undoes_failure: false,
             resumes_until_ms: None,
-            is_confined: self.authority.is_confined(),
+            is_confined: self.authority.is_confined()
+                || self.target.pending_return().is_some_and(|returned| returned.is_confined),
             takes_over: false,
             returns_to: None,
             carried: BTreeMap::new(),
@@ -307,6 +308,10 @@ impl<'a> Draft<'a> {
 
     fn release(&mut self, mut wanted: Wanted) -> Result<(), JobError> {
         self.resolve_routes(&mut wanted)?;
+
+        let skips_point = std::mem::take(&mut self.target.points.settings.is_skipped);
+        let ends_wait = (skips_point || self.target.points.settings.is_off)
+            && self.target.pending_point().is_some_and(|point| !point.parts.is_empty());
 
         let has_drifted = self.has_drifted()?;
         let mut specs = BTreeMap::new();
@@ -337,6 +342,7 @@ impl<'a> Draft<'a> {
             Some(run)
                 if is_same
                     && run.state.is_active()
+                    && !ends_wait
                     && is_covered(run)
                     && run.failures().count() == 0 =>
             {
@@ -368,7 +374,7 @@ impl<'a> Draft<'a> {
         let is_risky = self.is_risky(&wanted, &steps)?;
         self.retire_runs(number, observed);
         if is_risky {
-            self.plan_point(number);
+            self.plan_point(number, skips_point);
         }
 
         let view = self.cluster.jobs;

@@ -28,6 +28,9 @@ pub(in crate::job) struct ComposeArgs {
     /// With --undo-database-upgrade, discard those writes without asking
     #[arg(long, requires = "undo_database_upgrade", help_heading = "Compose files")]
     pub yes: bool,
+    /// Do not copy the volumes before a release that may migrate their data
+    #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
+    pub no_restore_point: bool,
     /// Deploy only this service and those that it depends on; repeatable
     #[arg(long = "service", value_name = "NAME", conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub services: Vec<String>,

@@ -1,10 +1,9 @@
 """An application gets a later version that migrates its schema, and returns with its data."""
 
 import json
-import time
 from functools import partial
 
-from scenarios.harness.base import SCALE, wait_for
+from scenarios.harness.base import run, wait_for
 from scenarios.year.applications import Application, Hub
 from scenarios.year.checks import nothing_is_lost
 from scenarios.year.events.registry import event
@@ -53,19 +52,17 @@ def undone_migration(world: World, name: str) -> None:
 
 @event(the_hub, 200, is_random=False)
 def interrupted_migration(world: World, name: str) -> None:
-    """The power fails during the migration, for which JupyterHub first makes a dated copy of its database."""
+    """The power fails when the migration has changed a table, and has not recorded that yet."""
     hub = world.applications[name]
     code = code_of(hub)
     old = version_and_schema(hub)
     machine = world.cluster.machine(f"{name}/server")
-    copies = partial(machine.disk.directory.glob, f"lib/*/jobs/volumes/{hub.volume}.*/data/jupyterhub.sqlite.*")
-    earlier = set(copies())
+    marks = partial(machine.disk.directory.glob, f"lib/*/jobs/volumes/{hub.volume}.*/data/stalled")
+    earlier = set(marks())
 
-    command, _ = start_release(hub, variables="TAG=4 ")
-    deadline = time.monotonic() + 180 * SCALE
-    while set(copies()) <= earlier:
-        assert time.monotonic() < deadline, command.printed()
-        time.sleep(0.02)
+    command, _ = start_release(hub, variables="TAG=4 STALL=1 ")
+    wait_for("half a migration", lambda: any("ALTER TABLE" in mark.read_text() for mark in set(marks()) - earlier), 180)
+    run("sync", *(set(marks()) - earlier))
     machine.cut_power()
     world.endure(machine)
     machine.boot()

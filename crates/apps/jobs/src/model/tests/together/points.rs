@@ -1,11 +1,11 @@
 //! A model of the machines' restore points, and the stories about them.
 
-use super::application::{SHOP, WEB, data};
+use super::application::{SHOP, WEB, Web, data, deployment};
 use super::clients::Started;
 use super::machine::Data;
 use super::world::World;
 use super::{Checked, Rule, ensure};
-use crate::model::releases::{Archive, DataReturn, PointReport, RunState, Target};
+use crate::model::releases::{Archive, DataReturn, Intent, PointReport, RunState, Target};
 use crate::model::volumes::operations::{Command, DataRollback};
 use crate::model::volumes::sequence::{Directory, Health, Sequence, Source};
 use crate::{ApplicationKeys, VolumeId};
@@ -137,7 +137,7 @@ fn release_without_room_for_its_point_changes_nothing() {
     world.play_to_end("full-disk deploy").unwrap();
 
     assert_eq!(world.web_version(), version);
-    assert!(world.errors[0].contains("restore_point: false"), "{:?}", world.errors);
+    assert!(world.errors[0].contains("--no-restore-point"), "{:?}", world.errors);
 }
 
 #[test]
@@ -151,4 +151,31 @@ fn lost_replica_holds_up_no_release_and_its_point_is_not_advised_as_whole() {
 
     world.play_to_end("return 5 rollback-data").unwrap();
     assert!(world.errors[0].contains("--keep-volume rows"), "{:?}", world.errors);
+}
+
+#[test]
+fn rollback_and_hotfix_overtake_a_release_that_waits_for_its_point() {
+    let mut world = World::new();
+    world.request(deployment(999, Web::Good)).unwrap();
+    assert!(!world.target().pending_point().unwrap().parts.is_empty());
+
+    let mut undone = world.clone();
+    undone.play("rollback").unwrap();
+    assert!(undone.target().pending_point().is_none());
+
+    let Intent::Deploy(mut hotfix) = deployment(999, Web::Good) else { unreachable!() };
+    hotfix.restore_points.is_skipped = true;
+    world.request(Intent::Deploy(hotfix)).unwrap();
+    assert!(world.target().pending_point().unwrap().parts.is_empty());
+}
+
+#[test]
+fn namesake_of_a_deleted_volume_gets_no_point() {
+    let mut world = World::new();
+    let request = world.target().data_rollback(None).unwrap();
+    assert!(world.store.view.rollback_warning(SHOP, 1).unwrap().contains("--to 1 --with-data"));
+
+    world.store.view.volumes.get_mut(&data()).unwrap().record.origin_ms = world.now_ms + 1;
+    let refusal = world.plan_return(1, &request).err().unwrap();
+    assert!(refusal.contains("was deleted or replaced"), "{refusal}");
 }

@@ -188,6 +188,9 @@ pub struct DataRollback {
     /// The names of the volumes that keep their present data.
     pub keep: Vec<String>,
     pub dry_run: bool,
+    /// Whether a team has asked. It comes from the stored operation, and never from a client.
+    #[serde(skip)]
+    pub is_confined: bool,
 }
 
 /// A request that this version cannot carry out. Its options are kept, so that its record loses nothing.

@@ -7,7 +7,10 @@ services:
     environment:
       - RELEASE=${RELEASE:-1}
       - PYTHONPATH=/opt/python
-    configs: [{ source: settings, target: /etc/jupyterhub_config.py }]
+      - STALL=${STALL:-}
+    configs:
+      - { source: settings, target: /etc/jupyterhub_config.py }
+      - { source: stall, target: /opt/python/sitecustomize.py }
     volumes: ["data:/srv/jupyterhub"]
     x-synod: { hosts: [hub.example], port: 8081, check_path: /hub/health }
 
@@ -15,6 +18,24 @@ volumes:
   data:
 
 configs:
+  # Holds the migration once, after it has changed the tables and before it records their version.
+  stall:
+    content: |
+      import os, time
+
+      statements = []
+
+      def watch(connection, cursor, statement, *rest):
+          if statement.startswith("UPDATE alembic_version"):
+              with open("stalled", "w") as mark:
+                  print(statements, file=mark, flush=True)
+                  os.fsync(mark.fileno())
+              time.sleep(3600)
+          statements.append(statement)
+
+      if os.environ.get("STALL") and not os.path.exists("stalled"):
+          from sqlalchemy import engine, event
+          event.listen(engine.Engine, "before_cursor_execute", watch)
   settings:
     content: |
       from jupyterhub.proxy import Proxy
