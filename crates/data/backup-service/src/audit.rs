@@ -79,6 +79,7 @@ async fn run_if_due(
     let is_recent =
         |step: Step| runs.get(step.name()).is_some_and(|run| run.ended_ms >= audit.checked_ms);
     let has_pruned = config.keep.is_some()
+        && runs.get(Step::Prune.name()).is_none_or(|run| !run.is_announced)
         && (is_recent(Step::Create)
             || is_recent(Step::Prune)
             || read_key(handle, BACKUPS.running_key)?.is_some());

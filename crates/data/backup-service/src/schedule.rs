@@ -111,6 +111,9 @@ pub(super) struct Run {
     /// Whether only the trials with a problem have run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_repeat: bool,
+    /// Whether pruning has told the audits what it deletes. A node of version 0.4 drops this with any run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_announced: bool,
 }
 
 /// The last run of each step, by step name.
@@ -397,6 +400,7 @@ impl Scheduler {
             ended_ms,
             failed: !has_succeeded && !has_findings,
             has_findings,
+            is_announced: step == Step::Prune,
             is_repeat: operation.request.command
                 == Command::BackupTrial(BackupTrial { problems: true }),
         })

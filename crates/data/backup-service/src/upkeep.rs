@@ -29,6 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 const RETRY_MS: u64 = 15 * 60_000;
 /// Each extension costs a request per file. Two thirds of the retention always remain.
 const EXTENSIONS_PER_PERIOD: u64 = 3;
+/// A very long rule may be shortened later.
+const EXTENSION_INTERVAL_MS_MAX: u64 = 30 * DAY_MS;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Chore {
@@ -144,7 +146,11 @@ impl Caretaker {
         if let Err(error) = result {
             tracing::error!(step = chore.name(), error, "a scheduled backup step failed");
             done.failed = true;
-            done.interval_ms = now_ms().saturating_sub(done.began_ms) + RETRY_MS;
+
+            // Each attempt may cost a request per file.
+            let pause_ms = if last.failed { last.interval_ms.saturating_mul(4) } else { 0 };
+            done.interval_ms =
+                now_ms().saturating_sub(done.began_ms) + pause_ms.clamp(RETRY_MS, DAY_MS);
         }
 
         all.insert(chore.name().into(), done);
@@ -196,8 +202,9 @@ impl Caretaker {
         match synod_facts::if_readable::<Extension>(&output.stdout).map(|result| result.lock) {
             Some(Some(lock)) => {
                 done.had_lock = true;
-                done.interval_ms = (lock.period_ms() / EXTENSIONS_PER_PERIOD).max(RETRY_MS);
-                Ok(())
+                done.interval_ms = (lock.period_ms() / EXTENSIONS_PER_PERIOD)
+                    .clamp(RETRY_MS, EXTENSION_INTERVAL_MS_MAX);
+                if output.status.success() { Ok(()) } else { Err(failure(&output)) }
             }
             // To remove the rule, and wait for the locks to expire, is an attack too.
             Some(None) if done.had_lock => Err(format!(

@@ -7,6 +7,7 @@
 
 mod inventory;
 mod restorable;
+mod segments;
 
 pub use inventory::{Inventory, Stock};
 pub use restorable::Restorable;
@@ -14,6 +15,7 @@ pub use restorable::Restorable;
 use crate::repository::MANIFESTS;
 use crate::wal_archive::{WalArchive, Window};
 use crate::{BackupError, Manifest, Repository, Result};
+use segments::Segments;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -56,6 +58,8 @@ pub struct Holding {
     expected: Option<String>,
     /// The lengths of some of the backup's files, which were authenticated once.
     sample: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    segments: Option<Segments>,
     pub loss: Option<Loss>,
     /// The first and the last moment of an archive's latest unbroken span, in Unix ms.
     pub span: Option<(u64, u64)>,
@@ -100,7 +104,11 @@ impl Audit {
             && self.backup.loss.is_none()
             && holding.loss.is_none()
             && holding.span.is_some();
-        if is_calm && holding.is_sample_unchanged(repository)? {
+        if is_calm
+            && let Some(segments) = &holding.segments
+            && segments.are_unchanged(repository)?
+            && holding.is_sample_unchanged(repository)?
+        {
             return Ok(());
         }
 
@@ -245,6 +253,7 @@ impl Holding {
         match latest.is_present() {
             Ok(true) => {
                 self.sample = latest.sample()?;
+                self.segments = Some(Segments::list(&archive.repository, latest)?);
                 self.span = Window::spans(&windows).pop();
                 self.record_presence(now_ms);
             }

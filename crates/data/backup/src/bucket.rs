@@ -13,7 +13,7 @@ mod versions;
 
 pub use key_test::KeyRights;
 pub use object_lock::{DefaultLock, Extension};
-pub(crate) use versions::{Past, Version, Versions};
+pub(crate) use versions::{Past, UNVERSIONED, Version, Versions};
 
 use crate::target::if_exists;
 use base64::prelude::{BASE64_STANDARD, Engine};

@@ -72,9 +72,6 @@ pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result
     let (mut backups, unreadable) = from.manifests()?;
     backups.retain(|backup| cluster.is_none_or(|id| id == backup.cluster));
     let newest = backups.last().ok_or_else(|| BackupError::no_backup(cluster))?;
-    if let Some((id, reason)) = unreadable.last_key_value().filter(|(id, _)| **id > newest.id) {
-        return Err(BackupError::Local(format!("cannot copy backup {id}: {reason}")));
-    }
 
     to.initialize()?;
     let lock = to.lock_against_pruning()?;
@@ -114,5 +111,11 @@ pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result
     }
 
     copy_lineage(from, to)?;
-    sync().map(|()| report)
+    sync()?;
+
+    // This comes last, so that a forged manifest keeps no good backup from being copied.
+    if let Some((id, reason)) = report.skipped.last_key_value().filter(|(id, _)| **id > newest.id) {
+        return Err(BackupError::Local(format!("cannot copy backup {id}: {reason}")));
+    }
+    Ok(report)
 }

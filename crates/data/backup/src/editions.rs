@@ -14,7 +14,7 @@ use ring::digest::{SHA256, digest};
 /// With this name, an archive hides editions from pgBackRest, and expires them with their directory.
 const SUFFIX: &str = "~part~editions";
 /// Exists if a file has editions. Stores charge much less for a look at it than for a listing.
-const FLAG: &str = "begun";
+pub(crate) const FLAG: &str = "begun";
 /// The editions in one directory, which one request lists.
 const PAGE_LENGTH: u64 = if cfg!(test) { 10 } else { 1_000 };
 /// A reader may have listed the pages just before the last one began.
@@ -22,7 +22,13 @@ const PAGES_KEPT: usize = 2;
 
 /// Returns whether this is the path of a [`FLAG`], whose content does not matter.
 pub(crate) fn is_flag(path: &str) -> bool {
-    path.contains(SUFFIX) && path.ends_with(FLAG)
+    split(path).is_some_and(|(_, rest)| rest == FLAG)
+}
+
+/// Splits a path into the directory of one stored file's editions, and the rest.
+pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+    let rest = path.split_once(SUFFIX)?.1.splitn(3, '/').nth(2)?;
+    Some((path.strip_suffix(rest)?, rest))
 }
 
 /// The editions of one stored file.
@@ -116,8 +122,12 @@ impl Repository {
         self.add_edition(name, &read_file(target, name)?.ok_or(refusal)?, content)
     }
 
-    /// Like [`Repository::write_mutable`], but overwrites nothing even if the target would permit it.
+    /// Like [`Repository::write_mutable`], but overwrites nothing in a bucket even if that would permit it.
     pub(crate) fn append_mutable(&self, name: &str, content: &[u8]) -> Result<()> {
+        if matches!(self.parts().0, Target::Directory(_)) {
+            return self.write_mutable(name, content);
+        }
+
         match read_file(self.parts().0, name)? {
             Some(original) => self.add_edition(name, &original, content),
             None => self.write_once(name, content).map(drop),

@@ -59,7 +59,7 @@ fn announce(repository: &Repository, ids: &[String]) -> Result<()> {
     let mut all = pruned_ids(repository)?;
     all.retain(|id| !ids.contains(id));
     all.truncate(EARLIER_IDS_MAX);
-    repository.write_mutable(PRUNED, [ids, all.as_slice()].concat().join("\n").as_bytes())
+    repository.append_mutable(PRUNED, [ids, all.as_slice()].concat().join("\n").as_bytes())
 }
 
 pub(crate) fn needed_chunks(

@@ -392,6 +392,14 @@ impl Repository {
         self.key.decrypt(name, &mut file).map(|_| Some(length))
     }
 
+    /// Returns whether a file exists, and is authentic.
+    pub(crate) fn is_intact(&self, name: &str) -> Result<bool> {
+        match self.authenticate(name) {
+            Err(BackupError::Damaged { .. }) => Ok(false),
+            length => Ok(length?.is_some()),
+        }
+    }
+
     /// Stores a chunk, unless the target has it intact. Returns its ID and the length of its file.
     pub(crate) fn put_chunk(&self, content: &[u8]) -> Result<(ChunkId, u64)> {
         let id = self.key.chunk_id(content);

@@ -4,19 +4,20 @@
 //! - A repair deletes no version, and replaces no file that is authentic.
 //! - It brings a manifest back only after all its chunks.
 
-use crate::bucket::{Past, Version, Versions};
-use crate::lock;
+use crate::bucket::{Past, UNVERSIONED, Version, Versions};
 use crate::prune::needed_chunks;
 use crate::repository::{MARKER, is_authentic, is_manifest, needed_for_restores, read_file};
 use crate::upload::in_parallel;
+use crate::wal_archive::Series;
 use crate::{BackupError, BackupKey, Bucket, Manifest, Repository, Result, Target};
+use crate::{editions, lock};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_s3_client::time::DAY_MS;
 
-/// The ID of a file that was written while the bucket kept no versions.
-const UNVERSIONED: &str = "null";
+/// The list of a series' base backups, and their marks.
+const CATALOGS: [&str; 2] = ["backup/db/backup.info", "marks.json"];
 /// How long before a backup the same attack may have deleted an archive.
 const ATTACK_MS_MAX: u64 = 3_600_000;
 /// How long before the latest mark of any database a tail may be the last of its own.
@@ -29,7 +30,7 @@ pub struct RepairReport {
     pub files: usize,
     /// The manifests that were put back.
     pub restored: Vec<String>,
-    /// The manifests that are forged, or whose data has expired. They now have a delete marker.
+    /// The forged files, and the manifests whose data has expired. They now have a delete marker.
     pub unusable: Vec<String>,
 }
 
@@ -46,6 +47,13 @@ fn bucket_of(target: &Target) -> Result<&Bucket> {
     }
 }
 
+/// Returns the path of a WAL segment's file without the checksum.
+fn segment_of(path: &str) -> Option<&str> {
+    let (_, in_archive) = path.strip_prefix("archives/")?.split_once("/archive/db/")?;
+    let file = in_archive.splitn(3, '/').nth(2).filter(|file| !Series::is_part(file))?;
+    path.strip_suffix(file.split_once('-')?.1)
+}
+
 /// A bucket's versions, and the key that tells which of them are authentic.
 struct Remains {
     versions: Arc<Versions>,
@@ -56,12 +64,9 @@ struct Remains {
 type Found = Option<(usize, Vec<u8>)>;
 
 impl Remains {
-    fn list(target: &Target, key: &BackupKey) -> Result<Remains> {
-        let versions = bucket_of(target)?.versions().map_err(BackupError::Target)?;
-        if versions.values().flatten().all(|version| version.id == UNVERSIONED) {
-            return Err(no_versions());
-        }
-
+    fn list(target: &Target, key: &BackupKey, until_ms: u64) -> Result<Remains> {
+        let versions = bucket_of(target)?.versions(until_ms).map_err(BackupError::Target)?;
+        let versions = versions.ok_or_else(no_versions)?;
         Ok(Remains { versions: Arc::new(versions), key: key.clone() })
     }
 
@@ -88,6 +93,43 @@ impl Remains {
             .map_err(BackupError::Target)
     }
 
+    /// Returns the forged files that hide authentic ones by their name alone: an edition with a higher number,
+    /// and a second file for one WAL segment.
+    fn impostors(&self, target: &Target) -> Result<BTreeSet<String>> {
+        let mut edited = BTreeMap::<&str, Vec<_>>::new();
+        let mut segments = BTreeMap::<&str, Vec<&String>>::new();
+        for name in self.versions.keys() {
+            if let Some((dir, rest)) = editions::split(name) {
+                let numbers = Vec::from_iter(rest.split('/').map(|part| part.parse::<u64>().ok()));
+                edited.entry(dir).or_default().push((numbers, name));
+            } else if let Some(segment) = segment_of(name) {
+                segments.entry(segment).or_default().push(name);
+            }
+        }
+
+        let mut forged = BTreeSet::new();
+        for mut all in edited.into_values() {
+            all.sort();
+            while let Some((_, name)) = all.pop()
+                && self.find(target, name)?.is_none()
+            {
+                forged.insert(name.clone());
+            }
+        }
+
+        for name in segments.into_values().filter(|all| all.len() > 1).flatten() {
+            if self.find(target, name)?.is_none() {
+                forged.insert(name.clone());
+            }
+        }
+        Ok(forged)
+    }
+
+    /// Returns whether a deletion would hide the file, and keep its content.
+    fn can_hide(&self, name: &str) -> bool {
+        self.of(name).first().is_some_and(|one| one.length.is_some() && one.id != UNVERSIONED)
+    }
+
     /// Returns a backup and the names of its chunks, unless some have no version left.
     fn backup(
         &self,
@@ -105,6 +147,33 @@ impl Remains {
 
         let has_content = |name: &String| self.of(name).iter().any(|one| one.length.is_some());
         Ok(chunks.iter().all(has_content).then_some((manifest, chunks)))
+    }
+
+    /// Returns the authentic file below a prefix that was created last.
+    fn youngest(&self, target: &Target, prefix: &str) -> Result<Option<String>> {
+        let mut names =
+            Vec::from_iter(self.versions.keys().filter(|name| name.starts_with(prefix)));
+        names.sort_by_key(|name| self.of(name).last().map(|first| first.time_ms));
+
+        for name in names.into_iter().rev().filter(|name| !editions::is_flag(name)) {
+            if self.find(target, name)?.is_some() {
+                return Ok(Some(name.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the files without which a series would look intact, but end early.
+    fn end_of_series(&self, target: &Target, dir: &str) -> Result<Vec<String>> {
+        let mut names = Vec::from_iter(self.youngest(target, &format!("{dir}tails/"))?);
+        for catalog in CATALOGS {
+            let edition = self.youngest(target, &format!("{dir}{catalog}~"))?;
+            let parts = edition.as_deref().and_then(editions::split);
+            names.extend(parts.map(|(parent, _)| format!("{parent}{}", editions::FLAG)));
+            names.extend(edition);
+            names.push(format!("{dir}{catalog}"));
+        }
+        Ok(names)
     }
 
     /// Returns whether one of the files has lost its authentic content.
@@ -138,14 +207,12 @@ impl Remains {
 impl Target {
     /// Returns a read-only view of a versioned bucket at an earlier time, on the store's clock.
     pub fn at_time(self, time_ms: u64, key: &BackupKey) -> Result<Target> {
-        let mut remains = Remains::list(&self, key)?;
+        let mut remains = Remains::list(&self, key, time_ms)?;
+        let mut forged = remains.impostors(&self)?;
 
         // A forged manifest would pass for the newest backup.
-        let mut forged = BTreeSet::new();
         for (name, all) in remains.versions.iter().filter(|(name, _)| is_manifest(name)) {
-            let shown = all.iter().find(|one| one.time_ms <= time_ms);
-            if shown.is_some_and(|one| one.length.is_some()) && remains.find(&self, name)?.is_none()
-            {
+            if all[0].length.is_some() && remains.find(&self, name)?.is_none() {
                 forged.insert(name.clone());
             }
         }
@@ -157,14 +224,14 @@ impl Target {
 
 /// If the newest backup or its WAL is intact only in earlier versions, returns the time for [`Target::at_time`].
 pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> {
-    let remains = match Remains::list(&target, key) {
+    let remains = match Remains::list(&target, key, u64::MAX) {
         Err(BackupError::Unsupported(_)) => return Ok(None),
         remains => remains?,
     };
     let repository = Repository::open(remains.view(target, u64::MAX), key.clone())?;
     let target = repository.parts().0;
 
-    let mut has_forgery = false;
+    let mut has_forgery = remains.impostors(target)?.iter().any(|name| remains.can_hide(name));
     for (name, versions) in remains.versions.iter().rev().filter(|(name, _)| is_manifest(name)) {
         let Some((index, file)) = remains.find(target, name)? else {
             has_forgery |= versions[0].length.is_some();
@@ -199,12 +266,14 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
 
         // A series expires with its list of base backups, but only a week after its last write.
         let lists = archived.filter(|(name, _)| {
-            let series = name.strip_suffix("backup/db/backup.info");
+            let series = name.strip_suffix(CATALOGS[0]);
             series.is_some_and(|dir| {
                 remains.was_written_since(dir, written_ms.saturating_sub(DAY_MS))
             })
         });
-        needed.extend(lists.clone().map(|(name, _)| name.clone()));
+        for dir in lists.clone().filter_map(|(name, _)| name.strip_suffix(CATALOGS[0])) {
+            needed.extend(remains.end_of_series(target, dir)?);
+        }
 
         let end_ms = if index > 0 {
             versions[index - 1].time_ms.saturating_sub(1)
@@ -234,7 +303,7 @@ pub struct Repair {
 impl Repair {
     pub fn begin(target: Target, key: BackupKey) -> Result<Repair> {
         bucket_of(&target)?.check_present().map_err(BackupError::Target)?;
-        let remains = Remains::list(&target, &key)?;
+        let remains = Remains::list(&target, &key, u64::MAX)?;
 
         // With a wrong key, every manifest would look forged.
         let manifests = remains.versions.keys().rev().filter(|name| is_manifest(name));
@@ -259,7 +328,10 @@ impl Repair {
             changed.into_iter().partition(|name| is_manifest(name));
         let files = in_parallel(&files, &|name| remains.put_back(target, name))?;
 
-        let mut report = RepairReport { files, ..RepairReport::default() };
+        let mut unusable = Vec::from_iter(remains.impostors(target)?);
+        unusable.retain(|name| remains.can_hide(name));
+
+        let mut report = RepairReport { files, unusable, restored: Vec::new() };
         let present = target.files_below("chunks").map_err(BackupError::Target)?;
         for name in manifests {
             let backup = match remains.find(target, &name)? {
@@ -270,17 +342,18 @@ impl Repair {
 
             let _locks = repository.keep_locks();
             lock.confirm()?;
-            let current = &remains.of(&name)[0];
             if backup.is_some_and(|(_, chunks)| chunks.iter().all(|one| present.contains_key(one)))
             {
                 remains.put_back(target, &name)?;
                 report.restored.push(name);
-            } else if current.length.is_some() && current.id != UNVERSIONED {
+            } else if remains.can_hide(&name) {
                 // An unreadable manifest stops all pruning.
-                target.delete(std::slice::from_ref(&name)).map_err(BackupError::Target)?;
                 report.unusable.push(name);
             }
         }
+
+        // This comes last, so that a key that may not delete still brings all backups back.
+        target.delete(&report.unusable).map_err(BackupError::Target)?;
         Ok(report)
     }
 }

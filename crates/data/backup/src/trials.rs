@@ -193,7 +193,7 @@ impl Repository {
     }
 
     pub fn store_trials(&self, cluster: &str, trials: &Trials) -> Result<()> {
-        self.write_mutable(
+        self.append_mutable(
             &file_name(cluster),
             &serde_json::to_vec(trials).map_err(BackupError::local)?,
         )

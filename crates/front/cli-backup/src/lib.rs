@@ -263,7 +263,7 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::ExtendLocks(source) => protect::extend_locks(&source),
         BackupCommand::Repair { source, since } => protect::repair(&source, since),
         BackupCommand::IntactTime(location) => {
-            protect::intact_time(&location).map(|time| println!("{}", serde_json::json!(time)))
+            protect::intact_time(&location).map(|time| println!("{time}"))
         }
         BackupCommand::Recover { args, connect } => {
             args.submit(&submit::reachable_first(&connect)?)

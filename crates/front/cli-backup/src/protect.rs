@@ -3,7 +3,8 @@
 use crate::location::second_variable;
 use crate::{CliResult, LocationArgs, SourceArgs};
 use serde_json::{Value, json};
-use synod_backup::{Repair, Target};
+use std::io::ErrorKind;
+use synod_backup::{BackupError, Repair, Target};
 use synod_base::format_timestamp_ms;
 use synod_cli::client::OutputFormat;
 use synod_cli::host;
@@ -31,8 +32,8 @@ pub(super) fn test_key(source: &SourceArgs) -> CliResult {
 }
 
 pub(super) fn extend_locks(source: &SourceArgs) -> CliResult {
-    let target = source.location.locate()?.target;
-    let extension = target.extend_locks(now_ms()).map_err(|e| e.to_string())?;
+    let repository = source.location.locate()?.open()?;
+    let extension = repository.extend_locks().map_err(|e| e.to_string())?;
 
     let files = extension.files;
     let line = extension
@@ -42,6 +43,11 @@ pub(super) fn extend_locks(source: &SourceArgs) -> CliResult {
     print(source, &json!(extension), line.as_slice());
     if extension.lock.is_none() {
         return Err("nothing was locked: the target has no default retention of Object Lock, or the key may not read it".into());
+    }
+    if let Some(id) = extension.damaged.last() {
+        return Err(format!(
+            "backup {id} has lost files, whose earlier versions will lose their locks: run `synod backup repair --since TIME`"
+        ));
     }
     Ok(())
 }
@@ -95,17 +101,20 @@ pub(super) fn repair(source: &SourceArgs, since_ms: Option<u64>) -> CliResult {
     Ok(())
 }
 
-/// Returns the value of `--as-of`, if the newest backup needs one.
-pub(super) fn intact_time(location: &LocationArgs) -> CliResult<Option<String>> {
+/// Returns the value of `--as-of`, null if the newest backup needs none, or false if a flood of versions hides that.
+pub(super) fn intact_time(location: &LocationArgs) -> CliResult<Value> {
     let Location { target, key, .. } = location.locate()?;
-    let time_ms = synod_backup::last_intact_time(target, &key).map_err(|e| e.to_string())?;
-    Ok(time_ms.map(format_timestamp_ms))
+    match synod_backup::last_intact_time(target, &key) {
+        Ok(time_ms) => Ok(json!(time_ms.map(format_timestamp_ms))),
+        Err(BackupError::Target(e)) if e.kind() == ErrorKind::OutOfMemory => Ok(json!(false)),
+        Err(e) => Err(e.to_string()),
+    }
 }
 
 /// Tells the user of a target with missing or damaged backups whether its earlier versions have them.
 pub(super) fn advise_earlier_time(location: &LocationArgs) {
     if location.as_of.is_none()
-        && let Ok(Some(time)) = intact_time(location)
+        && let Ok(Value::String(time)) = intact_time(location)
     {
         note(&format!(
             "files were deleted or overwritten, but the bucket has their earlier versions: add `--as-of {time}` \

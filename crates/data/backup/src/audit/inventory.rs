@@ -39,13 +39,6 @@ pub struct Inventory {
     chunks: BTreeMap<String, u64>,
 }
 
-fn is_intact(repository: &Repository, name: &str) -> Result<bool> {
-    match repository.authenticate(name) {
-        Err(BackupError::Damaged { .. }) => Ok(false),
-        length => Ok(length?.is_some()),
-    }
-}
-
 impl Inventory {
     /// Returns the start of each good backup of the cluster, by its ID.
     fn read_manifests(
@@ -106,7 +99,7 @@ impl Inventory {
 
         if let Some(name) = &stock.damaged_chunk
             && self.chunks.contains_key(name)
-            && !is_intact(repository, name)?
+            && !repository.is_intact(name)?
         {
             return Ok(Some(name.clone()));
         }
@@ -122,7 +115,7 @@ impl Inventory {
                 continue;
             }
 
-            if !is_intact(repository, name)? {
+            if !repository.is_intact(name)? {
                 return Ok(Some(name.clone()));
             }
 

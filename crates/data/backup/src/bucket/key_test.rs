@@ -8,7 +8,6 @@ use crate::{BackupError, CLOCK_SKEW_MAX_MS, Result, Target};
 use http::Method;
 use serde::Serialize;
 use std::io;
-use synod_s3_client::time::now;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct KeyRights {
@@ -87,7 +86,7 @@ impl Bucket {
 
         let mut rights = KeyRights { lock: self.default_lock()?, ..KeyRights::default() };
         if let Some(lock) = &rights.lock {
-            let until_ms = now() + lock.period_ms() + CLOCK_SKEW_MAX_MS;
+            let until_ms = self.time_ms()? + lock.period_ms() + CLOCK_SKEW_MAX_MS;
             rights.extends_locks = self.put_retention(name, &lock.mode, until_ms).is_ok();
         }
 

@@ -4,14 +4,16 @@
 
 use super::Bucket;
 use super::request::{Call, field, time_field};
-use crate::repository::needed_for_restores;
+use crate::prune::needed_chunks;
+use crate::repository::{MANIFESTS, is_manifest, needed_for_restores};
 use crate::target::if_exists;
 use crate::upload::in_parallel;
-use crate::{BackupError, CLOCK_SKEW_MAX_MS, Result, Target};
+use crate::{BackupError, Repository, Result, Target};
 use http::Method;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use synod_s3_client::time::{DAY_MS, iso};
+use synod_s3_client::time::{DAY_MS, iso, parse_http};
 use synod_s3_client::xml::{self, XmlWriter};
 
 /// The retention that a bucket gives to each new file.
@@ -28,11 +30,13 @@ impl DefaultLock {
     }
 }
 
-/// The result of [`Target::extend_locks`].
+/// The result of [`Repository::extend_locks`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Extension {
     pub lock: Option<DefaultLock>,
     pub files: usize,
+    /// The IDs of the backups with a missing or damaged file, whose earlier version will lose its lock.
+    pub damaged: Vec<String>,
 }
 
 impl Bucket {
@@ -47,6 +51,14 @@ impl Bucket {
             |name: &str| rule.get(name).unwrap_or("0").parse::<u16>().map_err(io::Error::other);
         let days = u32::from(number("Days")?) + 365 * u32::from(number("Years")?);
         Ok(Some(DefaultLock { mode: field(rule, "Mode")?.to_owned(), days }))
+    }
+
+    /// Reads the store's clock. A lock cannot be shortened, so this machine's must not decide its end.
+    pub(super) fn time_ms(&self) -> io::Result<u64> {
+        let response = self.send(&Call { query: &[("object-lock", "")], ..Call::default() })?;
+        let date = response.headers().get("date").and_then(|date| parse_http(date.to_str().ok()?));
+        let seconds = date.ok_or_else(|| io::Error::other("the store's answer has no date"))?;
+        Ok(seconds * 1_000)
     }
 
     pub(super) fn put_retention(&self, name: &str, mode: &str, until_ms: u64) -> io::Result<()> {
@@ -80,26 +92,85 @@ fn retention_of(name: &str) -> Call<'_> {
     Call { file: Some(name), query: &[("retention", "")], ..Call::default() }
 }
 
-impl Target {
-    /// Locks each file that pruning has left for the bucket's default retention, counted from now.
-    pub fn extend_locks(&self, now_ms: u64) -> Result<Extension> {
-        let Target::S3(bucket) = self else { return Ok(Extension::default()) };
+/// Collects the manifests and chunks that are worth a lock.
+struct LiveFiles<'a> {
+    repository: &'a Repository,
+    /// The time of each file's last write.
+    listed: &'a BTreeMap<String, u64>,
+    /// What a write before this time has replaced has lost its lock already.
+    horizon_ms: u64,
+    names: BTreeSet<String>,
+}
+
+impl LiveFiles<'_> {
+    /// Adds the intact files of a backup, and returns whether all are. Earlier backups must come first.
+    fn add_backup(&mut self, name: &str, id: &str) -> Result<bool> {
+        let backup = self.repository.manifest(id)?;
+        self.names.insert(name.to_owned());
+
+        // Anybody can upload a manifest again, but no scheduled backup takes a day.
+        let trusted_ms = self.listed[name].min(backup.created_ms() + DAY_MS).max(self.horizon_ms);
+        let mut is_whole = true;
+        for chunk in needed_chunks(self.repository, &[&backup])? {
+            let chunk = chunk.file_name();
+            if self.names.contains(&chunk)
+                || self.listed.get(&chunk).is_some_and(|ms| *ms <= trusted_ms)
+                || self.repository.is_intact(&chunk)?
+            {
+                self.names.insert(chunk);
+            } else {
+                is_whole = false;
+            }
+        }
+        Ok(is_whole)
+    }
+}
+
+impl Repository {
+    /// Returns the files that a restore may read, and the IDs of the damaged backups.
+    pub(crate) fn files_in_use(&self, horizon_ms: u64) -> Result<(Vec<String>, Vec<String>)> {
+        let listed = self.parts().0.files_below("").map_err(BackupError::Target)?;
+        let mut live =
+            LiveFiles { repository: self, listed: &listed, horizon_ms, names: BTreeSet::new() };
+        let mut damaged = Vec::new();
+
+        for name in listed.keys().filter(|name| is_manifest(name)) {
+            let id = &name[MANIFESTS.len() + 1..];
+            match live.add_backup(name, id) {
+                Ok(true) | Err(BackupError::NotFound(_)) => {}
+                Ok(false) | Err(BackupError::Damaged { .. }) => damaged.push(id.to_owned()),
+                Err(e) => return Err(e),
+            }
+        }
+
+        // Pruning may have run meanwhile.
+        let remaining = self.list()?;
+        damaged.retain(|id| remaining.contains(id));
+
+        let mut names = needed_for_restores(listed.keys().cloned().collect());
+        names.retain(|name| !name.starts_with("chunks/") && !name.starts_with(MANIFESTS));
+        names.extend(live.names);
+        Ok((names, damaged))
+    }
+
+    /// Locks each file in use for the bucket's default retention, counted from now on the store's clock.
+    pub fn extend_locks(&self) -> Result<Extension> {
+        let Target::S3(bucket) = self.parts().0 else { return Ok(Extension::default()) };
         bucket.check_present().map_err(BackupError::Target)?;
         let Some(lock) = bucket.default_lock().map_err(BackupError::Target)? else {
             return Ok(Extension::default());
         };
 
-        let files = self.files_below("").map_err(BackupError::Target)?;
-        // A lock in compliance mode cannot be undone, so other files under the prefix must get none.
-        let names = needed_for_restores(files.into_keys().collect());
+        let now_ms = bucket.time_ms().map_err(BackupError::Target)?;
+        let (names, damaged) = self.files_in_use(now_ms.saturating_sub(lock.period_ms()))?;
 
-        let until_ms = now_ms + lock.period_ms() + CLOCK_SKEW_MAX_MS;
+        let until_ms = now_ms + lock.period_ms();
         let files = in_parallel(&names, &|name| {
             bucket
                 .extend_lock(name, &lock.mode, until_ms)
                 .map(|()| true)
                 .map_err(BackupError::Target)
         })?;
-        Ok(Extension { lock: Some(lock), files })
+        Ok(Extension { lock: Some(lock), files, damaged })
     }
 }

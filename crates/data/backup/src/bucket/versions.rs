@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// The most versions that are held in memory.
 const VERSIONS_MAX: usize = 10_000_000;
+/// The ID of a file that was written while the bucket kept no versions.
+pub(crate) const UNVERSIONED: &str = "null";
 
 #[derive(Clone)]
 pub(crate) struct Version {
@@ -95,12 +97,14 @@ impl Past {
 }
 
 impl Bucket {
-    /// Lists the versions of all files.
-    pub(crate) fn versions(&self) -> io::Result<Versions> {
+    /// Lists the versions of all files up to a time, or nothing if the bucket keeps none. Later ones take no
+    /// memory, so a flood cannot hide what came before it. Too many are [`ErrorKind::OutOfMemory`].
+    pub(crate) fn versions(&self, until_ms: u64) -> io::Result<Option<Versions>> {
         let prefix = self.url.join("").key;
         let mut versions = Versions::new();
         let mut markers: Vec<(&str, String)> = Vec::new();
         let mut count = 0;
+        let mut is_versioned = false;
 
         loop {
             let mut query = vec![("versions", ""), ("prefix", prefix.as_str())];
@@ -116,18 +120,26 @@ impl Bucket {
                     "DeleteMarker" => None,
                     _ => continue,
                 };
-                versions.entry(self.name_of(entry)?).or_default().push(Version {
+                let version = Version {
                     id: field(entry, "VersionId")?.to_owned(),
                     time_ms: time_field(entry, "LastModified")?,
                     length,
                     is_latest: entry.get("IsLatest") == Some("true"),
-                });
+                };
+
+                is_versioned |= version.id != UNVERSIONED;
+                if version.time_ms <= until_ms {
+                    versions.entry(self.name_of(entry)?).or_default().push(version);
+                    count += 1;
+                }
             }
 
-            count += listing.children.len();
             if count > VERSIONS_MAX {
-                let reason = format!("{} has more than {VERSIONS_MAX} versions", self.url);
-                return Err(io::Error::other(reason));
+                let reason = format!(
+                    "{} has more than {VERSIONS_MAX} versions: read it with an --as-of before most were written",
+                    self.url
+                );
+                return Err(io::Error::new(ErrorKind::OutOfMemory, reason));
             }
             if !is_truncated(&listing) {
                 break;
@@ -142,7 +154,7 @@ impl Bucket {
         for all in versions.values_mut() {
             all.sort_by_key(|version| Reverse((version.is_latest, version.time_ms)));
         }
-        Ok(versions)
+        Ok(is_versioned.then_some(versions))
     }
 
     fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {

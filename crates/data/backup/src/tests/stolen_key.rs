@@ -73,6 +73,65 @@ fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
 }
 
 #[test]
+fn forged_names_hide_no_moment_and_lost_wal_is_noticed_at_once() {
+    let (store, repository) = Store::start(Policy::Open);
+    let backup = small_cluster().back_up(&repository).unwrap();
+    let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
+    let mut series = archive.series("9-7").unwrap();
+    series.is_append_only = true;
+    series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    push(&series, 1, 2);
+    let before = Restorable::read(&repository, &backup).unwrap();
+
+    let names = Vec::from_iter(store.state().files.keys().cloned());
+    for name in names {
+        if name.ends_with("/0/0") || name.ends_with(&segment(1, 2)) {
+            store.state().change(&format!("{name}9"), Some(b"forged".to_vec()));
+        }
+    }
+    assert_ne!(Restorable::read(&repository, &backup).unwrap(), before);
+
+    let time_ms = last_intact_time(store.target(), &key()).unwrap().unwrap();
+    let past = Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
+    assert_eq!(Restorable::read(&past, &backup).unwrap(), before);
+    Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
+    assert_eq!(Restorable::read(&repository, &backup).unwrap(), before);
+
+    let flag = store.state().files.keys().rfind(|name| name.contains("marks.json~")).cloned();
+    store.state().change(&flag.unwrap(), None);
+    assert!(last_intact_time(store.target(), &key()).unwrap().is_some());
+    Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
+
+    let mut audit = Audit::default();
+    audit.audit_archive(&repository, "db", &archive, 1).unwrap();
+    assert!(audit.warnings().is_empty());
+    store.lose(&segment(1, 2));
+    audit.audit_archive(&repository, "db", &archive, 2).unwrap();
+    assert!(audit.archives["db"].open_loss().is_some());
+}
+
+#[test]
+fn forgeries_get_no_lock_and_stop_no_copy() {
+    let (store, repository) = Store::start(Policy::Open);
+    let backup = small_cluster().back_up(&repository).unwrap();
+    let (needed, damaged) = repository.files_in_use(0).unwrap();
+    assert!(damaged.is_empty());
+
+    store.state().change("chunks/00/unused", Some(Vec::new()));
+    store.state().change(FORGED, Some(Vec::new()));
+    assert_eq!(repository.files_in_use(0).unwrap().0, needed);
+
+    let (_, second) = Store::start(Policy::Open);
+    assert!(copy(&repository, &second, None).is_err());
+    assert_eq!(second.select(Selection::Latest).unwrap().id, backup.id);
+
+    overwrite(&store, &backup.cells[0].state.chunks[0].file_name());
+    assert!(repository.files_in_use(0).unwrap().1.contains(&backup.id));
+}
+
+#[test]
 fn backups_go_on_in_a_bucket_that_is_all_overwritten() {
     let (store, repository) = Store::start(Policy::Open);
     let mut cluster = small_cluster();

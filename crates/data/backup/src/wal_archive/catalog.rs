@@ -313,6 +313,17 @@ impl Window {
         Ok(series.wal(base, *mark, mark.segment_at(base.start_lsn))?.is_some())
     }
 
+    /// Returns the directory of the WAL in the target, and the path after which this window's segments sort.
+    pub(crate) fn wal_start(&self) -> (String, String) {
+        let mut mark = self.anchor;
+        mark.timeline = self.base.timeline;
+        let name = Chain::new(mark, "").name(mark.segment_at(self.base.start_lsn));
+
+        let dir = format!("{}/{}", self.series.root(), self.base.wal_dir);
+        let start = format!("{dir}/{}/{}", &name[..DIR_NAME_BYTES], &name[..SEGMENT_NAME_BYTES]);
+        (dir, start)
+    }
+
     /// Returns the paths and lengths of files whose length rarely changes, and without which nothing of this
     /// window can be restored. A missing one has the length 0.
     pub fn sample(&self) -> Result<BTreeMap<String, u64>> {

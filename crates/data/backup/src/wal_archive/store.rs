@@ -29,7 +29,7 @@ struct Parts {
 /// All series of one database.
 #[derive(Clone)]
 pub struct WalArchive {
-    pub(super) repository: Repository,
+    pub(crate) repository: Repository,
     pub(crate) root: String,
 }
 

@@ -7,6 +7,7 @@ use super::{Progress, RecoveryFile, Restore, Stage};
 use crate::error::{Error, Result};
 use crate::system::{self, OWN_BINARY, io_error};
 use serde::Deserialize;
+use serde_json::Value;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -48,13 +49,18 @@ fn read_backups(file: &RecoveryFile, as_of_ms: Option<u64>, args: &[&str]) -> Re
 /// Fails if the bucket's earlier versions have more than its current files, whose restore would succeed.
 fn check_unharmed(file: &RecoveryFile) -> Result {
     let output = read_backups(file, None, &["intact-time"])?;
-    match serde_json::from_slice::<Option<String>>(&output.stdout) {
-        Ok(None) => Ok(()),
-        Ok(Some(time)) => Err(Error::BadArgument(format!(
+    match serde_json::from_slice::<Value>(&output.stdout) {
+        Ok(Value::Null) => Ok(()),
+        Ok(Value::String(time)) => Err(Error::BadArgument(format!(
             "files in {} were deleted or overwritten, but the bucket has their earlier versions. \
              Repeat this command with `--as-of {time}`. To use only the current files, pass --backup",
             file.backups.target
         ))),
+        Ok(_) => Err(Error::BadArgument(
+            "the bucket has too many versions to tell whether backups are hidden. Pass --as-of with a time \
+             before the attack, or --backup to use only the current files"
+                .into(),
+        )),
         Err(_) => {
             synod_cli_base::note(
                 "the bucket's earlier versions cannot be read, so only its current files count. \

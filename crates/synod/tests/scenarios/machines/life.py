@@ -129,11 +129,14 @@ def push_images(voter: Booted, archives: list[str]) -> None:
 class Shop:
     """A replicated database and a plain volume, under traffic."""
 
-    def __init__(self, laptop: Booted, cluster: list[Booted], archives: list[str]) -> None:
+    def __init__(self, laptop: Booted, cluster: list[Booted], archives: list[str], replicas: int = 3) -> None:
         self.laptop, self.cluster = laptop, cluster
+        self.replicas = replicas
         push_images(cluster[0], archives)
         for file in (Path(__file__).with_name("notebook.py"), ROOT / "deploy/postgres.yaml"):
             laptop.write(f"/root/{file.name}", file.read_text())
+        if replicas == 1:
+            laptop.run("sed -i 's/replicas: 3/replicas: 1/; s/mode_strict: true/mode_strict: false/' /root/postgres.yaml")
         laptop.write("/root/compose.yaml", COMPOSE)
         laptop.write("/root/.env", "POSTGRES_PASSWORD=secret\n")
         laptop.run("synod deploy --no-build")
@@ -152,10 +155,10 @@ class Shop:
         def is_whole() -> bool:
             time.sleep(2)
             instances = query(self.laptop, "ps")
-            assert [one["state"] for one in instances] == ["healthy"] * (4 + len(self.cluster)), instances
-            return self.sql("SELECT sync_state, state FROM pg_stat_replication") == ["quorum|streaming"] * 2
+            assert [one["state"] for one in instances] == ["healthy"] * (self.replicas + 1 + len(self.cluster)), instances
+            return self.sql("SELECT sync_state, state FROM pg_stat_replication") == ["quorum|streaming"] * (self.replicas - 1)
 
-        wait_for("all instances, and two standbys", is_whole, 180)
+        wait_for("all instances, and the standbys", is_whole, 180)
         self.rows.audit()
         self.files.audit()
 

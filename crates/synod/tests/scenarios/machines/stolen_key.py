@@ -1,6 +1,6 @@
 """stolen_key.py SYNOD PEERS: the cluster's own key destroys what it can in MinIO with Object Lock.
 
-The chat knows. Then the replacement is destroyed too, with all machines, and one command brings the application back.
+The chat knows. Then the replacement is destroyed too, with the only machine, and one command brings the application back.
 """
 
 import json
@@ -12,11 +12,12 @@ from typing import Any
 from scenarios.harness.base import main, wait_for
 from scenarios.harness.booted import GATEWAY, Booted, machines, phase
 from scenarios.harness.judge import build_images
-from scenarios.harness.laptop import BUCKET, INIT, WEBHOOK, check_backups, connect, start_webhook
+from scenarios.harness.laptop import BUCKET, WEBHOOK, check_backups, connect, start_webhook
 from scenarios.harness.minio import Minio
 from scenarios.machines.life import Shop, query
 
-RESTORE = "synod init --from-backup recovery.json root@d root@e root@f --yes"
+RESTORE = "synod init --from-backup recovery.json root@b"
+SECOND = "s3://second/synod"
 #: Of the ten minutes, the wait for the next audit takes at most five. The script skips those.
 MESSAGE_SECONDS_MAX = 300
 
@@ -36,18 +37,18 @@ def back_up(laptop: Booted, voter: Booted) -> tuple[float, float]:
 
 
 def test() -> None:
-    with machines("laptop", *"abcdef") as (laptop, *servers):
-        connect(laptop, *servers)
-        voter = servers[0]
+    with machines("laptop", "a", "b") as (laptop, voter, successor):
+        connect(laptop, voter, successor)
         messages = start_webhook()
         store = Minio(f"{GATEWAY}:9000")
         store.create_locked("backups")
+        store.create_locked("second")
 
         keys = " ".join(f"{name}={value}" for name, value in store.variables.items())
-        said = laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK} 2>&1")
-        assert "the backups survive a stolen access key" in said, said
+        said = laptop.run(f"{keys} synod init root@a --yes --backup-to {BUCKET} --second-backup-to {SECOND} --notify {WEBHOOK} 2>&1")
+        assert said.count("the backups survive a stolen access key") == 2, said
         laptop.run("synod backup recovery-file recovery.json")
-        shop = Shop(laptop, servers[:3], ARCHIVES)
+        shop = Shop(laptop, [voter], ARCHIVES, replicas=1)
         back_up(laptop, voter)
         assert "any moment of shop-db" in laptop.run("synod backup list")
 
@@ -65,21 +66,25 @@ def test() -> None:
         wait_for("a new backup", lambda: audit()["backup"]["loss"]["replaced_ms"], 180)
         wait_for("a new archive", lambda: audit()["archives"]["shop-db"]["span"], 240)
 
-        phase("the machines and the replacement are destroyed")
+        phase("the machine and the replacement are destroyed")
         began, archived = back_up(laptop, voter)
         last = record(voter, "last")
-        for machine in shop.cluster:
-            machine.power_off()
+        wait_for("the copy", lambda: record(voter, "upkeep")["copy"]["backup"] == last["id"], 180)
+        voter.power_off()
         store.destroy("backups", delete_every=2)
         shop.files.accept_loss(began)
         shop.rows.accept_loss(archived)
         assert max(shop.rows.acknowledged.values()) * 1000 > last["began_ms"] + last["took_ms"], "no row needs the archive"
 
+        phase("a restore from the second target would take the same backup")
+        plan = laptop.run(f"! {RESTORE} --second-target 2>&1")
+        assert last["id"] in plan and "--yes" in plan, plan
+
         phase("the restore names the time")
-        option = re.findall(r"`(--as-of \S+)`", laptop.run(f"! {RESTORE} 2>&1"))[-1]
-        said = laptop.run(f"{keys} {RESTORE} {option} --new-access-key 2>&1")
+        option = re.findall(r"`(--as-of \S+)`", laptop.run(f"! {RESTORE} --yes 2>&1"))[-1]
+        said = laptop.run(f"{keys} {RESTORE} --yes {option} --new-access-key 2>&1")
         assert f"was restored from backup {last['id']}" in said, said
-        shop.cluster[:] = servers[3:]
+        shop.cluster[:] = [successor]
         shop.audit()
 
         phase("the new cluster backs up, and has its original's backups")
