@@ -5,8 +5,8 @@ use crate::{
     DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, Script, VolumeId, VolumeKey,
     VolumeRecord,
 };
+use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use synod_base::is_planted;
 
 /// The variable in a job's environment that lists the volumes whose files are not backed up, by name
