@@ -304,7 +304,8 @@ fn worse_releases(
 
     let signals = all.into_iter().filter_map(|worse| {
         let job = worse.assessment.regressions.first()?.subject.job.clone();
-        Some(WorseReleaseSignal { job, summary: worse.summary(), remedy: worse.remedy })
+        let is_news = worse.is_news(now_ms);
+        Some(WorseReleaseSignal { job, is_news, summary: worse.summary(), remedy: worse.remedy })
     });
     signals.take(SIGNALLED_MAX).collect()
 }

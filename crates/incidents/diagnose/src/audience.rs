@@ -611,17 +611,19 @@ mod tests {
 
     #[test]
     fn worse_release_is_not_well_for_its_own_team() {
-        let diagnose = |audience: Audience| {
-            let worse = crate::WorseReleaseSignal { job: "shop-web".into(), ..Default::default() };
+        let diagnose = |audience: Audience, is_news: bool| {
+            let worse =
+                crate::WorseReleaseSignal { job: "shop-web".into(), is_news, ..Default::default() };
             let mut nodes = crate::diagnosis::tests::cluster();
             nodes[0].signals.as_mut().unwrap().jobs.worse_releases.push(worse);
             audience.diagnose(nodes, Vec::new(), MonitorFindings::default())
         };
 
         for audience in [team("shop-web"), Audience::unrestricted()] {
-            assert!(diagnose(audience).summary.contains("shop-web is worse since"));
+            assert!(diagnose(audience, true).summary.contains("shop-web is worse since"));
         }
-        assert_eq!(diagnose(team("blog-web")).summary, "All is well with your services.");
+        assert_eq!(diagnose(team("blog-web"), true).summary, "All is well with your services.");
+        assert!(diagnose(team("shop-web"), false).summary.contains("All is well"));
     }
 
     #[test]

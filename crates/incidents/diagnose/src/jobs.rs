@@ -209,7 +209,8 @@ pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
     Some(match jobs.incomplete.first() {
         Some(service) => format!("an instance of service {service} is not running"),
         None if jobs.crashing.is_empty() => {
-            format!("service {} is worse since the last release", jobs.worse_releases.first()?.job)
+            let release = jobs.worse_releases.iter().find(|release| release.is_news)?;
+            format!("service {} is worse since the last release", release.job)
         }
         None => format!("an instance of service {} is unhealthy", jobs.crashing.first()?.0),
     })

@@ -381,6 +381,8 @@ pub struct JobSignals {
 pub struct WorseReleaseSignal {
     /// The job with the gravest difference.
     pub job: String,
+    /// An older verdict says nothing about the present, and is only a warning.
+    pub is_news: bool,
     pub summary: String,
     pub remedy: String,
 }

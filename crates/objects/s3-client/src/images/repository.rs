@@ -178,17 +178,31 @@ impl Repository {
         Ok(Some((digest?, provenance)))
     }
 
-    /// Returns whether the registry can serve everything that a manifest references.
-    pub async fn has_parts_of(&self, digest: &Digest) -> Result<bool, String> {
+    /// Returns a manifest's media type and text.
+    async fn read_manifest(&self, digest: &Digest) -> Result<(String, Bytes), String> {
         let request = self.request(Method::GET, &format!("manifests/{digest}"));
         let response = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
         if !response.status().is_success() {
-            return check_success(response).await.map(|()| false);
+            return check_success(response).await.map(|()| Default::default());
         }
 
         let media_type = header(&response, CONTENT_TYPE).to_owned();
         let text = tokio::time::timeout(RESPONSE_TIMEOUT, read_small(response)).await;
         let text = text.map_err(|_| "a manifest did not arrive in time")??;
+        Ok((media_type, text))
+    }
+
+    /// Returns whether a deployment has written this manifest. Version 0.4 recorded no provenance, but
+    /// its JSON is compact and has sorted keys. Engines begin with `schemaVersion` or `mediaType`.
+    pub async fn is_own_build(&self, digest: &Digest) -> Result<bool, String> {
+        let (_, text) = self.read_manifest(digest).await?;
+        Ok(text.starts_with(br#"{"config":{"digest":"#)
+            && text.ends_with(br#"oci.image.manifest.v1+json","schemaVersion":2}"#))
+    }
+
+    /// Returns whether the registry can serve everything that a manifest references.
+    pub async fn has_parts_of(&self, digest: &Digest) -> Result<bool, String> {
+        let (media_type, text) = self.read_manifest(digest).await?;
         let manifest = Manifest::parse(&media_type, &text)?;
         for part in manifest.required_blobs() {
             if !self.has_blob(&part.digest).await? {

@@ -226,7 +226,7 @@ fn release_outlives_its_client_and_its_leader() {
 
 #[test]
 fn rollback_returns_code_and_data_together() {
-    releases("with_data during_migration");
+    releases("with_data during_migration lost_machines");
 }
 
 #[test]
@@ -603,7 +603,10 @@ fn slow_upgrades_end_as_under_docker_compose() {
 
 #[test]
 fn builds_follow_their_inputs_and_only_unused_images_are_removed() {
-    beside_docker("compose.builds", &["inputs", "bases", "template", "secrets", "images"]);
+    beside_docker(
+        "compose.builds",
+        &["inputs", "old_build", "bases", "template", "secrets", "images"],
+    );
 }
 
 #[test]

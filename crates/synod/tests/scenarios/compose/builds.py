@@ -6,12 +6,15 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from reference.push import MEDIA_TYPE, Registry
+
 from scenarios.harness.base import ROOT, SCALE, SYNOD, build_image, get, key_pair, main, run, start, start_cluster, start_docker, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, box, push_box, serve
 from scenarios.harness.cases import attempt, run_cases
 
 BOX = {"image": "box:1", "pull_policy": "never"}
 NO_ENGINE = "/missing"
+REGISTRY = "127.0.0.1:9000"
 
 
 def write(name: str, **services: Service) -> None:
@@ -73,6 +76,19 @@ def inputs() -> None:
 
     write("own", web=box(IDLE, build="clone") | BOX)
     assert "was pushed or pulled" in succeeds("deploy", PATH=NO_ENGINE)
+
+
+def old_build() -> None:
+    """Version 0.4 stored the same manifest, without the inputs."""
+    put("old/Dockerfile", "FROM base\nENV VERSION=1\n")
+    write("old", web=box(IDLE, build="old"))
+    succeeds("deploy")
+    path = "/v2/old-web/manifests/latest"
+    Registry(REGISTRY, *key_pair()).send("PUT", path, get(REGISTRY, path).encode(), f"{MEDIA_TYPE}.manifest.v1+json")
+
+    put("old/Dockerfile", "FROM base\nENV VERSION=2\n")
+    fails("--no-build", "deploy", PATH=NO_ENGINE)
+    changes_nothing("--no-build", PATH=NO_ENGINE)
 
 
 def bases() -> None:
@@ -143,7 +159,7 @@ def images() -> None:
         has_succeeded, said = attempt("deploy")
         assert has_succeeded == (version != "3"), said
 
-    push_box("127.0.0.1:9000", key_pair(), release="unused")
+    push_box(REGISTRY, key_pair(), release="unused")
     fails("a release of site", "image", "remove", "site:1")
     succeeds("image", "prune")
     succeeds("image", "prune", "--older-than=0s", "--dry-run")
@@ -153,7 +169,7 @@ def images() -> None:
     assert {"box:1", "site:1", "site:2", "site:3"} - listed() == {"site:3"}
     succeeds("image", "remove", "box:1")
     assert "box:1" not in listed()
-    push_box("127.0.0.1:9000", key_pair())
+    push_box(REGISTRY, key_pair())
 
     succeeds("rollback")
     assert inside("echo $VERSION") == "1"
@@ -216,7 +232,7 @@ def test() -> None:
     start_docker("--bridge=none", "--iptables=false")
     build_image("base", {})
     os.environ["SYNOD_MIN_HEALTHY_TIME"] = "0s"
-    run_cases(inputs, bases, template, secrets, podman, images, routes, settings, one_off)
+    run_cases(inputs, old_build, bases, template, secrets, podman, images, routes, settings, one_off)
 
 
 main(test)

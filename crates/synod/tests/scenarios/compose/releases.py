@@ -121,11 +121,21 @@ class Shop:
     def states(self) -> list[str]:
         return [one["state"] for one in reversed(objects("release", "list"))]
 
+    def operations(self, field: str) -> list[str]:
+        return [one["status"][field] for one in objects("backup", "operations") if one["request"]["application"] == self.name]
+
     def serves(self, version: int, host: str = "") -> None:
         wait_for("the site", lambda: get(f"{BALANCER}:80", "/", host or self.host) == f"{version}\n")
 
     def is_reported(self) -> bool:
         return f"of {self.name} has failed, and is partly deployed" in synod("explain", AS_ROOT, check=False)
+
+
+def crash(machine: Machine) -> None:
+    os.environ["SYNOD_USER"] = "root:root"
+    with contextlib.chdir(".."):
+        machine.crash()
+    os.environ["SYNOD_USER"] = "ci:ci"
 
 
 def is_routed(host: str) -> bool:
@@ -176,13 +186,34 @@ def during_migration(shop: Shop) -> None:
     deployment = shop.begin(2)
     client = start("rollback", SYNOD, "rollback", "--with-data", "--yes")
 
-    def states() -> list[str]:
-        return [one["status"]["state"] for one in objects("backup", "operations") if one["request"]["application"] == shop.name]
-
-    wait_for("the operation", states)
+    wait_for("the operation", lambda: shop.operations("state"))
     client.kill()
-    wait_for("its end", lambda: states() == ["succeeded"], 120)
+    wait_for("its end", lambda: shop.operations("state") == ["succeeded"], 120)
     assert deployment.wait() == 1
+    assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
+
+
+@case
+def lost_machines(shop: Shop) -> None:
+    """The restore point's machine is down. Later, the member that rolls back dies."""
+    shop.deploy(1, 2)
+    machines = {one.name: one for one in MACHINES}
+    [home] = [machines[one["node"]] for one in objects("ps") if one["service"] == "db"]
+
+    home.lose()
+    wait_for("the loss", lambda: "node-down" in said("volume", "list", AS_ROOT), 90)
+    fails(f"{home.name}, which is down", "rollback", "--with-data", "--yes")
+    assert shop.states() == ["succeeded"] * 2
+
+    run("ip", "link", "set", home.name, "up")
+    crash(home)
+    assert wait_for("the database", shop.migrations, 90) == [1, 2]
+
+    client = start("rollback", SYNOD, "rollback", "--with-data", "--yes")
+    wait_for("the copy", lambda: "unpacking" in Path("rollback.log").read_text())
+    [member] = shop.operations("node")
+    crash(machines[member])
+    assert client.wait() == 0
     assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
 
 
@@ -192,11 +223,8 @@ def killed(shop: Shop) -> None:
     shop.begin(2).kill()
     assert "release 2" in said("ps") and shop.versions()[:2] == [1, 1]
     # One of them leads.
-    os.environ["SYNOD_USER"] = "root:root"
-    with contextlib.chdir(".."):
-        for machine in MACHINES:
-            machine.crash()
-    os.environ["SYNOD_USER"] = "ci:ci"
+    for machine in MACHINES:
+        crash(machine)
     wait_for("the database", lambda: [shop.exec("db", "rm -f /www/hold")])
     synod("release", "follow", "-p", shop.name, cwd="/")
     assert shop.versions() == [2, 2, 2] and shop.states() == ["succeeded"] * 2
@@ -380,7 +408,7 @@ def start_balancer(*options: str) -> None:
 
 def test() -> None:
     options = ["--jobs", "--job-offer=cores=8,memory=2GiB", "--bcrypt-cost=4"]
-    if {"with_data", "during_migration"} & set(sys.argv[3:]):
+    if {"with_data", "during_migration", "lost_machines"} & set(sys.argv[3:]):
         # Without TLS, only nodes with backups run stored operations. They pass this login on.
         os.environ["SYNOD_USER"] = "root:root"
         synod("backup", "key", "backup.key")

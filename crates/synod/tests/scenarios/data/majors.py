@@ -13,9 +13,10 @@ from reference.push import Registry
 
 from scenarios.data.major_images import push_version
 from scenarios.data.protected_bucket import TARGET, Handler, record
-from scenarios.data.replicas import ARCHIVE, VOLUME, primary
+from scenarios.data.replicas import ARCHIVE, VOLUME, machine_of, primary
 from scenarios.data.volumes import refused
 from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.harness.boxes import after
 from scenarios.harness.cases import run_cases
 from scenarios.harness.judge import build_images
 
@@ -44,6 +45,7 @@ WRITER = {
     "tmpfs": [f"{HOME}/data"],
     "stop_signal": "SIGKILL",
 }
+NEVER_READY = {"test": "false", "start_period": "10m"}
 
 
 @cache
@@ -123,6 +125,11 @@ class Application:
         self.assert_serves(major)
         assert self.sql("SELECT to_regclass('later') IS NULL, min(id) FROM rows") == "t|1"
 
+        # A repeated command keeps the new writes.
+        self.sql("CREATE TABLE later AS SELECT 1 AS id")
+        synod(*self.deployment(major), UNDO, "--yes")
+        assert self.sql("SELECT id FROM later") == "1"
+
 
 def single() -> None:
     solo = Application("solo", 15)
@@ -162,6 +169,11 @@ def single() -> None:
 def interrupted() -> None:
     """The command and the member that does the work both die while the database is down."""
     blog = Application("blog", 15)
+    Path("stuck.yaml").write_text(json.dumps({"services": {"stuck": WRITER | {"entrypoint": ["sleep", "900"], "healthcheck": NEVER_READY}}}))
+    synod(*blog.deployment(15), "--override=stuck.yaml", "--detach")
+    refused("a release is unfinished", *blog.deployment(18, HOME), UPGRADE)
+    synod("rollback")
+
     command = start("upgrade", SYNOD, *blog.deployment(18, HOME), UPGRADE)
     wait_for("the stop", lambda: "loading the data" in Path("upgrade.log").read_text(), 180)
     command.kill()
@@ -212,6 +224,20 @@ def replicated() -> None:
     synod("volume", "restore", VOLUME, "--replace", "--dry-run")
     shop.assert_restores(VOLUME, "--time", archived_moment())
     shop.undo(14)
+
+    # The archive follows a rollback with data too.
+    migration = WRITER | {"entrypoint": ["psql", "-U", "postgres", "-c", "DROP TABLE later"]}
+    web = WRITER | {"entrypoint": ["sleep", "900"], "depends_on": after(migrate="completed_successfully")}
+    Path("migration.yaml").write_text(json.dumps({"services": {"migrate": migration, "web": web}}))
+    synod(*shop.deployment(14), "--override=migration.yaml")
+    assert shop.sql("SELECT to_regclass('later') IS NULL") == "t"
+    synod("rollback", "--with-data", "--yes")
+    shop.assert_restores(VOLUME, "--time", archived_moment())
+
+    standby = (primary() + 1) % 3
+    machine_of(MACHINES, standby).lose()
+    wait_for("the loss", lambda: "node-down" in synod("volume", "list"), 90)
+    refused("is not healthy", *shop.deployment(15), UPGRADE)
 
 
 def test() -> None:

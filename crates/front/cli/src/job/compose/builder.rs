@@ -69,7 +69,11 @@ impl<'a> Builder<'a> {
         let repository = registry.repository(&repository)?;
         let stored = repository.find_tag(&tag).await?;
 
-        let is_outdated = matches!(stored, Some((_, Provenance::Built { .. })));
+        let is_outdated = match &stored {
+            Some((_, Provenance::Built { .. })) => true,
+            Some((digest, Provenance::Pushed)) => repository.is_own_build(digest).await?,
+            Some((_, Provenance::Pulled)) | None => false,
+        };
         let impossible = |cause: &str| {
             let reason = format!("cannot build image {name}, because {cause}");
             Outcome::Impossible { reason, is_outdated }

@@ -83,7 +83,7 @@ pub(super) async fn pin(
                 }
                 Outcome::Impossible { reason, is_outdated: true } if !is_pull_asked => {
                     return Err(format!(
-                        "nothing was deployed: {reason}, and the cluster's image was not built from these inputs; to deploy that image anyway, pass --no-build"
+                        "nothing was deployed: {reason}, and the cluster's image is not known to match these inputs; to deploy that image anyway, pass --no-build"
                     ));
                 }
                 Outcome::Impossible { reason, .. } if digest.is_some() => note(&format!(

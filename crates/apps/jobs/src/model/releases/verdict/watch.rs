@@ -21,6 +21,8 @@ pub(super) const WARM_UP_MS: u64 = 60_000;
 const FAULT_MARGIN_MS: u64 = 60_000;
 /// How long "worse" is news.
 const NEWS_MS: u64 = HOUR_MS;
+/// A team that keeps a worse release for this long has accepted it.
+const ACCEPTED_MS: u64 = 24 * HOUR_MS;
 
 /// A release whose verdict is not final.
 pub struct Watch {
@@ -279,12 +281,15 @@ impl JobSnapshot {
     }
 }
 
-/// Lists the running releases that are known to be worse.
+/// Lists the running releases that are known to be worse, until they count as accepted.
 pub fn worse_releases(cluster: Cluster<'_>) -> Vec<WorseRelease> {
     let worse = cluster.jobs.targets.iter().filter_map(|(application, target)| {
         let number = target.record.release.as_ref()?.number();
         let archive = Archive { read: cluster.read, application };
         let (assessment, _) = archive.assessment(number).ok()??;
+        if assessment.ended_ms.is_some_and(|ended_ms| cluster.now_ms >= ended_ms + ACCEPTED_MS) {
+            return None;
+        }
         cluster.jobs.worse_release(application, &assessment)
     });
     worse.collect()

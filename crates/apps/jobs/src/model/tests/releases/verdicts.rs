@@ -58,6 +58,20 @@ fn worse_is_final_and_advises_a_rollback_until_that_is_done() {
 }
 
 #[test]
+fn worse_release_is_news_for_an_hour_and_accepted_after_a_day() {
+    let mut world = deployed(&[file(1), file(2)]);
+    judge(&mut world, Verdict::Worse);
+    assert!(world.with_cluster(worse_releases)[0].is_news(world.now));
+
+    world.now += 3_600_000;
+    assert!(!world.with_cluster(worse_releases)[0].is_news(world.now));
+
+    world.now += 23 * 3_600_000;
+    assert!(world.with_cluster(worse_releases).is_empty());
+    assert_eq!(stored(&world, 2).label(), "worse");
+}
+
+#[test]
 fn replaced_release_is_not_blamed_for_its_successor() {
     let mut world = deployed(&[file(1), file(2)]);
     judge(&mut world, Verdict::NoWorse);
