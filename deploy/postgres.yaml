@@ -275,6 +275,8 @@ configs:
       PAGE_HEADER_BYTES = 24
       # pgBackRest's exit codes for a repository that lacks one of its two info files, and for conflicting WAL.
       INCOMPLETE, CONFLICT = (40, 55), 45
+      # Synod's status for a series whose catalog is damaged.
+      RUINED = 410
       # Synod encrypts the files, and knows the caller by its connection.
       SETTINGS = """[global]
       repo1-type=s3
@@ -373,6 +375,8 @@ configs:
 
       def post(path: str, message: object) -> Any:
           response, body = request("POST", path, json.dumps(message))
+          if response.status == RUINED:
+              BROKEN.touch()
           if response.status != 200:
               raise OSError(response.status, body.decode())
           return json.loads(body)

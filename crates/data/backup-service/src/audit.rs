@@ -126,7 +126,7 @@ fn inspect(
     config: &Config,
     cluster: &str,
     last: &LastBackup,
-    databases: &BTreeMap<String, String>,
+    databases: &BTreeMap<String, wal_archive::Archived>,
     has_pruned: bool,
 ) -> Result<(), BackupError> {
     let target = Target::parse(&config.target, |name| std::env::var(name).ok(), |_| {});
@@ -144,10 +144,11 @@ fn inspect(
 
     let repository = Repository::open(target, BackupKey::read(&config.key_file)?)?;
     let mut result = audit.audit_backups(&repository, inventory, cluster, has_pruned, now_ms());
-    for (service, application) in databases {
-        let archive = WalArchive::new(&repository, cluster, application, service);
-        let audited = archive
-            .and_then(|archive| audit.audit_archive(&repository, service, &archive, now_ms()));
+    for (service, database) in databases {
+        let archive = WalArchive::new(&repository, cluster, &database.application, service);
+        let audited = archive.and_then(|archive| {
+            audit.audit_archive(service, &archive, database.until_ms, now_ms())
+        });
         result = result.and(audited);
     }
     result

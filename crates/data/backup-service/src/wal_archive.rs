@@ -11,7 +11,7 @@ mod lag;
 mod quota;
 mod s3;
 
-pub(crate) use lag::databases;
+pub(crate) use lag::{Archived, databases};
 pub use lag::{METRICS, stalled};
 
 use crate::status::{read_key, read_record};
@@ -275,6 +275,15 @@ fn report(
 ) -> Result<(Response<Body>, Option<u64>), BackupError> {
     static EXPIRY: Semaphore = Semaphore::const_new(1);
     mark.map_or(Ok(()), check_clock)?;
+
+    // This status makes the database begin another series, and leaves this one to a repair.
+    if lost_base.is_some() && series.is_ruined()? {
+        return Ok((
+            s3::refuse((StatusCode::GONE, "the archive's catalog is damaged".into())),
+            None,
+        ));
+    }
+
     let mut progress = series.advance(mark, now_ms())?;
 
     // A differential backup might build on the files that are gone.

@@ -5,17 +5,15 @@
 //! - A failed request neither begins nor ends a loss.
 //! - A loss ends only after something that can be restored was seen in the target.
 
+mod archive;
 mod inventory;
 mod restorable;
-mod segments;
 
 pub use inventory::{Inventory, Stock};
 pub use restorable::Restorable;
 
 use crate::repository::MANIFESTS;
-use crate::wal_archive::{WalArchive, Window};
 use crate::{BackupError, Manifest, Repository, Result};
-use segments::Segments;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -29,8 +27,6 @@ const REPORT_MS: u64 = 3_600_000;
 /// The pause after a new backup that has not ended the loss.
 const REPLACEMENT_PAUSE_MS: u64 = 3_600_000;
 const SAMPLED_CHUNKS_MAX: usize = 6;
-/// How often an archive is read although its sample is unchanged.
-const ARCHIVE_INTERVAL_MS: u64 = 3_600_000;
 
 /// The latest look at the target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -58,8 +54,7 @@ pub struct Holding {
     expected: Option<String>,
     /// The lengths of some of the backup's files, which were authenticated once.
     sample: BTreeMap<String, u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    segments: Option<Segments>,
+    memory: archive::Memory,
     pub loss: Option<Loss>,
     /// The first and the last moment of an archive's latest unbroken span, in Unix ms.
     pub span: Option<(u64, u64)>,
@@ -88,31 +83,6 @@ impl Audit {
             (began_ms < loss.found_ms && loss.found_ms <= now_ms)
                 || now_ms.saturating_sub(ended_ms) >= REPLACEMENT_PAUSE_MS
         })
-    }
-
-    /// Audits an archive hourly, and in between only at a sign of trouble.
-    pub fn audit_archive(
-        &mut self,
-        repository: &Repository,
-        service: &str,
-        archive: &WalArchive,
-        now_ms: u64,
-    ) -> Result<()> {
-        let holding = self.archives.entry(service.to_owned()).or_default();
-        let is_calm = self.checked_ms / ARCHIVE_INTERVAL_MS == now_ms / ARCHIVE_INTERVAL_MS
-            && !self.is_unreadable
-            && self.backup.loss.is_none()
-            && holding.loss.is_none()
-            && holding.span.is_some();
-        if is_calm
-            && let Some(segments) = &holding.segments
-            && segments.are_unchanged(repository)?
-            && holding.is_sample_unchanged(repository)?
-        {
-            return Ok(());
-        }
-
-        holding.audit_archive(archive, now_ms)
     }
 
     /// Says what can be restored, for `synod doctor`.
@@ -232,38 +202,6 @@ impl Holding {
         if let Some(id) = self.expected.clone() {
             self.record_loss(id, now_ms);
         }
-        Ok(())
-    }
-
-    /// Looks for the base backup that was the latest at the last audit, which is too young to have
-    /// expired, and for the files of the latest moment.
-    pub fn audit_archive(&mut self, archive: &WalArchive, now_ms: u64) -> Result<()> {
-        let windows = archive.recent_windows(self.expected.as_deref())?;
-        let is_gone = |label: &String| windows.iter().all(|window| window.label() != label);
-        let gone = self.expected.clone().filter(is_gone);
-
-        // Labels begin with their time, and an earlier base backup replaces nothing.
-        let latest = windows.last().filter(|window| Some(window.label()) > gone.as_deref());
-        if let Some(label) = gone {
-            self.record_loss(label, now_ms);
-        }
-
-        self.span = None;
-        let Some(latest) = latest else { return Ok(()) };
-        match latest.is_present() {
-            Ok(true) => {
-                self.sample = latest.sample()?;
-                self.segments = Some(Segments::list(&archive.repository, latest)?);
-                self.span = Window::spans(&windows).pop();
-                self.record_presence(now_ms);
-            }
-            Ok(false) | Err(BackupError::Damaged { .. }) => {
-                self.record_loss(latest.label().to_owned(), now_ms);
-            }
-            Err(e) => return Err(e),
-        }
-
-        self.expected = Some(latest.label().to_owned());
         Ok(())
     }
 }

@@ -51,7 +51,7 @@ fn copy_lineage(from: &Repository, to: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// Returns the chunks of the last copy that have not been written to since.
+/// Returns the chunks of the last copy that have not been written to since its backup began.
 fn unchanged_chunks(to: &Repository, last: Option<&Manifest>) -> Result<BTreeSet<String>> {
     let Some(last) = last else { return Ok(BTreeSet::new()) };
     let needed = match needed_chunks(to, &[last]) {
@@ -61,6 +61,9 @@ fn unchanged_chunks(to: &Repository, last: Option<&Manifest>) -> Result<BTreeSet
 
     let list = |dir: &str| to.parts().0.files_below(dir).map_err(BackupError::Target);
     let copied_ms = list(MANIFESTS)?.remove(&format!("{MANIFESTS}/{}", last.id)).unwrap_or(0);
+
+    // Anybody can upload a manifest again, but not change the time inside it.
+    let copied_ms = copied_ms.min(last.created_ms());
     let chunks = list("chunks")?;
     let names = needed.into_iter().map(|id| id.file_name());
     Ok(names.filter(|name| chunks.get(name).is_some_and(|ms| *ms <= copied_ms)).collect())

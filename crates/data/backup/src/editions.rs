@@ -31,6 +31,11 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
     Some((path.strip_suffix(rest)?, rest))
 }
 
+/// Returns the directory of a stored file's editions.
+pub(crate) fn dir_of(name: &str, original: &[u8]) -> String {
+    format!("{name}{SUFFIX}/{}", hex(&digest(&SHA256, original).as_ref()[..16]))
+}
+
 /// The editions of one stored file.
 struct Editions<'a> {
     target: &'a Target,
@@ -39,8 +44,7 @@ struct Editions<'a> {
 
 impl<'a> Editions<'a> {
     fn of(target: &'a Target, name: &str, original: &[u8]) -> Editions<'a> {
-        let hash = hex(&digest(&SHA256, original).as_ref()[..16]);
-        Editions { target, dir: format!("{name}{SUFFIX}/{hash}") }
+        Editions { target, dir: dir_of(name, original) }
     }
 
     fn flag(&self) -> String {
@@ -109,6 +113,17 @@ impl Repository {
         let file = read_file(target, &path)?;
         let file = file.ok_or_else(|| BackupError::damaged(&path, "the file is missing"))?;
         key.open(&path, file).map(Some)
+    }
+
+    /// Returns the directory of a file's editions, and a path that sorts before the latest and the flag.
+    pub(crate) fn latest_editions(&self, name: &str) -> Result<Option<(String, String)>> {
+        let target = self.parts().0;
+        let Some(original) = read_file(target, name)? else { return Ok(None) };
+
+        let editions = Editions::of(target, name, &original);
+        let mut start = editions.path(editions.latest()?.unwrap_or(0));
+        start.pop();
+        Ok(Some((editions.dir, start.trim_end_matches('/').to_owned())))
     }
 
     /// Creates or changes a file. Of two concurrent writers, one may fail.

@@ -63,19 +63,26 @@ pub(crate) fn is_manifest(path: &str) -> bool {
 }
 
 /// Keeps those of the sorted paths that a restore may read.
-pub(crate) fn needed_for_restores(mut paths: Vec<String>) -> Vec<String> {
+pub(crate) fn needed_for_restores(
+    mut paths: Vec<String>,
+    is_genuine: &dyn Fn(&str) -> Result<bool>,
+) -> Result<Vec<String>> {
     paths.retain(|path| {
         path == MARKER || path.split_once('/').is_some_and(|(dir, _)| DATA_DIRS.contains(&dir))
     });
 
-    // The last tail of a WAL segment supersedes the others in its directory.
-    paths.reverse();
-    paths.dedup_by(|earlier, later| {
-        earlier.split('/').nth(5) == Some("tails")
-            && earlier.split('/').take(7).eq(later.split('/').take(7))
-    });
-    paths.reverse();
-    paths
+    // The last genuine tail of a WAL segment supersedes the others in its directory.
+    let mut needed: Vec<String> = Vec::new();
+    for path in paths.into_iter().rev() {
+        let is_tail = path.split('/').nth(5) == Some("tails");
+        let is_sibling = |later: &String| path.split('/').take(7).eq(later.split('/').take(7));
+        if !is_tail || (!needed.last().is_some_and(is_sibling) && is_genuine(&path)?) {
+            needed.push(path);
+        }
+    }
+
+    needed.reverse();
+    Ok(needed)
 }
 
 fn parse_marker(file: &[u8]) -> Option<Marker> {

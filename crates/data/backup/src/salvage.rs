@@ -1,14 +1,16 @@
 //! Gets backups out of a versioned bucket whose files were deleted or overwritten.
 //!
 //! **Invariants**
-//! - A repair deletes no version, and replaces no file that is authentic.
+//! - A repair deletes no version, and replaces no authentic file but an outdated catalog.
 //! - It brings a manifest back only after all its chunks.
+
+mod replays;
 
 use crate::bucket::{Past, UNVERSIONED, Version, Versions};
 use crate::prune::needed_chunks;
 use crate::repository::{MARKER, is_authentic, is_manifest, needed_for_restores, read_file};
 use crate::upload::in_parallel;
-use crate::wal_archive::Series;
+use crate::wal_archive::{Series, WalArchive};
 use crate::{BackupError, BackupKey, Bucket, Manifest, Repository, Result, Target};
 use crate::{editions, lock};
 use serde::Serialize;
@@ -54,6 +56,11 @@ fn segment_of(path: &str) -> Option<&str> {
     path.strip_suffix(file.split_once('-')?.1)
 }
 
+fn is_catalog(path: &str) -> bool {
+    let in_series = path.strip_prefix("archives/").and_then(|rest| rest.splitn(5, '/').nth(4));
+    in_series.is_some_and(|name| CATALOGS.contains(&name))
+}
+
 /// A bucket's versions, and the key that tells which of them are authentic.
 struct Remains {
     versions: Arc<Versions>,
@@ -67,7 +74,10 @@ impl Remains {
     fn list(target: &Target, key: &BackupKey, until_ms: u64) -> Result<Remains> {
         let versions = bucket_of(target)?.versions(until_ms).map_err(BackupError::Target)?;
         let versions = versions.ok_or_else(no_versions)?;
-        Ok(Remains { versions: Arc::new(versions), key: key.clone() })
+
+        let mut remains = Remains { versions: Arc::new(versions), key: key.clone() };
+        remains.mark_replays(target)?;
+        Ok(remains)
     }
 
     fn view(&self, mut target: Target, time_ms: u64) -> Target {
@@ -93,8 +103,18 @@ impl Remains {
             .map_err(BackupError::Target)
     }
 
-    /// Returns the forged files that hide authentic ones by their name alone: an edition with a higher number,
-    /// and a second file for one WAL segment.
+    /// Returns whether a file was added to a base backup that was complete.
+    fn is_late_in_base(&self, name: &str) -> bool {
+        let Some((series, rest)) = name.split_once("/backup/db/") else { return false };
+        let label = rest.split('/').next().unwrap_or_default();
+
+        let created_ms = |name: &str| self.of(name).last().map(|first| first.time_ms);
+        let ended_ms = created_ms(&format!("{series}/backup/db/{label}/backup.manifest"));
+        ended_ms.is_some() && created_ms(name) >= ended_ms
+    }
+
+    /// Returns the forged files that stop a restore by their name alone: an edition with a higher number, a
+    /// second file for one WAL segment, a further file of a base backup, and the catalog of a further series.
     fn impostors(&self, target: &Target) -> Result<BTreeSet<String>> {
         let mut edited = BTreeMap::<&str, Vec<_>>::new();
         let mut segments = BTreeMap::<&str, Vec<&String>>::new();
@@ -117,7 +137,9 @@ impl Remains {
             }
         }
 
-        for name in segments.into_values().filter(|all| all.len() > 1).flatten() {
+        let added =
+            self.versions.keys().filter(|name| is_catalog(name) || self.is_late_in_base(name));
+        for name in segments.into_values().filter(|all| all.len() > 1).flatten().chain(added) {
             if self.find(target, name)?.is_none() {
                 forged.insert(name.clone());
             }
@@ -176,6 +198,31 @@ impl Remains {
         Ok(names)
     }
 
+    /// Returns the base backup of each archive's latest window, and the WAL that follows it.
+    fn latest_windows(&self, repository: &Repository, backup: &Manifest) -> Result<Vec<String>> {
+        let mut names = Vec::new();
+        for archive in WalArchive::all(repository, "archives", &backup.cluster)? {
+            let Some(window) = archive.recent_windows(None)?.pop() else { continue };
+            let root = window.series.root();
+
+            // Users delete the archives of removed databases.
+            if window.mark.time_ms + DAY_MS < backup.created_ms() {
+                continue;
+            }
+
+            let (first, _) = window.wal_range();
+            let wal = format!("{root}/archive/db/");
+            let history = format!("/{:08X}.history", window.mark.timeline);
+            let bases = Vec::from_iter(window.base_dirs());
+            let is_needed = |name: &&String| match name.starts_with(&wal) {
+                true => **name >= first || name.ends_with(&history),
+                false => bases.iter().any(|dir| name.starts_with(dir)),
+            };
+            names.extend(self.versions.keys().filter(is_needed).cloned());
+        }
+        Ok(names)
+    }
+
     /// Returns whether one of the files has lost its authentic content.
     fn is_any_harmed(&self, target: &Target, names: &[String]) -> Result<bool> {
         for name in names.iter().filter(|name| self.of(name).len() > 1) {
@@ -195,7 +242,11 @@ impl Remains {
 
         // A running cluster may have written the file since the listing.
         match read_file(target, name) {
-            Ok(Some(current)) if is_authentic(&self.key, name, &current) => return Ok(false),
+            Ok(Some(current)) if is_authentic(&self.key, name, &current) => {
+                if !self.is_replay(target, name, &current)? {
+                    return Ok(false);
+                }
+            }
             Ok(_) | Err(BackupError::Damaged { .. }) => {}
             Err(e) => return Err(e),
         }
@@ -252,6 +303,7 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
                 && all.iter().all(|one| one.time_ms >= backup.created_ms())
         });
         needed.extend(later_wal.map(|(name, _)| name.clone()));
+        needed.extend(remains.latest_windows(&repository, &backup)?);
         needed.push(MARKER.into());
 
         // The last hour's WAL is only in tails, which expire at least an hour before the latest mark.
@@ -262,7 +314,9 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
             name.contains("/tails/")
                 && all.iter().all(|one| one.time_ms >= marked_ms.saturating_sub(RECENT_TAIL_MS))
         });
-        needed.extend(tails.map(|(name, _)| name.clone()));
+        let tails = tails.map(|(name, _)| name.clone()).collect();
+        needed
+            .extend(needed_for_restores(tails, &|name| Ok(remains.find(target, name)?.is_some()))?);
 
         // A series expires with its list of base backups, but only a week after its last write.
         let lists = archived.filter(|(name, _)| {
@@ -323,7 +377,9 @@ impl Repair {
         let lock = repository.lock_against_pruning()?;
 
         let changed = remains.versions.iter().filter(|(_, all)| all[0].time_ms >= since_ms);
-        let changed = needed_for_restores(changed.map(|(name, _)| name.clone()).collect());
+        let changed = changed.map(|(name, _)| name.clone()).collect();
+        let changed =
+            needed_for_restores(changed, &|name| Ok(remains.find(target, name)?.is_some()))?;
         let (manifests, files): (Vec<String>, Vec<String>) =
             changed.into_iter().partition(|name| is_manifest(name));
         let files = in_parallel(&files, &|name| remains.put_back(target, name))?;

@@ -179,7 +179,11 @@ impl Target {
 
     /// Returns the files of all [pages](Target::page).
     pub(crate) fn files_below(&self, dir: &str) -> io::Result<BTreeMap<String, u64>> {
-        let mut all = self.page(dir, "")?;
+        self.files_after(dir, "")
+    }
+
+    pub(crate) fn files_after(&self, dir: &str, after: &str) -> io::Result<BTreeMap<String, u64>> {
+        let mut all = self.page(dir, after)?;
         while let Some(after) = all.next.take() {
             let page = self.page(dir, &after)?;
             all.files.extend(page.files);

@@ -15,6 +15,7 @@ mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
 mod usage;
+mod watch;
 
 pub use catalog::{BaseKind, Progress, Window};
 pub use chain::Mark;
@@ -23,3 +24,6 @@ pub use expired::prune;
 pub use receipts::find_deleted;
 pub use store::{PART_BYTES_MAX, Series, WalArchive};
 pub use tail::Tail;
+
+pub(crate) use catalog::Reach;
+pub(crate) use watch::{Extents, Inspection, Stamp};

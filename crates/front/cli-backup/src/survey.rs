@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
 use synod_jobs::model::releases::ReleaseStandings;
-use synod_jobs::{JobSnapshot, volume_label};
+use synod_jobs::{Job, JobSnapshot, VolumeKey, volume_label};
 use synod_kv_coordination::KEYRING;
 use synod_operations::rebuild::missing_releases;
 use synod_operations::saved::Saved;
 use synod_operations::summary::UNREADABLE_SHOWN;
-use synod_operations::{Backups, read_history};
+use synod_operations::{Backups, Context, read_history};
 use synod_server::settings::Settings;
 
 #[derive(Args)]
@@ -37,18 +37,31 @@ fn has_primary(backup: &Manifest, name: &str) -> bool {
     }
 }
 
+/// Returns the label of a volume that has data, and the backup from which a restore takes it.
+fn source_of<'a>(
+    history: &'a History,
+    saved: &JobSnapshot,
+    key: &VolumeKey,
+) -> Option<(String, Option<&'a Manifest>)> {
+    let record = &saved.volumes.get(key)?.record;
+    if !record.initialized || record.removing {
+        return None;
+    }
+
+    if saved.database_with(&key.0).is_some() {
+        let source = history.backups().iter().rfind(|one| has_primary(one, &key.0));
+        return Some((key.0.clone(), source));
+    }
+
+    let copy = history.last_copy(&key.0, key.1, Some(record.data_id()));
+    Some((volume_label(key), copy.map(|copy| copy.backup)))
+}
+
 /// Describes the data that does not return as it was at the time of `backup`.
 fn gaps(history: &History, backup: &Manifest, saved: &JobSnapshot) -> BTreeSet<String> {
     let mut gaps = BTreeSet::new();
-    for (key, volume) in
-        saved.volumes.iter().filter(|(_, v)| v.record.initialized && !v.record.removing)
-    {
-        let (label, source) = if saved.database_with(&key.0).is_some() {
-            (key.0.clone(), history.backups().iter().rfind(|one| has_primary(one, &key.0)))
-        } else {
-            let copy = history.last_copy(&key.0, key.1, Some(volume.record.data_id()));
-            (volume_label(key), copy.map(|copy| copy.backup))
-        };
+    for key in saved.volumes.keys() {
+        let Some((label, source)) = source_of(history, saved, key) else { continue };
         gaps.insert(match source {
             Some(source) if source.id == backup.id => continue,
             _ if saved.job_excluding(key).is_some() => {
@@ -101,34 +114,50 @@ fn release_gaps(
     Ok(gaps)
 }
 
-/// Describes the applications whose data comes from a backup that precedes their release.
+/// Returns whether an application has had a release, or got another program, between two backups.
+fn has_newer_code(then: &JobSnapshot, now: &JobSnapshot, application: &str) -> bool {
+    let released = ReleaseStandings::of(now).run_since(&ReleaseStandings::of(then));
+    let is_changed = |job: &Job| {
+        let old = then.jobs.get(&job.name).map(|stored| &stored.record.job);
+        old.is_some_and(|old| old.image != job.image || old.command != job.command)
+    };
+
+    released.contains_key(application) || now.jobs_of(application).any(|one| is_changed(&one.job))
+}
+
+/// Describes the volumes whose copies are older than their application's code.
 fn stale_data_gaps(
+    context: &Context,
     repository: &Repository,
     history: &History,
     backup: &Manifest,
     saved: &JobSnapshot,
-) -> CliResult<Vec<String>> {
-    let mut sources = BTreeMap::new();
-    for (key, volume) in &saved.volumes {
-        if let Some(copy) = history.last_copy(&key.0, key.1, Some(volume.record.data_id())) {
-            let entry = sources.entry(&copy.backup.id).or_insert((copy.backup, BTreeSet::new()));
-            entry.1.insert(volume.record.application_name());
-        }
-    }
-
+) -> Vec<String> {
+    let mut earlier = BTreeMap::new();
     let mut gaps = Vec::new();
-    for (source, mut applications) in sources.into_values() {
-        for note in repository.releases_after(source).map_err(|e| e.to_string())? {
-            if note.revision <= backup.revision() && applications.remove(note.application.as_str())
-            {
-                gaps.push(format!(
-                    "a volume of {} was last saved before release {}, and may lack its migrations",
-                    note.application, note.number
-                ));
-            }
+
+    for (key, volume) in &saved.volumes {
+        let Some((label, Some(source))) = source_of(history, saved, key) else { continue };
+        if source.id == backup.id {
+            continue;
+        }
+
+        // The notes of releases would not do: they can be deleted, and a second target has none.
+        let then =
+            earlier.entry(&source.id).or_insert_with(|| Saved::read(context, repository, source));
+
+        let application = volume.record.application_name();
+        match then {
+            Ok(then) if !has_newer_code(&then.jobs, saved, application) => {}
+            Ok(_) => gaps.push(format!(
+                "volume {label} is older than the code of {application}, and may lack its migrations. \
+                 `--backup {}` has the code of its time",
+                source.id
+            )),
+            Err(reason) => gaps.push(format!("volume {label} may be older than its code: {reason}")),
         }
     }
-    Ok(gaps)
+    gaps
 }
 
 pub(super) fn unseals(
@@ -159,7 +188,7 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
         saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
     let mut gaps = gaps(&history, backup, &saved);
     gaps.extend(release_gaps(repository, backup, &saved)?);
-    gaps.extend(stale_data_gaps(repository, &history, backup, &saved)?);
+    gaps.extend(stale_data_gaps(context, repository, &history, backup, &saved));
 
     let missing = missing_releases(repository, backup)?;
     let mut outdated = ReleaseStandings::of(&saved);

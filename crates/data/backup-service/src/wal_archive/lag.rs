@@ -35,8 +35,15 @@ pub(super) fn database(handle: &MemberHandle, service: &str) -> Result<Option<Jo
     Ok(record.filter(|record| record.job.archives_wal()))
 }
 
-/// Returns the application of each database that has begun to archive, by its service.
-pub(crate) fn databases(handle: &MemberHandle) -> Result<BTreeMap<String, String>, String> {
+/// A database that has begun to archive.
+pub(crate) struct Archived {
+    pub application: String,
+    /// The latest moment that a gateway has stored, or 0.
+    pub until_ms: u64,
+}
+
+/// Returns the databases that have begun to archive, by their service.
+pub(crate) fn databases(handle: &MemberHandle) -> Result<BTreeMap<String, Archived>, String> {
     let pairs =
         handle.published().page(&prefix_range(PREFIX.as_bytes()), DATABASES_MAX, usize::MAX);
 
@@ -45,7 +52,9 @@ pub(crate) fn databases(handle: &MemberHandle) -> Result<BTreeMap<String, String
         let service = String::from_utf8_lossy(&pair.key[PREFIX.len()..]).into_owned();
         match database(handle, &service) {
             Ok(Some(record)) => {
-                databases.insert(service, record.job.application_name().to_owned());
+                let application = record.job.application_name().to_owned();
+                let until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(0);
+                databases.insert(service, Archived { application, until_ms });
             }
             Ok(None) => {}
             // One service's record must not stop the audit of everything else.

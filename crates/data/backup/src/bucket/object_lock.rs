@@ -147,7 +147,8 @@ impl Repository {
         let remaining = self.list()?;
         damaged.retain(|id| remaining.contains(id));
 
-        let mut names = needed_for_restores(listed.keys().cloned().collect());
+        let mut names =
+            needed_for_restores(listed.keys().cloned().collect(), &|name| self.is_intact(name))?;
         names.retain(|name| !name.starts_with("chunks/") && !name.starts_with(MANIFESTS));
         names.extend(live.names);
         Ok((names, damaged))

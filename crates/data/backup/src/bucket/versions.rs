@@ -27,6 +27,8 @@ pub(crate) struct Version {
     /// `None` for a delete marker.
     pub length: Option<u64>,
     is_latest: bool,
+    /// Whether an earlier version has newer content.
+    pub is_stale: bool,
 }
 
 /// The versions of each file, newest first. Each file has at least one.
@@ -125,6 +127,7 @@ impl Bucket {
                     time_ms: time_field(entry, "LastModified")?,
                     length,
                     is_latest: entry.get("IsLatest") == Some("true"),
+                    is_stale: false,
                 };
 
                 is_versioned |= version.id != UNVERSIONED;
@@ -157,12 +160,12 @@ impl Bucket {
         Ok(is_versioned.then_some(versions))
     }
 
-    fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {
+    pub(crate) fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {
         let call = Call { file: Some(name), query: &[("versionId", id)], ..Call::default() };
         Ok(self.call(&call)?.into_body().into())
     }
 
-    /// Returns the index and the bytes of the first of these versions that was written with the key.
+    /// Returns the index and the bytes of the first of these versions that is authentic, and not stale.
     pub(crate) fn first_authentic(
         &self,
         name: &str,
@@ -170,7 +173,8 @@ impl Bucket {
         key: &BackupKey,
     ) -> io::Result<Option<(usize, Vec<u8>)>> {
         for (index, version) in versions.iter().enumerate() {
-            if version.length.is_some_and(|length| length <= FILE_BYTES_MAX)
+            if !version.is_stale
+                && version.length.is_some_and(|length| length <= FILE_BYTES_MAX)
                 && let Some(file) = if_exists(self.get_version(name, &version.id))?
                 && is_authentic(key, name, &file)
             {

@@ -3,8 +3,8 @@
 use super::store::{Policy, Store};
 use super::*;
 use crate::audit::{Audit, Inventory, Restorable};
-use crate::wal_archive::WalArchive;
-use crate::wal_archive::tests::{push, segment, set_bases};
+use crate::wal_archive::tests::{push, push_tail, segment, set_bases};
+use crate::wal_archive::{Series, WalArchive};
 
 const FORGED: &str = "backups/29990101T000000.000Z-00000000";
 
@@ -26,6 +26,107 @@ fn overwrite(store: &Store, text: &str) -> Vec<String> {
         store.state().change(name, Some(vec![b'x'; bytes.len()]));
     }
     files.into_keys().collect()
+}
+
+fn file_ending(store: &Store, ending: &str) -> (String, Vec<u8>) {
+    let state = store.state();
+    let (name, (_, bytes)) = state.files.iter().find(|(name, _)| name.ends_with(ending)).unwrap();
+    (name.clone(), bytes.clone())
+}
+
+/// Returns a backed-up cluster's archive that reaches the time 2,009 by a tail.
+fn archive_with_tails(is_append_only: bool) -> (Store, WalArchive, Series) {
+    let (store, repository) = Store::start(Policy::Open);
+    small_cluster().back_up(&repository).unwrap();
+    let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
+    let mut series = archive.series("9-7").unwrap();
+    series.is_append_only = is_append_only;
+
+    series.put("backup/db/1F/bundle/1", Vec::new()).unwrap();
+    series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    push(&series, 1, 2);
+    push_tail(&series, 2, 8);
+    push_tail(&series, 2, 9);
+    (store, archive, series)
+}
+
+/// Checks that a rebuild would name a time, and that it needs none after a repair.
+fn repair(store: &Store) {
+    assert!(last_intact_time(store.target(), &key()).unwrap().is_some());
+    Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
+    assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+}
+
+#[test]
+fn next_audit_notices_any_single_file_of_an_archive() {
+    for ending in [segment(1, 1).as_str(), "bundle/1", "/2009", "/0/0", "marks.json"] {
+        for content in [None, Some(b"forged".to_vec())] {
+            let (store, archive, _) = archive_with_tails(true);
+            let mut audit = Audit::default();
+            let mut is_lost = || {
+                audit.audit_archive("db", &archive, 2_009, 1).unwrap();
+                audit.archives["db"].open_loss().is_some()
+            };
+
+            assert!(!is_lost());
+            store.state().requests = 0;
+            assert!(!is_lost());
+            assert_eq!(store.state().requests, 5);
+
+            let (name, _) = file_ending(&store, ending);
+            store.state().change(&name, content);
+            assert!(is_lost(), "{name}");
+
+            repair(&store);
+            assert!(!is_lost(), "{name}");
+        }
+    }
+}
+
+#[test]
+fn loss_of_an_earlier_day_shortens_the_span() {
+    let (store, archive, series) = archive_with_tails(true);
+    series.put("backup/db/3F/backup.manifest", Vec::new()).unwrap();
+    set_bases(&series, &[1, 3]);
+    push(&series, 1, 3);
+
+    let mut holding = crate::audit::Holding::default();
+    holding.audit_archive(&archive, 1).unwrap();
+    assert_eq!(holding.span, Some((1_000, 3_000)));
+
+    overwrite(&store, &segment(1, 2));
+    holding.audit_archive(&archive, 2).unwrap();
+    assert_eq!(holding.span, Some((3_000, 3_000)));
+
+    holding.audit_archive(&archive, 3).unwrap();
+    assert_eq!(holding.loss.unwrap().name, "1F");
+}
+
+#[test]
+fn forged_tail_keeps_the_real_one_from_neither_lock_nor_repair() {
+    let (store, archive, _) = archive_with_tails(true);
+    let (real, _) = file_ending(&store, "/2009");
+    store.state().change(&format!("{real}9"), Some(b"forged".to_vec()));
+    assert!(archive.repository.files_in_use(0).unwrap().0.contains(&real));
+
+    overwrite(&store, "/tails/");
+    repair(&store);
+    assert_eq!(archive.windows().unwrap()[0].mark.time_ms, 2_009);
+}
+
+#[test]
+fn old_catalog_that_is_uploaded_again_hides_no_moment() {
+    let (store, archive, series) = archive_with_tails(false);
+    let (name, old) = file_ending(&store, "marks.json");
+    push(&series, 1, 3);
+
+    store.state().change(&name, Some(old));
+    assert_eq!(archive.windows().unwrap()[0].mark.time_ms, 2_009);
+
+    repair(&store);
+    assert_eq!(archive.windows().unwrap()[0].mark.time_ms, 3_000);
 }
 
 #[test]
@@ -105,10 +206,10 @@ fn forged_names_hide_no_moment_and_lost_wal_is_noticed_at_once() {
     Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
 
     let mut audit = Audit::default();
-    audit.audit_archive(&repository, "db", &archive, 1).unwrap();
+    audit.audit_archive("db", &archive, 2_000, 1).unwrap();
     assert!(audit.warnings().is_empty());
     store.lose(&segment(1, 2));
-    audit.audit_archive(&repository, "db", &archive, 2).unwrap();
+    audit.audit_archive("db", &archive, 2_000, 2).unwrap();
     assert!(audit.archives["db"].open_loss().is_some());
 }
 
@@ -188,6 +289,8 @@ fn second_target_gets_no_damage_and_heals_its_own() {
     assert_eq!(copy(&first, &second, None).unwrap().chunks, 0);
 
     overwrite(&second_store, "chunks/");
+    let (name, manifest) = file_ending(&second_store, &backup.id);
+    second_store.state().change(&name, Some(manifest));
     assert_eq!(copy(&first, &second, None).unwrap().chunks, chunks);
 
     cluster.dump = noise(2, 500);

@@ -9,7 +9,7 @@ use synod_s3_client::time::DAY_MS;
 
 /// pgBackRest's files, for the stanza `db`.
 pub(super) const BACKUP_INFO: &str = "backup/db/backup.info";
-const ARCHIVE_INFO: &str = "archive/db/archive.info";
+pub(super) const ARCHIVE_INFO: &str = "archive/db/archive.info";
 /// The last [`Mark`] of each base backup, by its label.
 pub(super) const MARKS: &str = "marks.json";
 const BASE_INTERVAL_MS: u64 = DAY_MS;
@@ -80,6 +80,30 @@ fn parse_bases(info: &str) -> Option<Vec<Base>> {
     bases.collect()
 }
 
+/// The latest moment that a catalog knows of.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Reach {
+    /// A new primary's clock may be behind.
+    timeline: u32,
+    pub time_ms: u64,
+}
+
+impl Reach {
+    /// Reads the marks or the list of base backups, as they are stored: with one more byte.
+    pub fn of(path: &str, stored: &[u8]) -> Reach {
+        let text = String::from_utf8_lossy(&stored[..stored.len().saturating_sub(1)]);
+        let latest = if path.ends_with(MARKS) {
+            let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(text.as_bytes());
+            marks.iter().flatten().map(|(_, mark)| (mark.timeline, mark.time_ms)).max()
+        } else {
+            parse_bases(&text).iter().flatten().map(|base| (base.timeline, base.ended_ms)).max()
+        };
+
+        let (timeline, time_ms) = latest.unwrap_or_default();
+        Reach { timeline, time_ms }
+    }
+}
+
 fn due(bases: &[Base], has_gap: bool, now_ms: u64) -> Option<BaseKind> {
     let is_within = |base: &Base, ms| now_ms.abs_diff(base.ended_ms) < ms;
     if !has_gap && bases.last().is_some_and(|base| is_within(base, BASE_INTERVAL_MS)) {
@@ -96,7 +120,7 @@ pub struct Window {
     base: Base,
     pub mark: Mark,
     /// The end of the whole segments, from which the tail leads to the last mark.
-    anchor: Mark,
+    pub(super) anchor: Mark,
     tail: Option<Tail>,
 }
 
@@ -105,6 +129,14 @@ impl Series {
         let bases = self.read_text(BACKUP_INFO)?.map_or(Some(Vec::new()), |t| parse_bases(&t));
         let bases = bases.ok_or_else(|| BackupError::damaged(BACKUP_INFO, "unknown format"))?;
         Ok((bases, self.marks()?))
+    }
+
+    /// Returns whether a file is damaged without which the series takes no more WAL or base backups.
+    pub fn is_ruined(&self) -> Result<bool> {
+        match self.catalog().and_then(|_| self.read_whole(ARCHIVE_INFO)) {
+            Err(BackupError::Damaged { .. }) => Ok(true),
+            read => read.map(|_| false),
+        }
     }
 
     pub(super) fn marks(&self) -> Result<BTreeMap<String, Mark>> {
@@ -274,9 +306,14 @@ impl WalArchive {
 
     /// Returns the windows of all series, oldest first.
     pub fn windows(&self) -> Result<Vec<Window>> {
-        let mut windows = Vec::new();
-        for series in self.all_series()? {
-            windows.extend(series.windows()?);
+        let mut windows: Vec<Window> = Vec::new();
+        for series in self.all_series()?.iter().rev() {
+            let is_replaced =
+                windows.iter().any(|later| later.series.system_id == series.system_id);
+            match series.windows() {
+                Err(BackupError::Damaged { .. }) if is_replaced => {}
+                earlier => drop(windows.splice(..0, earlier?)),
+            }
         }
         Ok(windows)
     }
@@ -313,28 +350,32 @@ impl Window {
         Ok(series.wal(base, *mark, mark.segment_at(base.start_lsn))?.is_some())
     }
 
-    /// Returns the directory of the WAL in the target, and the path after which this window's segments sort.
-    pub(crate) fn wal_start(&self) -> (String, String) {
-        let mut mark = self.anchor;
-        mark.timeline = self.base.timeline;
-        let name = Chain::new(mark, "").name(mark.segment_at(self.base.start_lsn));
+    /// Returns the paths in the target of its first and its last whole segment, without their checksums.
+    pub(crate) fn wal_range(&self) -> (String, String) {
+        let Window { series, base, anchor, .. } = self;
+        let path = |timeline: u32, segment: u64| {
+            let name = Chain::new(Mark { timeline, ..*anchor }, "").name(segment);
+            format!("{}/{}/{}/{name}", series.root(), base.wal_dir, &name[..DIR_NAME_BYTES])
+        };
 
-        let dir = format!("{}/{}", self.series.root(), self.base.wal_dir);
-        let start = format!("{dir}/{}/{}", &name[..DIR_NAME_BYTES], &name[..SEGMENT_NAME_BYTES]);
-        (dir, start)
+        let first = path(base.timeline, anchor.segment_at(base.start_lsn));
+        (first, path(anchor.timeline, anchor.segment()))
     }
 
-    /// Returns the paths and lengths of files whose length rarely changes, and without which nothing of this
-    /// window can be restored. A missing one has the length 0.
-    pub fn sample(&self) -> Result<BTreeMap<String, u64>> {
-        let manifest = format!("backup/db/{}/backup.manifest", self.label());
+    /// Returns the prefixes in the target of the base backups whose files it needs.
+    pub(crate) fn base_dirs(&self) -> impl Iterator<Item = String> {
+        let labels = self.base.references.iter().chain([&self.base.label]);
+        labels.map(|label| format!("{}/backup/db/{label}/", self.series.root()))
+    }
 
-        let mut sample = BTreeMap::new();
-        for name in [manifest.as_str(), BACKUP_INFO, MARKS] {
-            let length = self.series.length(name)?.unwrap_or(0);
-            sample.insert(format!("{}/{name}", self.series.root()), length);
-        }
-        Ok(sample)
+    /// Returns the directories of the WAL and of the base backups, each with a path that sorts before its files.
+    pub(super) fn starts(&self) -> [(String, String); 2] {
+        let root = self.series.root();
+        let full = self.base.references.first().unwrap_or(&self.base.label);
+        [
+            (format!("{root}/archive/db"), self.wal_range().0),
+            (format!("{root}/backup/db"), format!("{root}/backup/db/{full}")),
+        ]
     }
 
     /// Returns the name and the content of the segment that leads from [these](Window::files) to the

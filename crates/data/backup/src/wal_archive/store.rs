@@ -156,7 +156,7 @@ impl Series {
         self.archive.repository.parts().0
     }
 
-    pub(super) fn root(&self) -> String {
+    pub(crate) fn root(&self) -> String {
         format!("{}/{}-{}", self.archive.root, self.revision, self.system_id)
     }
 

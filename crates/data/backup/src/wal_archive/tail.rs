@@ -11,7 +11,7 @@ use crate::{BackupError, Result};
 use serde::Deserialize;
 
 /// Has a directory for the time of each anchor, with a file for the time of each tail.
-const TAILS: &str = "tails";
+pub(super) const TAILS: &str = "tails";
 /// How long after its anchor a tail is kept in any case, for those who have just read the marks.
 const RETENTION_MS: u64 = 2 * 3_600_000;
 const CHECKSUM_DIGITS: usize = 40;

@@ -1,0 +1,152 @@
+//! Notices from listings that files of a series were deleted or overwritten.
+//!
+//! **Invariant**: a write cannot be backdated, so a file needs a download only if the store's time for it
+//! is later than that of the last authenticated one.
+
+use super::catalog::{ARCHIVE_INFO, MARKS};
+use super::tail::TAILS;
+use super::{Series, Window};
+use crate::{BackupError, Repository, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_base::hash64;
+
+/// What was intact of one base backup, or of the WAL that follows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    count: usize,
+    /// On the store's clock.
+    intact_ms: u64,
+}
+
+/// By the path of their first file.
+pub(crate) type Extents = BTreeMap<String, Extent>;
+
+/// A comparison of one series' files with what an earlier one has found.
+pub(crate) struct Inspection<'a> {
+    series: &'a Series,
+    listed: BTreeMap<String, u64>,
+    earlier: &'a Extents,
+    pub extents: Extents,
+    /// For each extent.
+    downloads_max: usize,
+    /// Whether files are left for the next inspection.
+    pub is_behind: bool,
+}
+
+impl<'a> Inspection<'a> {
+    /// Lists the files of a window, and of the later ones in its series.
+    pub fn begin(oldest: &'a Window, earlier: &'a Extents, downloads_max: usize) -> Result<Self> {
+        let series = &oldest.series;
+        let target = series.archive.repository.parts().0;
+
+        let mut listed = BTreeMap::new();
+        for (dir, after) in oldest.starts() {
+            listed.extend(target.files_after(&dir, &after).map_err(BackupError::Target)?);
+        }
+
+        let extents = Extents::new();
+        Ok(Inspection { series, listed, earlier, extents, downloads_max, is_behind: false })
+    }
+
+    /// Returns whether a window has kept its files. Earlier windows must come first.
+    pub fn is_intact(&mut self, window: &Window) -> Result<bool> {
+        let (first, last) = window.wal_range();
+        let mut is_intact = self.check(&first, &last, window.anchor.time_ms)?;
+
+        for dir in window.base_dirs() {
+            is_intact &= self.check(&dir, &dir, window.start_ms())?;
+        }
+        Ok(is_intact)
+    }
+
+    /// Returns whether the file is intact that all windows need to find their WAL.
+    pub fn has_archive_info(&mut self) -> Result<bool> {
+        let path = format!("{}/{ARCHIVE_INFO}", self.series.root());
+        let is_intact = self.series.archive.repository.is_intact(&path)?;
+        if !is_intact && !self.earlier.contains_key(&path) {
+            return Ok(!self.series.has(ARCHIVE_INFO)?);
+        }
+
+        self.extents.insert(path, Extent { count: 1, intact_ms: 0 });
+        Ok(is_intact)
+    }
+
+    /// Checks the files from one prefix to another. At first sight, it trusts those up to `written_ms`.
+    fn check(&mut self, first: &str, last: &str, written_ms: u64) -> Result<bool> {
+        let unseen = Extent { count: 0, intact_ms: written_ms };
+        let earlier = self.earlier.get(first).copied().unwrap_or(unseen);
+        let extent = self.extents.entry(first.to_owned()).or_insert(earlier);
+
+        let files = self.listed.range(first.to_owned()..);
+        let files = files.take_while(|(name, _)| name.as_str() < last || name.starts_with(last));
+        let mut files = Vec::from_iter(files.map(|(name, ms)| (*ms, name)));
+        let count = files.len();
+        if count < extent.count {
+            return Ok(false);
+        }
+
+        files.retain(|(ms, _)| *ms > extent.intact_ms);
+        files.sort();
+        let mut downloads = 0;
+        for simultaneous in files.chunk_by(|one, next| one.0 == next.0) {
+            if downloads >= self.downloads_max {
+                self.is_behind = true;
+                break;
+            }
+
+            for (_, name) in simultaneous {
+                if !self.series.archive.repository.is_intact(name)? {
+                    return Ok(false);
+                }
+            }
+            downloads += simultaneous.len();
+            extent.intact_ms = simultaneous[0].0;
+        }
+
+        extent.count = count;
+        Ok(true)
+    }
+}
+
+/// Tells in five requests that a window has only gained tails.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    root: String,
+    anchor_ms: u64,
+    /// Directories, each with the path after which one page is listed.
+    pages: Vec<(String, String)>,
+    hash: u64,
+}
+
+impl Stamp {
+    pub fn take(window: &Window) -> Result<Stamp> {
+        let repository = &window.series.archive.repository;
+        let root = window.series.root();
+        let mut pages = Vec::from(window.starts());
+        pages.extend(repository.latest_editions(&format!("{root}/{MARKS}"))?);
+
+        let stamp = Stamp { root, anchor_ms: window.anchor.time_ms, pages, hash: 0 };
+        Ok(Stamp { hash: stamp.read_hash(repository)?, ..stamp })
+    }
+
+    fn read_hash(&self, repository: &Repository) -> Result<u64> {
+        let target = repository.parts().0;
+        let marks = target.get(&format!("{}/{MARKS}", self.root)).map_err(BackupError::Target)?;
+        let mut hash = hash64(&[&marks.unwrap_or_default()]);
+
+        for (dir, after) in &self.pages {
+            for (name, ms) in target.page(dir, after).map_err(BackupError::Target)?.files {
+                hash = hash64(&[&hash.to_le_bytes(), name.as_bytes(), &ms.to_le_bytes()]);
+            }
+        }
+        Ok(hash)
+    }
+
+    /// Returns whether the window is unchanged, and has a mark or a tail for this time.
+    pub fn reaches(&self, repository: &Repository, time_ms: u64) -> Result<bool> {
+        let tail = format!("{}/{TAILS}/{}/{time_ms}", self.root, self.anchor_ms);
+        let has_end = time_ms == self.anchor_ms || repository.is_intact(&tail)?;
+        Ok(has_end && self.read_hash(repository)? == self.hash)
+    }
+}
