@@ -452,6 +452,11 @@ fn dumps_of_common_setups_load() {
 }
 
 #[test]
+fn tampering_with_a_wal_archive_is_noticed_and_undone() {
+    run("data.tampering", &["deb/runc", "minio-env/bin/minio"], &[]);
+}
+
+#[test]
 fn locked_bucket_is_extended_copied_and_repaired() {
     run("data.object_lock", &["minio-env/bin/minio"], &[]);
 }

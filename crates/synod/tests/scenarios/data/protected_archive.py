@@ -118,6 +118,10 @@ def install(template: str, replicas: int, handler: type[Handler]) -> None:
     """Starts a bucket, and a database with the table `rows` that is archived there."""
     server = ThreadingHTTPServer(("", 8099), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
+    start_database(template, replicas)
+
+
+def start_database(template: str, replicas: int) -> None:
     os.environ.update(BUCKET, SYNOD_BACKUP_AFTER_RELEASE_S="0")
 
     synod("backup", "key", "backup.key")

@@ -129,12 +129,12 @@ def push_images(voter: Booted, archives: list[str]) -> None:
 class Shop:
     """A replicated database and a plain volume, under traffic."""
 
-    def __init__(self, laptop: Booted, cluster: list[Booted], archives: list[str], replicas: int = 3) -> None:
+    def __init__(self, laptop: Booted, cluster: list[Booted], archives: list[str], replicas: int = 3, template: str = "") -> None:
         self.laptop, self.cluster = laptop, cluster
         self.replicas = replicas
         push_images(cluster[0], archives)
-        for file in (Path(__file__).with_name("notebook.py"), ROOT / "deploy/postgres.yaml"):
-            laptop.write(f"/root/{file.name}", file.read_text())
+        laptop.write("/root/notebook.py", Path(__file__).with_name("notebook.py").read_text())
+        laptop.write("/root/postgres.yaml", template or (ROOT / "deploy/postgres.yaml").read_text())
         if replicas == 1:
             laptop.run("sed -i 's/replicas: 3/replicas: 1/; s/mode_strict: true/mode_strict: false/' /root/postgres.yaml")
         laptop.write("/root/compose.yaml", COMPOSE)

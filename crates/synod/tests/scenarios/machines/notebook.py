@@ -23,6 +23,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         try:
             status, body = 200, " ".join({"rows": rows, "files": files}[sys.argv[1]](self.path[1:] if self.command == "POST" else None))
+        except psycopg.errors.UndefinedTable as error:
+            # The table is created after the first release, which a server error would fail.
+            status, body = 404, str(error)
         except psycopg.Error as error:
             status, body = 500, str(error)
         self.send_response(status)

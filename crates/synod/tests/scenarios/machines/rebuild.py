@@ -23,7 +23,7 @@ def stored(directory: str) -> list[str]:
     return synod("get", "--prefix", f"synod/s3/object/backups/synod/{directory}/", "--keys-only").split()
 
 
-def deploy(laptop: Booted, code: str) -> None:
+def deploy(laptop: Booted, code: str, name: str = "shop", options: str = "--min-healthy-time=1s") -> None:
     web = {
         "image": "box:1",
         "pull_policy": "never",
@@ -32,10 +32,10 @@ def deploy(laptop: Booted, code: str) -> None:
         "volumes": ["data:/data"],
         "secrets": ["word"],
     }
-    project = {"name": "shop", "services": {"web": web}, "volumes": {"data": {}}, "secrets": {"word": {"file": "word"}}}
+    project = {"name": name, "services": {"web": web}, "volumes": {"data": {}}, "secrets": {"word": {"file": "word"}}}
     laptop.write("/root/word", "swordfish")
     laptop.write("/root/compose.yaml", json.dumps(project))
-    laptop.run("synod deploy --min-healthy-time=1s")
+    laptop.run(f"synod deploy {options}")
 
 
 def set_delay(voter: Booted, seconds: int) -> None:
@@ -86,9 +86,15 @@ def test() -> None:
         check_files(laptop)
         wait_for("the scheduled backup", lambda: "prune" in a.run("synod get synod/backup/runs"), 60)
 
+        phase("another application is backed up, and begins a release that does not end")
+        set_delay(a, 0)
+        a.push_busybox("box", "1")
+        deploy(laptop, "old", "blog")
+        laptop.run("synod backup create")
+        deploy(laptop, "new", "blog", "--min-healthy-time=30m --detach")
+
         phase("a new application reaches the bucket by itself")
         set_delay(a, 2)
-        a.push_busybox("box", "1")
         deploy(laptop, "first")
         wait_for("the extra backup", lambda: "ended_ms" in a.run("synod get synod/backup/release-run"), 90)
         extra = query(laptop, "backup list")[-1]["id"]
@@ -97,11 +103,12 @@ def test() -> None:
         phase("the machine is lost before the next release is backed up")
         set_delay(a, 0)
         deploy(laptop, "second")
-        wait_for("the notes of both releases", lambda: len(stored("releases")) == 2)
+        wait_for("the notes of all releases", lambda: len(stored("releases")) == 4)
         a.power_off()
 
         said = laptop.run("synod init --from-backup pasted.txt root@d --yes 2>&1")
         assert "gap: the backup lacks release 2 of shop" in said, said
+        assert "is older than the code of blog" in said and "the code of shop" not in said, said
         *starts, word = laptop.run(f"{SHELL} 'busybox cat /data/starts /run/secrets/word'").split()
         assert len(starts) > 1 and set(starts) == {"first"} and word == "swordfish", (starts, word)
         assert extra in [one["backup"] for one in query(laptop, "volume backups shop_data")]
