@@ -145,6 +145,14 @@ fn shop_and_its_postgres_lose_nothing_in_synod_upgrade_from_0_3() {
 }
 
 #[test]
+fn recovery_file_and_wal_archive_from_0_4_restore() {
+    require_program("systemd-nspawn", "apt-get install systemd-container");
+    require_program("ssh", "apt-get install openssh-client");
+    let needs = ["deb/openssh-server", "deb/libwrap0"];
+    run_with_containers("machines.older_backups", &needs, &[release("SYNOD_0_4")]);
+}
+
+#[test]
 fn wordpress_and_its_backup_outlive_synod_upgrade_from_0_3() {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("mmdebstrap", "apt-get install mmdebstrap");

@@ -3,12 +3,13 @@
 import json
 import os
 import re
+import subprocess
 import time
 from datetime import datetime
 from typing import Any
 
 from scenarios.data.protected_bucket import KEEP, record
-from scenarios.harness.base import main, start_cluster, synod, wait_for
+from scenarios.harness.base import SYNOD, main, start_cluster, synod, wait_for
 from scenarios.harness.cases import run_cases
 from scenarios.harness.minio import Minio
 
@@ -90,6 +91,38 @@ def attack() -> None:
     assert_restores(f"--backup={made}")
 
 
+def kill_after_a_write(store: Minio, *args: str) -> None:
+    def chunks() -> int:
+        return sum("/chunks/" in one["Key"] for one in store.versions("backups"))
+
+    before = chunks()
+    with subprocess.Popen([SYNOD, "backup", *args, f"--from={TARGET}", KEY]) as command:
+        while chunks() == before and command.poll() is None:
+            pass
+        command.kill()
+    print(f"{args[0]} has ended with {command.returncode}")
+
+
+def interrupted() -> None:
+    """A copy and a repair are killed, and then run twice. The second target's manifests are uploaded again."""
+    first, other = STORES
+    made = create()
+    for path, length in sorted(other.files("backups").items(), reverse=True):
+        if re.search("/(chunks|backups)/", path):
+            other.must("PUT", path, body=os.urandom(length) if "/chunks/" in path else other.must("GET", path))
+
+    kill_after_a_write(other, "copy", f"--to={TARGET}")
+    backup("copy", f"--to={TARGET}")
+    assert json.loads(backup("copy", f"--to={TARGET}", "--output=json"))["chunks"] == 0
+    assert_restores(f"--backup={made}", env=os.environ | other.variables)
+
+    first.destroy("backups", delete_every=2)
+    kill_after_a_write(first, "repair")
+    backup("repair")
+    assert "put back 0 files" in backup("repair")
+    assert_restores(f"--backup={made}")
+
+
 def test() -> None:
     STORES.extend([Minio("127.0.0.1:8101"), Minio("127.0.0.1:8102")])
     for store, prefix in zip(STORES, ["", "SECOND_"], strict=True):
@@ -102,7 +135,7 @@ def test() -> None:
     wait_for("the first night", lambda: "prune" in record("runs") and len(record("upkeep")) == 3, 90)
     synod("put", "greeting", "hello")
 
-    run_cases(rights, retention, second, attack)
+    run_cases(rights, retention, second, attack, interrupted)
 
 
 main(test)

@@ -22,9 +22,9 @@ def test() -> None:
 
         phase("version 0.4 backs up")
         keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
-        laptop.run("ln -sf /share/older /usr/bin/synod")
+        laptop.run("ln -sf /mnt/older /usr/bin/synod")
         laptop.run(f"{keys} synod init root@a --yes --backup-to {BUCKET} && synod backup recovery-file recovery.json")
-        original.run("cmp /share/older $(command -v synod)")
+        original.run("cmp /mnt/older $(command -v synod)")
         shop = Shop(laptop, [original], ARCHIVES, replicas=1, template=OLDER_POSTGRES)
         wait_for("a base backup", lambda: "full backup" in laptop.run("synod exec -T db pgbackrest info"), 120)
 

@@ -38,14 +38,36 @@ SELECT 'ALTER SYSTEM SET cron.launch_active_jobs TO $1', 'SELECT pg_reload_conf(
 END
 }
 allow_connections() { echo "UPDATE pg_database SET datallowconn = $1 WHERE datname = 'postgres'"; }
+# Closes a database that is about to be dropped. The launcher of older versions of pg_cron never returns
+# after it was terminated, but it does after an error, such as a missing table.
+close_database() {
+    cat <<'END'
+UPDATE pg_database SET datallowconn = false WHERE datname = current_database();
+DO $$BEGIN IF current_setting('cron.database_name', true) = current_database() THEN
+    CREATE EXTENSION IF NOT EXISTS pg_cron;
+    ALTER TABLE IF EXISTS cron.job RENAME TO job_before_load;
+END IF; END$$
+END
+}
+await_launcher_exit() {
+    cat <<'END'
+DO $$BEGIN FOR attempt IN 1..30 LOOP
+    PERFORM pg_sleep(1), pg_stat_clear_snapshot();
+    EXIT WHEN NOT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_cron scheduler');
+END LOOP; END$$
+END
+}
 # The dump drops the database `postgres`, to which the workers of these extensions keep reconnecting.
 load_beside_workers() {
     # An earlier load may have been interrupted.
     sql -c "$(allow_connections true)" template1 </dev/null
     set_cron_jobs off
+    other="SELECT datname FROM pg_database WHERE datname = current_setting('cron.database_name', true) AND datallowconn AND datname NOT IN ('postgres', 'template1')"
+    other=$(sql -At -c "$other" template1 </dev/null)
+    [ -z "$other" ] || (export PGDATABASE="$other" && sql -c "$(close_database)" -c "$(await_launcher_exit)" </dev/null)
     drop_all
     evict="SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres' AND pid <> pg_backend_pid()"
-    sql -c "$(allow_connections false)" -c 'SELECT pg_sleep(1)' -c "$evict" -f - postgres
+    sql -c "$(close_database)" -c "$(await_launcher_exit)" -c "$evict" -f - postgres
     sql -c "$(allow_connections true)" template1 </dev/null
     set_cron_jobs DEFAULT
 }
