@@ -84,7 +84,8 @@ def old_build() -> None:
     write("old", web=box(IDLE, build="old"))
     succeeds("deploy")
     path = "/v2/old-web/manifests/latest"
-    Registry(REGISTRY, *key_pair()).send("PUT", path, get(REGISTRY, path).encode(), f"{MEDIA_TYPE}.manifest.v1+json")
+    manifest = run("curl", "--fail", "--user", ":".join(key_pair()), REGISTRY + path)
+    Registry(REGISTRY, *key_pair()).send("PUT", path, manifest.encode(), f"{MEDIA_TYPE}.manifest.v1+json")
 
     put("old/Dockerfile", "FROM base\nENV VERSION=2\n")
     fails("--no-build", "deploy", PATH=NO_ENGINE)

@@ -221,7 +221,7 @@ def behind(machines: list[Machine]) -> None:
     wait_for("its rows", lambda: rows(standby) == 6)
 
 
-def migrated(_: list[Machine]) -> None:
+def migrated(machines: list[Machine]) -> None:
     """A release has a migration step. All replicas return to its restore point, after a switchover."""
     committed = insert(100)
     [image] = re.findall(r"^    image: (\S+)", Path("postgres.yaml").read_text(), re.MULTILINE)
@@ -231,7 +231,14 @@ def migrated(_: list[Machine]) -> None:
         "web": common | {"entrypoint": ["sh", "-c", "sleep 900"], "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
     }
     Path("migration.yaml").write_text(json.dumps({"services": services}))
+
+    # The release arrives during a failover.
+    lost = machine_of(machines, primary())
+    lost.lose()
+    wait_for("the loss", lambda: "node-down" in synod("volume", "list"), 90)
     synod("deploy", "postgres.yaml", "--override=migration.yaml", "--project-name=shop", "--no-build", "--min-healthy-time=1s")
+    revive(lost)
+    settle()
     sql("ALTER TABLE rows RENAME TO lines")
     switch_over((primary() + 1) % 3)
 

@@ -25,6 +25,8 @@ const UNREADABLE_DATA: &str =
 const POINTS_MAX: usize = 3;
 /// How long a full disk spares the newest point, although its release has succeeded, ms.
 const PROTECTION_MS: u64 = 24 * 3_600_000;
+/// How long a point waits for a failover, ms. The release may be what repairs the database.
+const FAILOVER_MS: u64 = 60_000;
 
 /// A file's settings for restore points.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -68,6 +70,8 @@ pub struct RestorePoint {
     pub gaps: BTreeMap<String, String>,
     /// By volume's name: the major version of its PostgreSQL, which can change without a release.
     pub postgres_majors: BTreeMap<String, u32>,
+    /// When it began to wait for a database's primary.
+    pub failover_since_ms: Option<u64>,
 }
 
 /// A node's part of a point.
@@ -95,6 +99,15 @@ impl RestorePoint {
         self.gaps
             .iter()
             .map(|(label, why)| format!("warning: the restore point lacks {label}, because {why}"))
+    }
+
+    /// Returns a database of these volumes that is meant to run, and has no primary to copy.
+    fn database_in_failover<'a>(&self, view: &'a JobSnapshot) -> Option<&'a Job> {
+        let mut databases = self.names.iter().filter_map(|name| view.database_with(name));
+        databases.find(|job| {
+            view.sole_primary(job).is_none()
+                && view.record(&job.name).is_some_and(|live| !live.stopped)
+        })
     }
 
     /// Chooses the directories to copy. Another choice gets another ID, so that no earlier report counts.
@@ -388,7 +401,13 @@ impl Draft<'_> {
         if !point.parts.is_empty() {
             self.notice(format!("a restore point comes first, with {}", point.labels().join(", ")));
         }
-        self.submission.plan.notices.extend(point.warnings());
+        match point.database_in_failover(view) {
+            Some(job) => self.notice(format!(
+                "{} has no primary: the restore point waits a minute for one, and then leaves it out",
+                job.name
+            )),
+            None => self.submission.plan.notices.extend(point.warnings()),
+        }
         self.target.points.pending = Some(point);
     }
 }
@@ -426,7 +445,11 @@ impl Round<'_> {
             }
             times.push(report.taken_ms);
         }
-        if times.len() < point.parts.len() {
+
+        let now_ms = self.cluster.now_ms;
+        let awaits_primary = point.database_in_failover(view).is_some()
+            && now_ms.abs_diff(*point.failover_since_ms.get_or_insert(now_ms)) < FAILOVER_MS;
+        if awaits_primary || times.len() < point.parts.len() {
             points.pending = Some(point);
             return false;
         }
@@ -436,7 +459,7 @@ impl Round<'_> {
             point.postgres_majors.extend(volume.zip(live.job.postgres_major()));
         }
 
-        point.taken_ms = times.into_iter().min().unwrap_or(self.cluster.now_ms);
+        point.taken_ms = times.into_iter().min().unwrap_or(now_ms);
         points.taken.retain(|earlier| !earlier.parts.is_empty());
         points.taken.insert(0, point);
         if points.taken.len() > POINTS_MAX {

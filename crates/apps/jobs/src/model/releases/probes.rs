@@ -1,5 +1,5 @@
 //! Fails a release that breaks a route whose probes have passed before it, or whose new route answers
-//! with a server error.
+//! with a server error other than 500.
 //!
 //! After the last step, the leader writes each such route again. The balancers then probe it, and report
 //! the revision that they have reached, so no result from before the release counts.
@@ -22,6 +22,8 @@ const DEADLINE_MS: u64 = 60_000;
 /// The same for a new route, whose database may still be creating its files.
 const FIRST_DEADLINE_MS: u64 = 120_000;
 const UNAVAILABLE: u16 = 503;
+/// It shows that a route reaches its program, whose tables many users create after the first deployment.
+const OWN_ERROR: u16 = 500;
 /// The statuses of a wrong host setting, an empty document root and a missing page. They pass a probe,
 /// because an API may have no first page, but not where there was a page before.
 const NO_PAGE: [u16; 3] = [400, 403, 404];
@@ -39,7 +41,8 @@ pub(super) struct Verification {
     /// The routes that did not work before. All others that are not in `routes` are new. With `None`,
     /// new routes are not checked.
     pub exempt: Option<BTreeSet<String>>,
-    /// The new routes whose probes get no status, with the reason. They may still lack a certificate.
+    /// The new routes whose probes get no status or 500, with the reason. They may still lack a
+    /// certificate, or tables.
     pub unanswered: BTreeMap<String, String>,
     /// When the balancers were asked.
     pub asked_ms: Option<u64>,
@@ -92,7 +95,7 @@ impl Run {
         self.verification.unchecked.iter()
     }
 
-    /// Returns the new routes that did not answer their probes, each with the reason.
+    /// Returns the new routes that do not work yet, each with the reason.
     pub fn unanswered_routes(&self) -> &BTreeMap<String, String> {
         &self.verification.unanswered
     }
@@ -212,7 +215,7 @@ impl Round<'_> {
                 Some(Finding::Refusal(status)) if !(had_page && NO_PAGE.contains(&status)) => {
                     continue;
                 }
-                Some(Finding::Fails { reason, status: None }) if is_new => {
+                Some(Finding::Fails { reason, status: None | Some(OWN_ERROR) }) if is_new => {
                     unanswered.insert(route, reason);
                     continue;
                 }

@@ -9,7 +9,7 @@ use synod_client::Change;
 use synod_kv_coordination::ROUTES;
 
 /// Reports a probe of the present state, in which the site fails if the `broken` command runs.
-/// `web 4` has no first page, and a broken `web 1` gets the status 502.
+/// `web 4` has no first page, a broken `web 1` gets the status 502, and a broken `web 6` 500.
 fn probe(world: &mut World, broken: &str) {
     let routes = world.keys.entries.iter().filter(|(key, _)| key.starts_with(ROUTES.as_bytes()));
     let revision = routes.map(|(_, entry)| entry.modified).max().unwrap_or(0);
@@ -20,6 +20,7 @@ fn probe(world: &mut World, broken: &str) {
     let statuses = match world.running().contains("web 4") {
         true => json!({ "shop.test": 404 }),
         false if broken == "web 1" => json!({ "shop.test": 502 }),
+        false if broken == "web 6" => json!({ "shop.test": 500 }),
         false => json!({}),
     };
     let report = json!({ "is_public": true, "revision": revision, "failures": failures, "statuses": statuses });
@@ -109,12 +110,14 @@ fn new_route_with_a_server_error_fails_until_it_works() {
 }
 
 #[test]
-fn new_route_without_a_status_is_a_warning() {
-    let mut world = World::new();
-    probe(&mut world, "");
-    release(&mut world, &file(3), "web 3");
+fn new_route_without_a_status_or_with_its_own_error_is_a_warning() {
+    for (version, broken) in [(3, "web 3"), (6, "web 6")] {
+        let mut world = World::new();
+        probe(&mut world, "");
+        release(&mut world, &file(version), broken);
 
-    let run = world.target().release.clone().unwrap();
-    assert_eq!(run.state, Succeeded);
-    assert_eq!(Vec::from_iter(run.unanswered_routes().keys()), ["shop.test"]);
+        let run = world.target().release.clone().unwrap();
+        assert_eq!(run.state, Succeeded);
+        assert_eq!(Vec::from_iter(run.unanswered_routes().keys()), ["shop.test"]);
+    }
 }
