@@ -43,8 +43,27 @@ impl Task {
             Task::Analyze => "analyze",
             Task::CheckShutdown => "check_shutdown",
         };
-        Database::Postgresql.script(job, &[include_str!("upgrade.sh"), call].concat())
+        let script = Database::Postgresql.script(job, &[include_str!("upgrade.sh"), call].concat());
+        Script { command: without_unused_functions(&script.command), ..script }
     }
+}
+
+/// Shortens a script, because nodes accept commands of at most 8 KiB.
+fn without_unused_functions(script: &str) -> String {
+    let mut lines = Vec::from_iter(script.lines());
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+
+    // Callers follow the functions that they call.
+    for start in (0..lines.len()).rev() {
+        let Some(name) = lines[start].strip_suffix("() {") else { continue };
+        let Some(length) = lines[start..].iter().position(|line| *line == "}") else { continue };
+
+        let others = lines[..start].iter().chain(&lines[start + length..]);
+        if !others.flat_map(|line| line.split(is_separator)).any(|word| word == name) {
+            lines.drain(start..=start + length);
+        }
+    }
+    lines.join("\n")
 }
 
 /// What a running server says about itself.

@@ -120,3 +120,16 @@ fn one_missing_row_fails_the_comparison() {
     assert!(compare_inventories(old, &old.replace("|4", "|3")).unwrap_err().contains("public.b"));
     assert!(compare_inventories("", "").is_err());
 }
+
+#[test]
+fn longest_scripts_fit_in_a_request_and_keep_what_they_call() {
+    for (task, called) in [
+        (super::Task::Describe, "connect() {"),
+        (super::Task::Load, "drop_all() {"),
+        (super::Task::Inventory, "in_each_database() {"),
+    ] {
+        let command = task.script(&Job::default()).command;
+        assert!(command.len() < 6 << 10, "{task:?} has {} bytes", command.len());
+        assert!(command.contains(called), "{command}");
+    }
+}
