@@ -456,6 +456,24 @@ configs:
               time.sleep(0.5)
           return None
 
+      def push_torn_segment(timeline: str, size: int) -> None:
+          """If a primary is lost while it sends the padding of a segment, its successor does not queue that segment."""
+          history = DATA / f"pg_wal/{timeline}.history"
+          if not history.exists():
+              return
+
+          parent, fork, *_ = history.read_text().strip().splitlines()[-1].split()
+          high, low = (int(half, 16) for half in fork.split("/"))
+          last = (high << 32) + low - 1
+          name = f"{int(parent):08X}{last >> 32:08X}{last % (1 << 32) // size:08X}"
+          if low % size or not (DATA / "pg_wal" / name).exists() or any(DATA.glob(f"pg_wal/archive_status/{name}.*")):
+              return
+
+          # The lost primary may have archived it, with other padding.
+          command = ["timeout", "15", "pgbackrest", "archive-push", "--log-level-console=error", f"pg_wal/{name}"]
+          if subprocess.call(command, cwd=DATA) in (0, CONFLICT):
+              (DATA / f"pg_wal/archive_status/{name}.done").touch()
+
       def back_up(kind: str) -> None:
           status = subprocess.call(["pgbackrest", "stanza-create"])
           if status in INCOMPLETE:
@@ -540,6 +558,8 @@ configs:
                   time.sleep(1 if ready.exists() else 0)
               while self.marks and not self.marks[0][0].exists():
                   latest = self.marks.popleft()[1]
+              if latest:
+                  push_torn_segment(name[:8], size)
               return latest
 
           def step(self) -> int:

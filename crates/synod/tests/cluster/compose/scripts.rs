@@ -530,6 +530,11 @@ fn gap_in_a_wal_archive_is_healed_and_a_lost_database_rolls_forward() {
     moments("loss,gap,check,rights");
 }
 
+#[test]
+fn wal_archive_has_no_gap_if_a_primary_is_lost_while_it_ends_a_segment() {
+    moments("torn");
+}
+
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("curl", "apt-get install curl");

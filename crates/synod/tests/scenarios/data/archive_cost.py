@@ -81,10 +81,8 @@ def test() -> None:
     # Standbys archive the first segments a little later than the primary.
     time.sleep(10)
 
-    # Each hour's first audit is a thorough one, which five minutes would count twelve times.
+    # The first audit after the end of a segment is a thorough one, which five minutes would count twelve times.
     if record("audit"):
-        if time.gmtime().tm_min >= 54:
-            time.sleep(3601 - time.time() % 3600)
         audit()
 
     loss = watch()

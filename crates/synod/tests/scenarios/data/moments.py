@@ -1,7 +1,7 @@
 """scenarios.data.moments SYNOD PEERS CASE,...: the PostgreSQL of `deploy/postgres.yaml` returns to any moment.
 
 The cluster has TLS and users. Its backups go to a store that is no part of it. The cases run in the order of `PHASES`,
-and `all` selects each.
+and `all` selects each. The case `torn` needs a cluster of its own.
 """
 
 import json
@@ -28,7 +28,7 @@ RESTORE = ["volume", "restore", VOLUME]
 SCHEDULE = [f"--backup-to={TARGET}", "--backup-key-file=backup.key", "--backup-schedule=@every 24h"]
 # Backups are quick while the database is small, and `failover` leaves two machines.
 PHASES = ["alert", "rights", "loss", "temporary", "shutdown", "replay", "failover", "gap", "check"]
-CHOSEN = PHASES if sys.argv[3] == "all" else sorted(sys.argv[3].split(","), key=PHASES.index)
+CHOSEN = PHASES if sys.argv[3] == "all" else sorted(sys.argv[3].split(","), key=["torn", *PHASES].index)
 PROGRESS = "synod/backup/archives/shop-db"
 QUEUE_SEGMENTS = 10
 ROWS = "SELECT string_agg(id::text, ',' ORDER BY id) FROM rows"
@@ -222,7 +222,11 @@ class Site:
         refused("runs with its earlier data again", *restore)
         assert sql(ROWS) == "1,2" and not is_unconfirmed()
 
-    def failover(self) -> None:
+    def torn(self) -> None:
+        """The standbys have a segment's last record, but have not queued it, as if they lacked its padding."""
+        self.failover(is_torn=True)
+
+    def failover(self, is_torn: bool = False) -> None:
         """The primary is lost with WAL that it could not archive."""
         settle()
         with self.stalled():
@@ -230,9 +234,15 @@ class Site:
             sql("SELECT pg_switch_wal()")
             add(2)
             old = primary()
+            torn = is_torn and sql("SELECT pg_walfile_name(pg_switch_wal() - 1)")
+            if torn:
+                caught_up = "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn >= pg_current_wal_lsn()"
+                wait_for("the standbys", lambda: sql(caught_up) == "2")
             lost = machine_of(self.machines, old)
             lost.lose()
             os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one.address}:2379" for one in self.machines if one != lost)
+            for standby in set(REPLICAS) - {old} if torn else ():
+                inside(standby, "sh", "-c", f"rm $PGDATA/pg_wal/archive_status/{torn}.ready")
             wait_for("another primary", lambda: primary() != old and sql("SELECT pg_is_in_recovery()") == "f", 90)
             before = add(3)
             sql("DROP TABLE rows")
