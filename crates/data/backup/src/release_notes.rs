@@ -55,7 +55,7 @@ impl Repository {
     /// Stores a note, unless the target has it.
     pub fn note_release(&self, cluster: &str, note: &ReleaseNote) -> Result<()> {
         let name = format!("releases/{cluster}/{:020}", note.revision);
-        if self.authenticate(&name)?.is_some() {
+        if self.is_intact(&name)? {
             return Ok(());
         }
 

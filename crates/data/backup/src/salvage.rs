@@ -8,7 +8,9 @@ mod replays;
 
 use crate::bucket::{Past, UNVERSIONED, Version, Versions};
 use crate::prune::needed_chunks;
-use crate::repository::{MARKER, is_authentic, is_manifest, needed_for_restores, read_file};
+use crate::repository::{
+    MANIFESTS, MARKER, is_authentic, is_manifest, needed_for_restores, read_file,
+};
 use crate::upload::in_parallel;
 use crate::wal_archive::{Series, WalArchive};
 use crate::{BackupError, BackupKey, Bucket, Manifest, Repository, Result, Target};
@@ -171,6 +173,22 @@ impl Remains {
         Ok(chunks.iter().all(has_content).then_some((manifest, chunks)))
     }
 
+    /// Returns the files of the whole backup to which an extra one leaves the other applications' volumes.
+    fn whole_before(&self, repository: &Repository, extra: &Manifest) -> Result<Vec<String>> {
+        let earlier = self.versions.range(..format!("{MANIFESTS}/{}", extra.id)).rev();
+        for (name, _) in earlier.filter(|(name, _)| is_manifest(name)) {
+            if let Some((_, file)) = self.find(repository.parts().0, name)?
+                && let Some((backup, mut names)) = self.backup(repository, name, &file)?
+                && backup.cluster == extra.cluster
+                && !backup.is_extra()
+            {
+                names.push(name.clone());
+                return Ok(names);
+            }
+        }
+        Ok(Vec::new())
+    }
+
     /// Returns the authentic file below a prefix that was created last.
     fn youngest(&self, target: &Target, prefix: &str) -> Result<Option<String>> {
         let mut names =
@@ -263,7 +281,7 @@ impl Target {
 
         // A forged manifest would pass for the newest backup.
         for (name, all) in remains.versions.iter().filter(|(name, _)| is_manifest(name)) {
-            if all[0].length.is_some() && remains.find(&self, name)?.is_none() {
+            if !all[0].is_old_deletion(time_ms) && remains.find(&self, name)?.is_none() {
                 forged.insert(name.clone());
             }
         }
@@ -294,6 +312,18 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
         if backup.application().is_some() {
             continue;
         }
+
+        if backup.is_extra() {
+            needed.extend(remains.whole_before(&repository, &backup)?);
+        }
+
+        // Without the notes of later releases, a restore would not warn of their migrations.
+        let notes = format!("releases/{}/", backup.cluster);
+        let is_later = |name: &&String| {
+            name.strip_prefix(&notes).and_then(|revision| revision.parse::<i64>().ok())
+                > Some(backup.revision())
+        };
+        needed.extend(remains.versions.keys().filter(is_later).cloned());
 
         let written_ms = versions[index].time_ms;
         let root = format!("archives/{}/", backup.cluster);

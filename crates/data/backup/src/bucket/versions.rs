@@ -1,8 +1,8 @@
 //! The earlier versions of a bucket's files, and the bucket as it was at an earlier time.
 //!
 //! An attack takes a while, and nobody knows its first request. A view of the past therefore passes over
-//! versions that fail authentication, and over the deletion of anything but a manifest. A key that may not
-//! delete leaves the same surplus files.
+//! versions that fail authentication, and over all deletions but those of manifests a day earlier. A key that
+//! may not delete leaves the same surplus files.
 
 use super::Bucket;
 use super::request::{Call, field, is_truncated, time_field};
@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use synod_s3_client::time::DAY_MS;
 
 /// The most versions that are held in memory.
 const VERSIONS_MAX: usize = 10_000_000;
@@ -31,6 +32,13 @@ pub(crate) struct Version {
     pub is_stale: bool,
 }
 
+impl Version {
+    /// Returns whether this is a deletion so long before a time that it is not of the same attack.
+    pub fn is_old_deletion(&self, time_ms: u64) -> bool {
+        self.length.is_none() && time_ms.saturating_sub(self.time_ms) >= DAY_MS
+    }
+}
+
 /// The versions of each file, newest first. Each file has at least one.
 pub(crate) type Versions = BTreeMap<String, Vec<Version>>;
 
@@ -45,7 +53,8 @@ impl Past {
     fn candidates(&self, name: &str) -> &[Version] {
         let all = self.versions.get(name).map(Vec::as_slice).unwrap_or_default();
         let is_last = |version: &Version| {
-            version.time_ms <= self.time_ms && (version.length.is_some() || is_manifest(name))
+            let is_pruned = is_manifest(name) && version.is_old_deletion(self.time_ms);
+            version.time_ms <= self.time_ms && (version.length.is_some() || is_pruned)
         };
 
         match all.iter().position(is_last) {

@@ -130,6 +130,20 @@ fn old_catalog_that_is_uploaded_again_hides_no_moment() {
 }
 
 #[test]
+fn backups_that_the_attack_has_deleted_first_are_in_the_view() {
+    let (store, repository) = Store::start(Policy::Open);
+    let mut cluster = small_cluster();
+    let ids = Vec::from_iter((0..2).map(|_| cluster.back_up(&repository).unwrap().id));
+    for id in &ids {
+        store.state().change(&format!("backups/{id}"), None);
+    }
+
+    let time_ms = last_intact_time(store.target(), &key()).unwrap().unwrap();
+    let past = Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
+    assert_eq!(past.list().unwrap(), ids);
+}
+
+#[test]
 fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
     for (text, deletes) in [("", true), ("", false), ("chunks/", false), ("archives/", true)] {
         let (store, repository) = Store::start(Policy::Open);

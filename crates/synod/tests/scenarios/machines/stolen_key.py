@@ -18,8 +18,11 @@ from scenarios.machines.life import Shop, query
 
 RESTORE = "synod init --from-backup recovery.json root@b"
 SECOND = "s3://second/synod"
-#: Of the ten minutes, the wait for the next audit takes at most five. The script skips those.
-MESSAGE_SECONDS_MAX = 300
+OTHER = """
+services:
+  idle: { image: "reference/app-s3:1", pull_policy: never, entrypoint: [sleep, "9000"], command: [] }
+"""
+MESSAGE_SECONDS_MAX = 600
 
 
 def record(voter: Booted, name: str) -> Any:
@@ -60,9 +63,10 @@ def test() -> None:
 
         phase("the key is stolen")
         assert not audit()["backup"]["loss"]
+        stolen = time.time()
         store.destroy("backups")
-        assert audit()["backup"]["loss"]
         wait_for("the message", lambda: "The backup target has lost" in str(messages), MESSAGE_SECONDS_MAX)
+        phase(f"  the chat knows after {time.time() - stolen:.0f} s, with the longest wait for an audit")
         wait_for("a new backup", lambda: audit()["backup"]["loss"]["replaced_ms"], 180)
         wait_for("a new archive", lambda: audit()["archives"]["shop-db"]["span"], 240)
 
@@ -70,20 +74,27 @@ def test() -> None:
         began, archived = back_up(laptop, voter)
         last = record(voter, "last")
         wait_for("the copy", lambda: record(voter, "upkeep")["copy"]["backup"] == last["id"], 180)
+
+        # The newest backup has none of the shop's volumes, and its manifest is deleted last.
+        laptop.write("/root/other/compose.yaml", OTHER)
+        laptop.run("cd other && synod deploy --min-healthy-time=1s")
+        wait_for("the backup after that release", lambda: (record(voter, "release-run") or {}).get("began_ms", 0) > last["began_ms"], 300)
+        extra = query(laptop, "backup list")[-1]["id"]
         voter.power_off()
-        store.destroy("backups", delete_every=2)
+        store.destroy("backups")
         shop.files.accept_loss(began)
         shop.rows.accept_loss(archived)
         assert max(shop.rows.acknowledged.values()) * 1000 > last["began_ms"] + last["took_ms"], "no row needs the archive"
 
-        phase("a restore from the second target would take the same backup")
+        phase("a restore from the second target would take the last whole backup")
         plan = laptop.run(f"! {RESTORE} --second-target 2>&1")
         assert last["id"] in plan and "--yes" in plan, plan
 
         phase("the restore names the time")
         option = re.findall(r"`(--as-of \S+)`", laptop.run(f"! {RESTORE} --yes 2>&1"))[-1]
         said = laptop.run(f"{keys} {RESTORE} --yes {option} --new-access-key 2>&1")
-        assert f"was restored from backup {last['id']}" in said, said
+        assert f"was restored with gaps from backup {extra}" in said and f"from the older backup {last['id']}" in said, said
+        assert "older than the code" not in said, said
         shop.cluster[:] = [successor]
         shop.audit()
 
