@@ -23,6 +23,8 @@ use std::time::Duration;
 use synod_jobs::exec::{
     Builtin, ExecRequest, FRAME_BYTES_MAX, FrameKind, SOCKET, Terminal, with_short_path,
 };
+use synod_jobs_containers::{ExecDir, ExecProcess};
+use synod_oci::User;
 use synod_process::{EXIT_NOT_EXECUTABLE, Program, Tracking};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
@@ -92,13 +94,13 @@ async fn session(
         )))
     } else {
         // Dropping the command closes this process's copies of the child's pipe ends.
-        command_for(&request, &exec_args, &spec).and_then(|mut command| {
+        command_for(&request, &exec_args, &spec).and_then(|(mut command, files)| {
             let streams = Streams::open(&mut command, request.terminal.as_ref())?;
-            Ok((streams, Program::start(&mut command, Tracking::Group)?))
+            Ok((streams, Program::start(&mut command, Tracking::Group)?, files))
         })
     };
     let code = match started {
-        Ok((streams, program)) => streams.relay(&program, from, &client).await?,
+        Ok((streams, program, _files)) => streams.relay(&program, from, &client).await?,
         Err(e) => {
             client
                 .send(FrameKind::Stderr, format!("cannot start the command: {e}\n").as_bytes())
@@ -109,12 +111,13 @@ async fn session(
     client.send(FrameKind::Exit, &[code as u8]).await
 }
 
-/// Builds a command that has the task's user, environment, directory and limits.
+/// Builds a command that has the task's user, environment, directory and limits, and the files that it
+/// needs.
 fn command_for(
     request: &ExecRequest,
     exec_args: &[String],
     spec: &LaunchSpec,
-) -> io::Result<Command> {
+) -> io::Result<(Command, Option<ExecDir>)> {
     let (user, words) = match Builtin::parse(&request.command) {
         None => (None, request.command.clone()),
         Some(Builtin::AsUser { user, command }) => (Some(user), command),
@@ -124,35 +127,48 @@ fn command_for(
             let container =
                 spec.pid_file.iter().map(|file| format!("--pid-file={}", file.display()));
             let words = ["--".to_owned()].into_iter().chain(request.command.iter().cloned());
-            return spec.command_for(exec_args, &Vec::from_iter(own.chain(container).chain(words)));
+            let argv = Vec::from_iter(own.chain(container).chain(words));
+            return Ok((spec.command_for(exec_args, &argv)?, None));
         }
     };
+    let process = ExecProcess {
+        command: &words,
+        user: user.map(|name| resolve_user(spec, &name)).transpose()?,
+        terminal: request.terminal.as_ref().map(|terminal| terminal.kind.as_str()),
+    };
+
     let mut argv = spec.container_exec.clone();
     let container = argv.pop();
-    if let Some(user) = user {
-        argv.extend(user_options(spec, &user)?);
+    let is_crun = argv.first().is_some_and(|runtime| runtime == "crun");
+    let mut files = None;
+    if let Some(bundle) = spec.pid_file.as_deref().and_then(Path::parent).filter(|_| is_crun) {
+        argv.push(files.insert(ExecDir::create(bundle)?).process_option(bundle, &process)?);
+    } else if container.is_some() {
+        argv.extend(runc_options(&process));
     }
-    if let Some(terminal) = request.terminal.as_ref().filter(|_| container.is_some()) {
-        argv.extend(["--tty".to_owned(), format!("--env=TERM={}", terminal.kind)]);
-    }
+
     argv.extend(container.into_iter().chain(words));
     let mut command = spec.command_for(exec_args, &argv)?;
     command.envs(request.terminal.iter().map(|terminal| ("TERM", &terminal.kind)));
-    Ok(command)
+    Ok((command, files))
 }
 
-/// Returns the container runtime's options for running a command as another user.
-fn user_options(spec: &LaunchSpec, name: &str) -> io::Result<Vec<String>> {
+fn resolve_user(spec: &LaunchSpec, name: &str) -> io::Result<User> {
     let no_container = || io::Error::other("only a service with an image can switch the user");
     let pid_file = spec.pid_file.as_deref().ok_or_else(no_container)?;
-    let user = MainProcess::find(pid_file)?.resolve_user(name)?;
-    let mut options =
-        vec![format!("--user={}:{}", user.uid, user.gid), format!("--env=HOME={}", user.home)];
-    // crun lacks this option.
-    if spec.container_exec.first().is_some_and(|runtime| runtime == "runc") {
-        options.extend(user.groups.iter().map(|gid| format!("--additional-gids={gid}")));
+    MainProcess::find(pid_file)?.resolve_user(name)
+}
+
+fn runc_options(process: &ExecProcess<'_>) -> Vec<String> {
+    let mut options = Vec::new();
+    if let Some(User { uid, gid, groups, home }) = &process.user {
+        options.extend([format!("--user={uid}:{gid}"), format!("--env=HOME={home}")]);
+        options.extend(groups.iter().map(|gid| format!("--additional-gids={gid}")));
     }
-    Ok(options)
+    if let Some(kind) = process.terminal {
+        options.extend(["--tty".to_owned(), format!("--env=TERM={kind}")]);
+    }
+    options
 }
 
 pub(crate) struct Client(Mutex<OwnedWriteHalf>);

@@ -1,53 +1,21 @@
 //! Runs a health check's command in a container.
 
 use crate::runtime::is_out_of_space;
-use crate::{ContainerRuntime, NetworkSpec};
+use crate::{ContainerRuntime, ExecDir};
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use synod_health::CheckFailure;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-/// A file system in memory, which stays writable when the disk is full.
-const MEMORY_DIR: &str = "/dev/shm";
 /// The maximum number of bytes kept from each output stream.
 const OUTPUT_MAX: u64 = 1 << 10;
 /// The time the runtime gets to reap a check that was killed.
 const REAP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A private directory for the PID file of one check, which is removed when dropped.
-///
-/// No two checks share one. If runc fails to write a PID file, it leaves a temporary file behind, and
-/// never writes to that path again.
-struct CheckDir(PathBuf);
-
-impl CheckDir {
-    /// Fails unless there is room for the PID file.
-    fn create(parent: &Path) -> io::Result<CheckDir> {
-        let path = parent.join(format!("synod-check-{}", NetworkSpec::random_key()?));
-        DirBuilder::new().mode(0o700).create(&path)?;
-        let dir = CheckDir(path);
-
-        fs::write(dir.pid_file(), "0")?;
-        fs::remove_file(dir.pid_file())?;
-        Ok(dir)
-    }
-
-    fn pid_file(&self) -> PathBuf {
-        self.0.join("pid")
-    }
-}
-
-impl Drop for CheckDir {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
 
 impl ContainerRuntime {
     /// Runs `command` in the container `name`. Fails unless it exits with 0 within `limit`.
@@ -59,12 +27,10 @@ impl ContainerRuntime {
         limit: Duration,
     ) -> Result<(), CheckFailure> {
         let not_run = |e: io::Error| CheckFailure::NotRun(e.to_string());
-        let dir = CheckDir::create(Path::new(MEMORY_DIR))
-            .or_else(|_| CheckDir::create(bundle))
-            .map_err(not_run)?;
+        let dir = ExecDir::create(bundle).map_err(not_run)?;
         let pid_file = dir.pid_file();
 
-        let mut exec = self.exec(name, &pid_file, command);
+        let mut exec = self.exec(name, bundle, &dir, command).map_err(not_run)?;
         exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = exec.spawn().map_err(not_run)?;
 

@@ -10,6 +10,7 @@
 //!
 //! **Must not know**: jobs, the scheduler.
 
+mod exec_dir;
 mod health_command;
 mod host;
 mod image_cache;
@@ -22,6 +23,7 @@ mod ulimits;
 mod unpack;
 mod volumes;
 
+pub use exec_dir::{ExecDir, ExecProcess};
 pub use image_cache::{Image, ImageCache};
 pub use network::{
     Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, S3_HOST, Services,

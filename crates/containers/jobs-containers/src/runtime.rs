@@ -1,10 +1,10 @@
 //! The OCI runtime: runc, with crun as a fallback.
 
-use crate::Image;
 use crate::mounts;
 use crate::network::{self, NAMESPACE_LINK};
 use crate::rootfs::{ROOT, Stack};
 use crate::unpack::read_in_image;
+use crate::{ExecDir, ExecProcess, Image};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -300,12 +300,21 @@ impl ContainerRuntime {
     }
 
     /// Builds a command that runs `command` in a container, with the user and environment of its
-    /// main process. The runtime writes the new process's PID to `pid_file`.
-    pub(crate) fn exec(&self, name: &str, pid_file: &Path, command: &[String]) -> Command {
+    /// main process. The runtime writes the new process's PID to a file in `dir`.
+    pub(crate) fn exec(
+        &self,
+        name: &str,
+        bundle: &Path,
+        dir: &ExecDir,
+        command: &[String],
+    ) -> io::Result<Command> {
         let mut exec = Command::new(self.program);
-        exec.arg("--root").arg(&self.state_dir).args(["exec", "--pid-file"]).arg(pid_file);
+        exec.arg("--root").arg(&self.state_dir).args(["exec", "--pid-file"]).arg(dir.pid_file());
+        if self.program == "crun" {
+            exec.arg(dir.process_option(bundle, &ExecProcess { command, ..Default::default() })?);
+        }
         exec.arg(name).args(command).env("PATH", search_path());
-        exec
+        Ok(exec)
     }
 
     /// Returns the argument prefix for running another command in a container. The last argument is

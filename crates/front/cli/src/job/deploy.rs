@@ -606,7 +606,11 @@ impl RolloutProgress {
         let name = &record.job.name;
         let way_out = match record.rollout.has_returned() {
             true => "deploy another version".to_owned(),
-            false => format!("deploy a correction, or run {}", rollback_command(view, record)),
+            false => format!(
+                "deploy a correction, or run {}{}",
+                rollback_command(view, record),
+                view.migration_warning_of(record)
+            ),
         };
         self.say(format!(
             "{name} may be migrating its data, so Synod waits for as long as it runs. If it is stuck, {way_out}"

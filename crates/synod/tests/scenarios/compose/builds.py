@@ -38,6 +38,11 @@ def fails(text: str, *args: str, **variables: str) -> None:
     assert not has_succeeded and text in said, said
 
 
+def fails_at_deadline(text: str, **variables: str) -> None:
+    done = subprocess.run([SYNOD, "deploy"], env=os.environ | variables, capture_output=True, text=True, check=False, timeout=420 * SCALE)
+    assert done.returncode == 1 and text in done.stderr, done
+
+
 def changes_nothing(*options: str, **variables: str) -> None:
     said = succeeds("deploy", *options, **variables)
     assert ": unchanged" in said and ": update" not in said and "building" not in said, said
@@ -144,7 +149,7 @@ def podman() -> None:
     assert "with podman" in succeeds("deploy", **variables)
 
     put("extra/state", "bad")
-    fails("update (image)", "deploy", **variables)
+    fails_at_deadline("the health check failed", **variables)
     wait_for("the previous version", lambda: inside("cat /state") == "good")
 
 
@@ -183,8 +188,7 @@ def routes() -> None:
     web["x-synod"] = {"hosts": ["front.test"]}
 
     write("front", web=web | {"expose": [9]})
-    done = subprocess.run([SYNOD, "deploy"], capture_output=True, text=True, check=False, timeout=360 * SCALE)
-    assert done.returncode == 1 and "the new route front.test does not work" in done.stderr, done
+    fails_at_deadline("the new route front.test does not work")
 
     write("front", web=web | {"expose": [8000]})
     succeeds("deploy")

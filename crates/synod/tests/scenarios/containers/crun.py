@@ -1,10 +1,12 @@
 """A node with crun instead of runc runs containers, and holds them to their memory limit."""
 
+import json
 import os
 import shutil
 from pathlib import Path
 
-from scenarios.harness.base import build_image, key_pair, main, packaged, run, start_cluster, start_docker, synod
+from scenarios.harness.base import SYNOD, build_image, key_pair, main, packaged, run, start_cluster, start_docker, synod
+from scenarios.harness.boxes import IDLE, box, check
 
 
 def test() -> None:
@@ -37,6 +39,18 @@ def test() -> None:
     assert "Seccomp:\t2" in synod(*job, "grep Seccomp: /proc/self/status")
     output = synod(*job, "exec dd if=/dev/zero of=/dev/null bs=200M count=1", check=False)
     assert "out of memory" in output, output
+
+    # By itself, crun gives further commands none of these settings.
+    settings = {"image": "tools:1", "pull_policy": "never", "user": "postgres", "working_dir": "/etc", "environment": {"MODE": "fast"}}
+    web = box(IDLE, healthcheck=check("test -e passwd && id | grep postgres")) | settings
+    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
+    synod("deploy", "--min-healthy-time=0s")
+
+    show = "echo $(id -u) $PWD $MODE"
+    assert synod("exec", "-T", "web", "sh", "-c", show, input="") == "70 /etc fast\n"
+    assert synod("exec", "-T", "--user=root", "web", "sh", "-c", show, input="") == "0 /etc fast\n"
+    output = run("script", "-qec", f"{SYNOD} exec web sh -c '{show} $(tty)'", "/dev/null", input="")
+    assert "70 /etc fast /dev/pts" in output, output
 
 
 main(test)
