@@ -211,7 +211,7 @@ def lost_machines(shop: Shop) -> None:
 
     client = start("rollback", SYNOD, "rollback", "--with-data", "--yes")
     wait_for("the copy", lambda: "unpacking" in Path("rollback.log").read_text())
-    [member] = shop.operations("node")
+    member = dict(zip(shop.operations("state"), shop.operations("node"), strict=True))["running"]
     crash(machines[member])
     assert client.wait() == 0
     assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
