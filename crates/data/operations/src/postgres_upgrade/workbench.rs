@@ -7,6 +7,7 @@ use crate::OpResult;
 use crate::cluster::Jobs;
 use crate::sequence::new_id;
 use crate::trial::plan::{temporary_service, with_script};
+use std::cell::Cell;
 use std::time::Duration;
 use synod_jobs::model::volumes::postgres_major::Server;
 use synod_jobs::model::volumes::sequence::Directory;
@@ -131,11 +132,18 @@ impl<'a> Workbench<'a> {
     }
 
     fn start(&self, job: &Job) -> OpResult<Instance<'a>> {
+        let was_submitted = Cell::new(false);
         drive(self.jobs, "a temporary server", &|view| {
+            let record = view.jobs.get(&job.name).map(|stored| &stored.record);
+            let record = record.filter(|record| view.is_trial(&record.job));
+            if was_submitted.replace(record.is_some()) && record.is_none_or(|one| one.stopped) {
+                return Err("the cluster has removed the temporary server, because it needs the room or has lost contact with this operation: run it again".into());
+            }
+
             if !view.volumes.contains_key(&self.data) {
                 return self.site.record_volumes(view).map(Some);
             }
-            if view.jobs.get(&job.name).is_none_or(|stored| !view.is_trial(&stored.record.job)) {
+            if record.is_none() {
                 return self.site.start(view, job, now_ms()).map(Some);
             }
             if !view.offers.contains_key(&self.site.node) {

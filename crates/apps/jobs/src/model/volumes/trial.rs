@@ -98,7 +98,14 @@ impl TrialSite {
             return Err(format!("the name {} belongs to another job", job.name));
         }
         let submit = JobChange::Submit { job: job.clone().into(), anyway: true, take_over: false };
-        self.under_marks(view, view.prepare(&submit, now_ms).map_err(|e| e.to_string())?)
+        let mut write = view.prepare(&submit, now_ms).map_err(|e| e.to_string())?;
+
+        // A removal from an older view then fails. It would take the marks, and leave the job for good.
+        let fence = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0);
+        if !write.changes.contains(&fence) {
+            write.changes.push(fence);
+        }
+        self.under_marks(view, write)
     }
 }
 
