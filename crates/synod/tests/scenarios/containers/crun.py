@@ -48,7 +48,7 @@ def test() -> None:
 
     show = "echo $(id -u) $PWD $MODE"
     assert synod("exec", "-T", "web", "sh", "-c", show, input="") == "70 /etc fast\n"
-    assert synod("exec", "-T", "--user=root", "web", "sh", "-c", show, input="") == "0 /etc fast\n"
+    assert synod("exec", "-T", "-u", "root", "web", "sh", "-c", show, input="") == "0 /etc fast\n"
     output = run("script", "-qec", f"{SYNOD} exec web sh -c '{show} $(tty)'", "/dev/null", input="")
     assert "70 /etc fast /dev/pts" in output, output
 
