@@ -195,6 +195,8 @@ fn every_registry_operation_follows_roles() {
         ("HEAD", blob.as_str()),
         ("HEAD", "/v2/team/manifests/latest"),
         ("GET", "/v2/_catalog"),
+        ("GET", "/v2/_images"),
+        ("DELETE", "/v2/team/manifests/latest?synod-unused=1"),
         ("GET", "/v2/team/tags/list"),
         ("GET", blob.as_str()),
         ("POST", "/v2/team/blobs/uploads/"),
@@ -212,6 +214,8 @@ fn every_registry_operation_follows_roles() {
             let allowed = match path {
                 // This is how `docker login` checks a key pair.
                 "/v2/" => Effect::AnyUser.is_allowed(caller),
+                // It leaves out the repositories that the caller may not read.
+                "/v2/_images" => Effect::AnyUser.is_allowed(caller),
                 _ => Effect::of_method(method).is_allowed(caller),
             };
             let answer = send(&node, pair.as_deref(), method, path, &[]);

@@ -277,7 +277,7 @@ fn authors_for_team(world: &World) -> Vec<String> {
 fn put_job(world: &mut World, name: &str, application: &str) {
     let mut record = deployed().view.jobs[WEB].record.clone();
     record.job.name = name.into();
-    record.job.application = application.into();
+    record.job.isolation.as_mut().unwrap().application = application.into();
     put(world, &keys::job(name), json!(record).to_string());
 }
 
