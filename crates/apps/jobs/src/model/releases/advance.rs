@@ -506,6 +506,8 @@ impl JobSnapshot {
         let open = stored.map(|one| &one.record).filter(|r| r.rollout.in_progress && !r.stopped);
         if let Some((live, previous)) = open.and_then(|r| Some((r, r.rollout.previous.as_ref()?)))
             && is_rollback
+            // A retry has its spec already, so a sound update is somebody's restart.
+            && (action != Action::Retry || live.rollout.failed.is_some())
             && previous.job.with_size_of(&live.job) == spec.to_stored()
         {
             let revert = JobChange::Revert {
