@@ -29,7 +29,7 @@ def test() -> None:
         wait_for("a base backup", lambda: "full backup" in laptop.run("synod exec -T db pgbackrest info"), 120)
 
         began = time.time()
-        laptop.run("synod backup create")
+        wait_for("a backup", lambda: laptop.run("synod backup create"), 240)
         moment = int(time.time()) + 5
         wait_for("later rows in the archive", lambda: int(laptop.run(PROGRESS)) > (moment + 5) * 1000, 120)
         original.power_off()
