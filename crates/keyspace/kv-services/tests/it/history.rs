@@ -1,4 +1,4 @@
-//! Writes with a historian that fails, or adds more than a request may have.
+//! Writes with a historian that fails, or adds more operations than a request may have.
 
 use super::{Member, start};
 use synod_kv_coordination::txn::{put, single_key};
@@ -12,12 +12,12 @@ fn record(_: &Keyspace, writer: &Writer, writes: &[TrackedWrite]) -> Result<Vec<
         b"fails" => Err(Error::Internal("unreadable".into())),
         b"panics" => panic!("odd data"),
         _ if !writer.has_space => Ok(Vec::new()),
-        _ => Ok((0..300).map(|n| put(format!("entry/{n}"), vec![0_u8; 4_096], 0)).collect()),
+        _ => Ok((0..300).map(|n| put(format!("entry/{n}"), vec![0_u8; 1_024], 0)).collect()),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failing_historian_refuses_a_write_and_the_size_of_entries_does_not() {
+async fn failing_historian_refuses_a_write_and_the_number_of_entries_does_not() {
     let Member { cell, _dir } = start().await;
     cell.set_historian(Historian { prefixes: &[], tracks: |key, _| !key.contains(&b'/'), record });
 
