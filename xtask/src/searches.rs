@@ -11,6 +11,7 @@ const TESTS: &[&str] = &[
     "synod quick mutations::",
     "synod-backup lib tests::protected::thirty_nights",
     "synod-call-parser it captures::fuzz",
+    "synod-jobs lib model::releases::verdict::simulation::",
     "synod-jobs lib model::tests::fault_simulation::",
     "synod-jobs lib model::tests::fleet_simulation::",
     "synod-jobs lib model::tests::incremental::random_histories",

@@ -18,6 +18,8 @@ const NEW_VOLUME_MS: u64 = 86_400_000;
 /// a release's code without its migration.
 pub(crate) struct ReleaseWatch {
     at_start: ReleaseStandings,
+    /// Each application's last successful release at the start.
+    successes: BTreeMap<String, u64>,
     major_changes: BTreeSet<(String, u64)>,
     /// Whether the backup is made only because of a release.
     pub is_extra: bool,
@@ -43,8 +45,12 @@ impl ReleaseWatch {
     pub fn begin(context: &Context, target: u64, is_extra: bool) -> OpResult<ReleaseWatch> {
         let view = with_retries(|| Jobs::connect(context)?.view())?;
         let at_start = ReleaseStandings::of(&view);
+        let targets = view.targets.iter();
+        let successes = targets
+            .filter_map(|(name, stored)| Some((name.clone(), stored.record.last_success()?)));
         let mut watch = ReleaseWatch {
             at_start,
+            successes: successes.collect(),
             major_changes: view.major_changes(),
             is_extra,
             released: Vec::new(),
@@ -75,7 +81,11 @@ impl ReleaseWatch {
     /// Marks the copies that may not fit their code.
     pub fn check(&self, context: &Context, volumes: &mut [InstanceVolumes]) -> OpResult {
         let view = with_retries(|| Jobs::connect(context)?.view())?;
-        let overlapping = ReleaseStandings::of(&view).run_since(&self.at_start);
+        let mut overlapping = ReleaseStandings::of(&view).run_since(&self.at_start);
+        overlapping.retain(|application, _| {
+            let known = view.targets.get(application).zip(self.successes.get(application));
+            known.is_none_or(|(target, since)| target.record.may_have_migrated_since(*since))
+        });
 
         for copy in volumes.iter_mut().filter(|copy| copy.dump().is_some()) {
             let Some(stored) = view.jobs.get(&copy.service) else { continue };

@@ -3,6 +3,7 @@
 use super::output::Stored;
 use super::{Purpose, RemoteCommand, VolumeSaver};
 use crate::exec::CommandError;
+use std::time::{Duration, Instant};
 use synod_backup::{BackupError, Dump, InstanceVolumes, VolumeData};
 use synod_jobs::{
     AUTOMATIC_DUMP_VARIABLE, AutomaticDump, Database, DumpTarget, Job, RedisFlush, Script, VolumeId,
@@ -10,6 +11,8 @@ use synod_jobs::{
 
 /// The exit code of a script that has nothing to do.
 const EXIT_SKIPPED: u8 = 77;
+/// How long a node may take to report the end of a task.
+const END_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RankedDump = (InstanceVolumes, DumpRank);
 
@@ -62,8 +65,17 @@ impl VolumeSaver<'_> {
             return Ok(false);
         }
 
+        // A task refuses commands before its node has reported its end.
         let before = self.refresh()?;
-        Ok(self.view.has_kept_running(&before, instance))
+        let deadline = Instant::now() + END_REPORT_TIMEOUT;
+        while self.view.has_kept_running(&before, instance) {
+            if Instant::now() >= deadline {
+                return Ok(true);
+            }
+            std::thread::sleep(END_REPORT_TIMEOUT / 20);
+            self.refresh()?;
+        }
+        Ok(false)
     }
 
     /// Returns nothing if the service has no database to dump.

@@ -172,6 +172,13 @@ impl Target {
         (returns_to_it || !self.earlier.iter().any(is_later)).then_some(point)
     }
 
+    /// Returns whether data may have changed its schema since a release succeeded. A risky release lists
+    /// a point even if it copies nothing.
+    pub fn may_have_migrated_since(&self, release: u64) -> bool {
+        self.points.taken.iter().any(|point| point.before > release)
+            || self.points.returned.as_ref().is_some_and(|returned| returned.after >= release)
+    }
+
     /// Returns the point that a node must not evict.
     pub fn protected_point(&self, now_ms: u64) -> Option<&RestorePoint> {
         self.points.taken.first().filter(|point| {
