@@ -107,7 +107,8 @@ class Application:
         acknowledged = self.acknowledged()
         assert acknowledged[0] == "1" and len(set(acknowledged)) == len(acknowledged), acknowledged
         assert set(acknowledged) <= set(self.sql("SELECT id FROM rows").split())
-        assert self.sql("SELECT count(*), current_setting('work_mem') FROM unlogged") == "1000|7MB"
+        kept = self.sql("SELECT count(*), current_setting('work_mem') FROM unlogged")
+        assert kept == "1000|7MB", kept
         print(f"{self.name} has all {len(acknowledged)} acknowledged rows in PostgreSQL {major}")
 
         self.sql("CREATE TABLE later AS SELECT 1 AS id")
