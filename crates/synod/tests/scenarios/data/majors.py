@@ -211,6 +211,8 @@ def replicated() -> None:
     synod("backup", "create")
 
     refused(UPGRADE, *shop.deployment(15))
+    refused("ALTER TABLE public.unlogged SET LOGGED", *shop.deployment(15), UPGRADE)
+    shop.sql("ALTER TABLE public.unlogged SET LOGGED")
     synod(*shop.deployment(15), UPGRADE)
     shop.assert_upgraded(15)
     assert shop.sql("SELECT has_schema_privilege('writer', 'public', 'CREATE')") == "t"

@@ -246,16 +246,23 @@ impl JobSnapshot {
             service: String::new(),
             instance: orphan.instance,
             volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
-            action: DumpAction::Skip(format!(
-                "it is an orphan on {node}: {} deletes it",
-                synod_advice::volume_remove_orphan(
-                    crate::volume_label(&orphan.key()),
-                    orphan.created_ms
-                )
-            )),
+            action: DumpAction::Skip(self.describe_skipped_orphan(node, orphan)),
         }));
         targets.extend(self.host_path_targets());
         targets
+    }
+
+    fn describe_skipped_orphan(&self, node: &str, orphan: &VolumeId) -> String {
+        let label = crate::volume_label(&orphan.key());
+        let removal = synod_advice::volume_remove_orphan(label, orphan.created_ms);
+
+        match self.former_major(&orphan.name).filter(|former| former.directory.id == *orphan) {
+            Some(former) => format!(
+                "it is an orphan on {node}, and the only way back to PostgreSQL {}. Once you need none, {removal} deletes it",
+                former.major
+            ),
+            None => format!("it is an orphan on {node}: {removal} deletes it"),
+        }
     }
 
     /// Lists the machines' own directories that jobs write to, so that a backup says that it lacks them.

@@ -117,7 +117,7 @@ impl JobSnapshot {
         self.postgres_data(&job.name).filter(|(_, mount)| job.mounts(&mount.name))
     }
 
-    fn former_major(&self, volume: &str) -> Option<&FormerMajor> {
+    pub(crate) fn former_major(&self, volume: &str) -> Option<&FormerMajor> {
         let replicas = self.volumes.iter().filter(|(key, _)| key.0 == volume);
         let all = replicas.filter_map(|(_, stored)| stored.record.former_major.as_deref());
         all.max_by_key(|former| former.left_ms)

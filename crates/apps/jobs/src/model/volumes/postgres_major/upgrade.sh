@@ -33,6 +33,12 @@ SELECT format('logical slot %I would lose its position: drain it, and drop it', 
 SELECT format('subscription %I would lose its position: drop it', subname) FROM pg_subscription;
 END
     [ ! -L "$PGDATA/pg_wal" ] || echo "its WAL is outside the data directory"
+
+    # Patroni starts each server as a standby, which empties these tables.
+    [ -z "${PATRONICTL_CONFIG_FILE:-}" ] || in_each_database <<'END'
+SELECT format('unlogged table %s of database %I would lose its rows: run ALTER TABLE %1$s SET LOGGED, or truncate it', oid::regclass, current_database())
+FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0;
+END
 }
 
 export_settings() {
