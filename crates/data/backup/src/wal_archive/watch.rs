@@ -86,7 +86,8 @@ impl<'a> Inspection<'a> {
             return Ok(false);
         }
 
-        files.retain(|(ms, _)| *ms > extent.intact_ms);
+        // The flag of a file's editions has no content to authenticate.
+        files.retain(|(ms, name)| *ms > extent.intact_ms && !crate::editions::is_flag(name));
         files.sort();
         let mut downloads = 0;
         for simultaneous in files.chunk_by(|one, next| one.0 == next.0) {
