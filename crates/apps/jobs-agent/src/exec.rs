@@ -139,7 +139,7 @@ fn command_for(
 
     let mut argv = spec.container_exec.clone();
     let container = argv.pop();
-    let is_crun = argv.first().is_some_and(|runtime| runtime == "crun");
+    let is_crun = spec.uses_crun();
     let mut files = None;
     if let Some(bundle) = spec.pid_file.as_deref().and_then(Path::parent).filter(|_| is_crun) {
         argv.push(files.insert(ExecDir::create(bundle)?).process_option(bundle, &process)?);

@@ -143,6 +143,10 @@ impl LaunchSpec {
         Ok(command)
     }
 
+    pub(crate) fn uses_crun(&self) -> bool {
+        self.container_exec.first().is_some_and(|runtime| runtime == "crun")
+    }
+
     fn stop_signal(&self) -> Signal {
         self.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM)
     }
@@ -365,7 +369,12 @@ async fn run_task(
     // A task runs even if its socket cannot be created.
     let exec_listener = exec::listen(&spec.dir).ok();
     let mut command = spec.command_for(exec_args, &spec.command)?;
-    let stdin = if spec.stdin == Stdin::Null { Stdio::null() } else { Stdio::piped() };
+    let stdin = match spec.stdin {
+        // crun would make the container's user the owner of the machine's /dev/null.
+        Stdin::Null if spec.uses_crun() => Stdio::from(io::pipe()?.0),
+        Stdin::Null => Stdio::null(),
+        _ => Stdio::piped(),
+    };
     command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
     let terminal = (spec.stdin == Stdin::Terminal).then(|| exec::output_terminal(&mut command));
     let terminal = terminal.transpose()?;

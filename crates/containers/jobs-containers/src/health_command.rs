@@ -31,7 +31,9 @@ impl ContainerRuntime {
         let pid_file = dir.pid_file();
 
         let mut exec = self.exec(name, bundle, &dir, command).map_err(not_run)?;
-        exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // crun would make the container's user the owner of the machine's /dev/null.
+        let stdin = io::pipe().map_err(not_run)?.0;
+        exec.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = exec.spawn().map_err(not_run)?;
 
         let (stdout, stderr) =

@@ -22,6 +22,10 @@ def test() -> None:
     os.environ["PATH"] = f"{Path('bin').resolve()}:{os.environ['PATH']}"
     # crun does not work with both versions of cgroups, so this namespace shows only one.
     run("umount", "--lazy", "/sys/fs/cgroup/unified", check=False)
+    # A private copy keeps a failure of this test from changing the machine's device.
+    run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", "devices")
+    run("mknod", "--mode=666", "devices/null", "c", "1", "3")
+    run("mount", "--bind", "devices/null", "/dev/null")
     start_cluster(1, "--jobs")
     assert "crun version" in Path("n1.log").read_text()
     user, password = key_pair()
@@ -51,6 +55,9 @@ def test() -> None:
     assert synod("exec", "-T", "-u", "root", "web", "sh", "-c", show, input="") == "0 /etc fast\n"
     output = run("script", "-qec", f"{SYNOD} exec web sh -c '{show} $(tty)'", "/dev/null", input="")
     assert "70 /etc fast /dev/pts" in output, output
+
+    # crun gives a container's standard streams to its user.
+    assert os.stat("/dev/null").st_uid == 0
 
 
 main(test)
