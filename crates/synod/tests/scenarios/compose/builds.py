@@ -136,6 +136,12 @@ def secrets() -> None:
     assert inside("cat /length") == "6"
     changes_nothing()
 
+    run("ssh-keygen", "-q", "-t", "rsa", "-m", "PEM", "-N", "", "-f", "build.key")
+    put("private/Dockerfile", 'FROM base\nRUN --mount=type=ssh,required test -S "$SSH_AUTH_SOCK" && echo agent >/found\n')
+    write("private", web=box(IDLE, build={"context": "private", "ssh": ["default=./build.key"], "network": "none"}))
+    succeeds("deploy", TOKEN="sesame")
+    assert inside("cat /found") == "agent"
+
 
 def podman() -> None:
     put("storage.conf", f'[storage]\ndriver = "vfs"\ngraphroot = "{Path.cwd()}/podman"\nrunroot = "/run/podman-storage"\n')

@@ -77,6 +77,18 @@ def seeder() -> None:
         assert inside("web", "cat /ready") == str(version)
 
 
+def pause() -> None:
+    """Without the setting, a service that has no data would be rolled back."""
+    settings = {"update_config": {"failure_action": "pause"}}
+    ends_with(0, deploy("page", {"web": box(IDLE, deploy=settings)}))
+
+    ends_with(1, deploy("page", {"web": box("exit 1", deploy=settings)}))
+    assert "stays on the new version" in output(), output()
+
+    synod("rollback")
+    assert inside("web", "echo back") == "back"
+
+
 def replica() -> None:
     def release(version: int) -> None:
         database = box(IDLE, scale=2, healthcheck=check("test ! -e /sick", retries=1))
@@ -97,7 +109,7 @@ def test() -> None:
     push_box(f"{machine.address}:9000", key_pair())
     os.environ["SYNOD_MIN_HEALTHY_TIME"] = "2s"
 
-    cases = {"migration": migration, "seeder": seeder, "replica": replica}
+    cases = {"migration": migration, "seeder": seeder, "pause": pause, "replica": replica}
     for name in sys.argv[3:] or cases:
         print(name)
         cases[name]()
