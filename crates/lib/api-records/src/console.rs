@@ -83,6 +83,7 @@ pub const RANGE_PATH: &str = "/v3/kv/range";
 const POSTED_READS: &[&str] = &[
     RANGE_PATH,
     "/synod/v1/cell/list",
+    "/synod/v1/job/history",
     "/synod/v1/job/operations",
     "/synod/v1/lock/describe",
     "/synod/v1/session/list",
