@@ -111,7 +111,7 @@ async fn store_command(keyspace: Keyspace, job: String, mut entry: Entry) -> Res
 
         // The application may be removed meanwhile.
         let exists = Condition::Created(keys::job(&job), stored.created);
-        Ok(transaction(&[exists], &history::append(replica.reader(), vec![entry])?))
+        Ok(transaction(&[exists], &history::append(replica.reader(), entry)?))
     });
 
     let command = Command::Txn(plan.await.map_err(job_error)??);

@@ -1,8 +1,8 @@
 //! Derives the entries of a transaction from the values that it replaces.
 
 use super::settings::{self, is_size, shorten};
-use super::store::{append, close, get, scan};
-use super::tenure::{self, application_exists};
+use super::store::{close, get, insert, scan};
+use super::tenure;
 use super::{Author, Entry, Kind, Verb};
 use crate::model::releases::Target;
 use crate::model::state::change::RESTART_PREEMPTOR;
@@ -139,18 +139,20 @@ impl Commit<'_> {
         entries.retain(|entry| validate_name("application", &entry.application).is_ok());
         self.sign(&mut entries)?;
 
-        let mut changes = self.begin_tenures()?;
+        let named = entries.iter().map(|entry| entry.application.clone()).collect();
+        let mut changes = self.renew_tenures(named, &removed)?;
         for removal in entries.extract_if(.., |entry| removed.contains(&entry.application)) {
             changes.extend(close(self.read, &removal)?);
         }
-        changes.extend(append(self.read, entries)?);
+        changes.extend(insert(self.read, entries)?);
         Ok(changes)
     }
 
     /// Returns only those changes of [`Commit::record`] that separate the owners of a name.
     pub fn record_owners(&self) -> Result<Vec<Change>, JobError> {
-        let mut changes = self.begin_tenures()?;
-        for name in self.removed_applications()? {
+        let removed = self.removed_applications()?;
+        let mut changes = self.renew_tenures(BTreeSet::new(), &removed)?;
+        for name in removed {
             let mut removal = Entry::new(&name, Kind::Application, &name, Verb::Removed);
             removal.at_ms = self.now_ms;
             removal.author = self.author.clone();
@@ -177,26 +179,31 @@ impl Commit<'_> {
         self.record()
     }
 
-    /// Begins a tenure for each application that gets its first job or its first release.
-    fn begin_tenures(&self) -> Result<Vec<Change>, JobError> {
-        let mut grown = BTreeSet::<String>::new();
+    /// Renews the tenures of the `named` applications, and of those that gain or lose a possible anchor.
+    fn renew_tenures(
+        &self,
+        mut named: BTreeSet<String>,
+        removed: &BTreeSet<String>,
+    ) -> Result<Vec<Change>, JobError> {
         for (key, sides) in self.writes {
-            match (keys::parse(key), sides) {
-                (Some(Key::Target(name)), [None, Some(_)]) => {
-                    grown.insert(name);
+            match keys::parse(key) {
+                Some(Key::Target(name)) if sides.contains(&None) => {
+                    named.insert(name);
                 }
-                (Some(Key::Job(_)), [old, Some(new)]) => {
-                    let earlier = old.as_deref().and_then(application_in);
-                    grown.extend(application_in(new).filter(|name| earlier.as_ref() != Some(name)));
+                Some(Key::Job(_)) => {
+                    let owners = sides.each_ref().map(|side| application_in(side.as_ref()?));
+                    if owners[0] != owners[1] {
+                        named.extend(owners.into_iter().flatten());
+                    }
                 }
                 _ => {}
             }
         }
 
         let mut changes = Vec::new();
-        for name in &grown {
-            if validate_name("application", name).is_ok() && !application_exists(self.read, name)? {
-                changes.push(tenure::begin(self.read, name, self.now_ms)?);
+        for name in named.difference(removed) {
+            if validate_name("application", name).is_ok() {
+                changes.extend(tenure::renew(self.read, self.writes, name, self.now_ms)?);
             }
         }
         Ok(changes)

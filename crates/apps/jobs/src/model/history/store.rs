@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `entry/APPLICATION/LANE/POSITION-HASH` | an entry. Positions count down, so the newest comes first |
 //! | `removal/HASH` | the entry for the last removal of an application, by the hash of its name |
-//! | `tenure/APPLICATION/start` | where the present application's own past begins |
+//! | `tenure/APPLICATION/start` | where the present application's own past begins, and a key that lasts as long as the application |
 //!
 //! Concurrent changes may take the same position. They do not conflict, because their hashes differ.
 
@@ -15,7 +15,7 @@ use crate::{Entries, JobError, ReadRange, Visibility};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use synod_base::hash64;
 use synod_client::Change;
 use synod_kv_coordination::{ROUTES, prefix_range};
@@ -38,9 +38,16 @@ pub(super) fn scan(read: ReadRange<'_>, prefix: &str, limit: usize) -> Result<En
     read(range.key, range.end, limit)
 }
 
-pub(super) fn get(read: ReadRange<'_>, key: &str) -> Result<Option<Bytes>, JobError> {
+pub(super) fn stored_at(
+    read: ReadRange<'_>,
+    key: &str,
+) -> Result<Option<synod_client::Entry>, JobError> {
     let found = read(key.to_owned().into(), format!("{key}\0").into(), 0)?;
-    Ok(found.into_values().next().map(|stored| stored.value))
+    Ok(found.into_values().next())
+}
+
+pub(super) fn get(read: ReadRange<'_>, key: &str) -> Result<Option<Bytes>, JobError> {
+    Ok(stored_at(read, key)?.map(|stored| stored.value))
 }
 
 fn lane_prefix(application: &str, lane: &str) -> String {
@@ -63,13 +70,16 @@ fn delete(key: &[u8]) -> Change {
     Change::Delete(String::from_utf8_lossy(key).into_owned())
 }
 
-/// Returns the changes that store entries, and delete the oldest ones beyond the limits.
-pub fn append(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, JobError> {
-    let mut changes = Vec::new();
-    for application in BTreeSet::from_iter(entries.iter().map(|entry| &entry.application)) {
-        changes.extend(tenure::adopt(read, application)?);
-    }
+/// Returns the changes that record something which writes no key, such as a command.
+pub fn append(read: ReadRange<'_>, entry: Entry) -> Result<Vec<Change>, JobError> {
+    let mut changes = Vec::from_iter(tenure::renew(read, &[], &entry.application, entry.at_ms)?);
+    changes.extend(insert(read, vec![entry])?);
+    Ok(changes)
+}
 
+/// Returns the changes that store entries, and delete the oldest ones beyond the limits.
+pub(super) fn insert(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, JobError> {
+    let mut changes = Vec::new();
     let mut lanes = BTreeMap::<String, Vec<Bytes>>::new();
     for mut entry in entries {
         entry.omitted = entry.settings.len().saturating_sub(SETTINGS_MAX);

@@ -367,6 +367,76 @@ fn next_owner_inherits_nothing_from_a_removal_in_a_full_keyspace() {
     assert!(!delete_without_space(&mut deployed(), keys::target(SHOP)));
 }
 
+/// Checks that a namesake which an older version sets up with `create` sees nothing of the past.
+fn check_unrecorded_succession(mut world: World, create: fn(&mut World)) {
+    as_user(&mut world, "ann", |world| put(world, TOKEN_KEY, "1".into()));
+    assert!(authors_for_team(&world).contains(&"ann".to_owned()));
+
+    world.author = None;
+    let is_own = |key: &&bytes::Bytes| {
+        key.starts_with(keys::job(SHOP).as_bytes()) || **key == keys::target(SHOP)
+    };
+    let own_keys = world.keys.entries.keys().filter(is_own);
+    let removal = own_keys.map(|key| Change::Delete(String::from_utf8_lossy(key).into_owned()));
+    assert!(world.write(&[], removal.collect()));
+    create(&mut world);
+
+    let owned_since =
+        |world: &World| world.with_cluster(|cluster| owned_since_ms(cluster.read, SHOP)).unwrap();
+    assert!(world.with_cluster(|cluster| application_exists(cluster.read, SHOP)).unwrap());
+    assert!(authors_for_team(&world).is_empty() && history(&world).0.is_empty());
+    assert!(owned_since(&world) > world.now);
+
+    world.now += 1_000;
+    as_user(&mut world, "eve", |world| put(world, TOKEN_KEY, "2".into()));
+    assert_eq!(authors_for_team(&world), ["eve"]);
+    assert_eq!(owned_since(&world), world.now);
+}
+
+fn with_one_job() -> World {
+    let mut world = World::new();
+    as_user(&mut world, "ann", |world| put_job(world, WEB, SHOP));
+    world
+}
+
+#[test]
+fn namesake_that_an_older_version_creates_inherits_nothing() {
+    check_unrecorded_succession(with_one_job(), |world| put_job(world, WEB, SHOP));
+    check_unrecorded_succession(with_one_job(), |world| put_job(world, WORKER, SHOP));
+
+    check_unrecorded_succession(deployed(), |world| {
+        let target = deployed().keys.entries[keys::target(SHOP).as_bytes()].value.clone();
+        assert!(world.write(&[], vec![Change::Put(keys::target(SHOP), target, 0)]));
+    });
+}
+
+#[test]
+fn namesake_inherits_nothing_through_an_older_job_that_it_takes_over() {
+    let mut world = World::new();
+    put_job(&mut world, "blog-web", "blog");
+    as_user(&mut world, "ann", |world| put_job(world, WEB, SHOP));
+
+    check_unrecorded_succession(world, |world| put_job(world, "blog-web", SHOP));
+}
+
+#[test]
+fn history_outlives_the_first_job_and_the_earlier_owner_stays_hidden() {
+    let mut world = World::new();
+    as_user(&mut world, "bob", |world| put_job(world, WEB, SHOP));
+    world.author = None;
+    delete_web(&mut world);
+
+    as_user(&mut world, "ann", |world| put_job(world, WEB, SHOP));
+    let created_ms = world.now;
+    world.now += 1_000;
+    as_user(&mut world, "eve", |world| put_job(world, WORKER, SHOP));
+    as_user(&mut world, "eve", delete_web);
+
+    assert_eq!(authors_for_team(&world), ["ann", "eve"]);
+    let since_ms = world.with_cluster(|cluster| owned_since_ms(cluster.read, SHOP));
+    assert_eq!(since_ms.unwrap(), created_ms);
+}
+
 #[test]
 fn team_sees_who_has_prepared_its_first_deployment() {
     let mut world = World::new();
