@@ -28,7 +28,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-kv-runtime", 3, &["synod-kv-replica"]),
     ("synod-kv-services", 3, &["synod-kv-replica", "synod-kv-runtime"]),
     ("synod-diagnose", 1, &[]),
-    ("synod-diagnose-ranker", 1, &[]),
+    ("synod-diagnose-ranker", 1, &["synod-diagnose"]),
     ("synod-disk", 2, &[]),
     ("synod-diagnose-recorder", 2, &["synod-disk"]),
     ("synod-monitor-config", 2, &[]),

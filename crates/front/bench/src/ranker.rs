@@ -32,6 +32,7 @@ fn signal(name: &'static str, kind: Kind) -> Signal {
         owner_label: "service",
         instance_label,
         kind,
+        evidence: synod_diagnose::EvidenceKind::Measurement,
         unit,
         thresholds,
     }

@@ -1,8 +1,8 @@
 //! Ranks the services at which an incident may have begun.
 //!
 //! [`rank`] compares each series with its own history, or with sibling instances if it has none,
-//! and follows the call graph. A [`Tracker`] keeps that history for live signals and formats the
-//! verdicts.
+//! and follows the call graph. A [`Tracker`] keeps that history for live signals and turns the
+//! deviations into the facts of verdicts.
 //!
 //! **Invariants**
 //! - The ranker knows kinds of signals, never faults or metric names.
@@ -21,9 +21,8 @@ mod verdict;
 
 pub use graph::CallGraph;
 pub use ranking::{Candidate, Level, Ranking, rank};
-pub use score::{Deviation, Series};
+pub use score::{Deviation, Series, surprise};
 pub use signal::{Kind, Signal, Thresholds, Unit};
 pub use tracker::{
     HOLD_MS_MAX, Observation, PAST_ROUNDS, ROUND_MS, Report, SERIES_MAX, Ties, Tracker,
 };
-pub use verdict::{Suspect, Verdict};

@@ -62,6 +62,11 @@ pub struct Deviation {
     pub affects_clients: bool,
 }
 
+/// Returns the points of a steady value that has grown by this factor.
+pub fn surprise(factor: f64) -> f64 {
+    (factor.max(1.0).ln() / SPREAD_MIN).hypot(1.0).log2()
+}
+
 fn sort_finite(samples: &[f64]) -> Vec<f64> {
     let mut values: Vec<f64> =
         samples.iter().filter(|x| x.is_finite()).map(|x| x.max(0.0)).collect();

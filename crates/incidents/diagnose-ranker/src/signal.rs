@@ -1,5 +1,7 @@
 //! Signals, which subsystems register as data.
 
+use synod_diagnose::{Evidence, EvidenceKind};
+
 /// The quantity that a series measures.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
@@ -108,6 +110,8 @@ pub struct Signal {
     pub instance_label: Option<&'static str>,
     /// The kind of measurement.
     pub kind: Kind,
+    /// The kind of fact that its deviations are.
+    pub evidence: EvidenceKind,
     /// How its values are printed.
     pub unit: Unit,
     /// Its absolute bounds.
@@ -115,15 +119,33 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// Names one of its series, as in "the CPU use of web (instance 0)".
-    pub(crate) fn subject(&self, owner: &str, instance: Option<&str>) -> String {
+    /// Says something about one of its series, as in "the CPU use of web (instance 0) PREDICATE".
+    pub(crate) fn describe(
+        &self,
+        owner: &str,
+        instance: Option<&str>,
+        predicate: &str,
+    ) -> Evidence {
         let name = self.name;
+        let kind = if self.evidence.is_harm() { EvidenceKind::Symptom } else { self.evidence };
+        let begin = |words: String| Evidence::new(kind, owner, words);
+
         match (self.kind, instance) {
-            (_, Some(part)) if self.thresholds.is_by_part => format!("{name} of {part} at {owner}"),
-            (Kind::Demand | Kind::Detail, Some(thing)) => format!("{name} {thing} of {owner}"),
-            (Kind::Log, Some(statement)) => format!("{name} of {owner} ({statement})"),
-            (_, Some(instance)) => format!("{name} of {owner} (instance {instance})"),
-            (_, None) => format!("{name} of {owner}"),
+            (_, Some(part)) if self.thresholds.is_by_part => {
+                begin(format!("{name} of ")).with_quote(part, format!(" at {owner} {predicate}"))
+            }
+            (Kind::Demand, Some(peer)) => {
+                begin(format!("{name} {peer} of {owner} {predicate}")).naming(peer)
+            }
+            (Kind::Detail, Some(thing)) => {
+                begin(format!("{name} ")).with_quote(thing, format!(" of {owner} {predicate}"))
+            }
+            (Kind::Log, Some(statement)) => begin(format!("{name} of {owner} ("))
+                .with_quote(statement, format!(") {predicate}")),
+            (_, Some(instance)) => {
+                begin(format!("{name} of {owner} (instance {instance}) {predicate}"))
+            }
+            (_, None) => begin(format!("{name} of {owner} {predicate}")),
         }
     }
 }

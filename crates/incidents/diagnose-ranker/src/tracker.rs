@@ -5,8 +5,9 @@ use crate::growth::{Growth, PERIOD_ROUNDS, PERIODS};
 use crate::ranking::{ALARM_POINTS, Candidate, rank};
 use crate::score::Series;
 use crate::signal::{Kind, Signal, Thresholds};
-use crate::verdict::{Context, RUNNERS_UP_MAX, Verdict};
+use crate::verdict::Context;
 use std::collections::{BTreeMap, BTreeSet};
+use synod_diagnose::{Evidence, RUNNERS_UP_MAX, ServiceVerdict};
 
 /// The time between rounds, ms.
 pub const ROUND_MS: u64 = 10_000;
@@ -48,12 +49,12 @@ pub struct Observation {
 }
 
 /// The result of a round.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Report {
     /// The incidents, strongest first.
-    pub verdicts: Vec<Verdict>,
+    pub verdicts: Vec<ServiceVerdict>,
     /// The strongest deviation of each service that stands out without affecting clients.
-    pub anomalies: Vec<String>,
+    pub anomalies: Vec<Evidence>,
     /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
     /// The number of series ignored because of [`SERIES_MAX`].
@@ -85,7 +86,7 @@ pub struct Tracker {
     onsets: BTreeMap<String, u64>,
     holds: BTreeMap<String, Hold>,
     origins: BTreeSet<String>,
-    deviations: BTreeMap<String, Vec<String>>,
+    deviations: BTreeMap<String, Vec<Evidence>>,
     ties: Ties,
 }
 
@@ -98,7 +99,7 @@ impl Tracker {
 
     /// Sets the ties. Two services that have ties, but none in common, share no incident merely because
     /// their harm began together. If the ties have changed, returns the last round's verdicts anew.
-    pub fn regroup(&mut self, ties: &Ties, at_ms: u64) -> Option<Vec<Verdict>> {
+    pub fn regroup(&mut self, ties: &Ties, at_ms: u64) -> Option<Vec<ServiceVerdict>> {
         let mut ties = ties.clone();
         // A tie lasts as long as the harm, so that one incident does not fall apart into several.
         for (owner, own) in ties.iter_mut().filter(|(owner, _)| self.onsets.contains_key(*owner)) {
@@ -121,7 +122,7 @@ impl Tracker {
     }
 
     /// Returns each service's strongest deviations in the last round, whether or not clients suffer.
-    pub fn deviations(&self) -> &BTreeMap<String, Vec<String>> {
+    pub fn deviations(&self) -> &BTreeMap<String, Vec<Evidence>> {
         &self.deviations
     }
 
@@ -192,7 +193,7 @@ impl Tracker {
     }
 
     /// Describes the series that grow steadily although their service's traffic does not.
-    fn growing(&self) -> impl Iterator<Item = String> {
+    fn growing(&self) -> impl Iterator<Item = Evidence> {
         let series = self.tracks.iter().filter(|(_, track)| track.silent_rounds == 0);
         let series = series.filter_map(|((signal, owner, instance), track)| {
             let signal = &self.signals[*signal];
@@ -204,9 +205,11 @@ impl Tracker {
         series
             .filter(move |(signal, owner, ..)| signal.kind != Kind::Log && !busier.contains(owner))
             .map(move |(signal, owner, instance, (first, last))| {
-                let subject = signal.subject(owner, instance.as_deref());
+                let points = crate::surprise(last / first);
                 let [first, last] = [first, last].map(|value| signal.unit.format(value));
-                format!("{subject} has grown steadily from {first} to {last} in {minutes} minutes")
+                let growth =
+                    format!("has grown steadily from {first} to {last} in {minutes} minutes");
+                signal.describe(owner, instance.as_deref(), &growth).with_surprise(points)
             })
     }
 

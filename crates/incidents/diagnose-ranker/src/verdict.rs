@@ -1,10 +1,11 @@
-//! Formats a ranking as a human-readable verdict.
+//! Turns a ranking into a verdict with its facts.
 
 use crate::graph::CallGraph;
 use crate::ranking::Candidate;
 use crate::score::{Deviation, Series};
 use crate::signal::{Kind, Signal};
 use std::collections::BTreeMap;
+use synod_diagnose::{Evidence, EvidenceKind, RUNNERS_UP_MAX, ServiceVerdict};
 
 /// The origin is probable if its score is this many times the next one's.
 const PROBABLE_RATIO: f64 = 1.5;
@@ -20,48 +21,6 @@ const EVIDENCE_MAX: usize = 9;
 const FINGERPRINT_MAX: usize = 5;
 /// Maximum services that a verdict describes one by one.
 const SUSPECTS_MAX: usize = 50;
-/// Maximum other candidates in a verdict.
-pub(crate) const RUNNERS_UP_MAX: usize = 2;
-
-/// An incident with its likeliest origin. A ranking is never certain.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
-    /// The service at which it most likely began.
-    pub origin: String,
-    /// Whether the origin is well ahead of the other candidates.
-    pub is_probable: bool,
-    /// Whether the outermost service's requests are slow. Otherwise, they fail.
-    pub is_slow: bool,
-    /// The services whose clients are affected, outermost first.
-    pub affected: Vec<String>,
-    /// The time at which the impact was first seen; Unix time, ms.
-    pub since_ms: u64,
-    /// One sentence that names the impact and the origin.
-    pub summary: String,
-    /// The symptoms that clients see, with their baselines.
-    pub impact: String,
-    /// The observations that point to the origin.
-    pub evidence: Vec<String>,
-    /// The next candidates that deviate, each with its strongest deviation.
-    pub runners_up: Vec<String>,
-    /// The blind spots of the ranking.
-    pub blind_spots: Vec<String>,
-    /// The leading candidates' deviations by service and signal, in hundredths of a point. A fall
-    /// is negative.
-    pub fingerprint: BTreeMap<String, i32>,
-    /// The origin, the runners-up and the affected services, in rank order.
-    pub suspects: Vec<Suspect>,
-}
-
-/// The observations about one service.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Suspect {
-    pub service: String,
-    /// The symptom that its clients see, if any.
-    pub impact: Option<String>,
-    /// Its strongest deviations.
-    pub evidence: Vec<String>,
-}
 
 /// The inputs of a ranking.
 pub(crate) struct Context<'a> {
@@ -73,11 +32,10 @@ pub(crate) struct Context<'a> {
 
 impl Context<'_> {
     /// Describes a deviation, with the values that it was compared with.
-    pub fn describe(&self, deviation: &Deviation) -> String {
+    pub fn describe(&self, deviation: &Deviation) -> Evidence {
         let (series, signal) = (&self.series[deviation.series], self.signals[deviation.series]);
         let format = |value| signal.unit.format(value);
-        let (subject, current) =
-            (signal.subject(series.owner, series.instance), format(deviation.now));
+        let current = format(deviation.now);
         let baseline_note = match deviation.baseline {
             Some(usual) => format!(", usually {}", format(usual)),
             None if series.kind.is_heterogeneous() => ", usually absent".into(),
@@ -90,12 +48,18 @@ impl Context<'_> {
         };
         let siblings = deviation.siblings.filter(is_different).map(format);
         let siblings = siblings.map_or(String::new(), |s| format!("; a typical instance has {s}"));
-        format!("{subject} is {current}{baseline_note}{siblings}")
+        let predicate = format!("is {current}{baseline_note}{siblings}");
+        signal.describe(series.owner, series.instance, &predicate).with_surprise(deviation.points)
+    }
+
+    /// Describes a deviation that affects clients.
+    fn describe_harm(&self, deviation: &Deviation) -> Evidence {
+        Evidence { kind: self.signals[deviation.series].evidence, ..self.describe(deviation) }
     }
 
     /// Describes a candidate's strongest deviations. Each kind has its own quota, so that symptoms
     /// do not crowd out what explains them.
-    pub fn describe_strongest(&self, candidate: &Candidate<'_>) -> Vec<String> {
+    pub fn describe_strongest(&self, candidate: &Candidate<'_>) -> Vec<Evidence> {
         let mut shown_counts = BTreeMap::<Kind, usize>::new();
         // A new error message says more than the routine one that it displaces.
         let statements = candidate
@@ -120,7 +84,7 @@ impl Context<'_> {
 
     /// Describes the incident of `candidates`, which are in rank order. Returns `None` if no
     /// clients are affected.
-    pub fn verdict(&self, candidates: &[&Candidate<'_>], since_ms: u64) -> Option<Verdict> {
+    pub fn verdict(&self, candidates: &[&Candidate<'_>], since_ms: u64) -> Option<ServiceVerdict> {
         let (first, others) = candidates.split_first()?;
         let origin = first.owner;
         let mut affected: Vec<(&str, Deviation)> = candidates
@@ -137,56 +101,40 @@ impl Context<'_> {
             && others.first().is_none_or(|next| first.score >= PROBABLE_RATIO * next.score);
         let is_slow = self.series[worst.series].kind == Kind::Latency;
         let symptom = if is_slow { "are slow" } else { "fail" };
-        let verb = if is_probable { "probably begins" } else { "may begin" };
-        let mut evidence = self.describe_strongest(first);
-        let callers: Vec<&str> = victims().filter(|owner| above.contains(owner)).collect();
-        match &callers[..callers.len().min(SHOWN_MAX)] {
-            [] => {}
-            [one] => evidence.push(format!("{one} depends on {origin}, and is affected")),
-            all => {
-                evidence.push(format!("{} depend on {origin}, and are affected", all.join(", ")))
-            }
-        }
-        let symptoms = affected.iter().take(SHOWN_MAX).map(|(_, harm)| self.describe(harm));
-        let mut impact: Vec<String> = symptoms.collect();
-        if affected.len() > SHOWN_MAX {
-            impact.push(format!("and {} more", affected.len() - SHOWN_MAX));
-        }
+
         // If many parts are affected, none of them is a clue.
         let parts = candidates.iter().map(|one| &one.parts).filter(|parts| parts.len() < SHOWN_MAX);
-        for part in parts.flatten().take(SHOWN_MAX).map(|part| self.describe(part)) {
-            if !impact.contains(&part) {
-                impact.push(part);
-            }
+        let mut harms = Vec::from_iter(affected.iter().take(SUSPECTS_MAX).map(|(_, harm)| harm));
+        let shown = harms.len().min(SHOWN_MAX);
+        harms.splice(shown..shown, parts.flatten().take(SHOWN_MAX));
+        let harms = harms.into_iter().map(|harm| self.describe_harm(harm).since(since_ms));
+        let mut facts = Vec::from_iter(harms);
+
+        let ranked = candidates.iter().enumerate();
+        let named = ranked.filter(|(rank, one)| *rank <= RUNNERS_UP_MAX || one.impact.is_some());
+        let mut names = Vec::new();
+        for (rank, candidate) in named.take(SUSPECTS_MAX) {
+            let count = if rank == 0 { EVIDENCE_MAX } else { SHOWN_MAX };
+            facts.extend(self.describe_strongest(candidate).into_iter().take(count));
+            names.push(candidate.owner.to_owned());
         }
-        let runner_up = |candidate: &&Candidate<'_>| {
-            Some(format!("{}: {}", candidate.owner, self.describe_strongest(candidate).first()?))
-        };
-        Some(Verdict {
+
+        let callers = victims().filter(|owner| above.contains(owner)).take(SHOWN_MAX);
+        facts.extend(describe_dependents(origin, callers.map(String::from).collect()));
+        facts.extend(self.blind_spots(origin, is_unlinked));
+
+        Some(ServiceVerdict {
             origin: origin.into(),
             is_probable,
             is_slow,
             affected: affected.iter().map(|(owner, _)| (*owner).into()).collect(),
+            candidates: names,
             since_ms,
-            summary: format!("Requests to {outermost} {symptom}. The problem {verb} at {origin}"),
-            impact: impact.join("; "),
-            evidence,
-            runners_up: others.iter().take(RUNNERS_UP_MAX).filter_map(runner_up).collect(),
-            blind_spots: self.blind_spots(origin, is_unlinked),
+            headline: format!("Requests to {outermost} {symptom}"),
+            facts,
             fingerprint: self.fingerprint(candidates),
-            suspects: self.suspects(candidates),
+            ..ServiceVerdict::default()
         })
-    }
-
-    fn suspects(&self, candidates: &[&Candidate<'_>]) -> Vec<Suspect> {
-        let ranked = candidates.iter().enumerate();
-        let named = ranked.filter(|(rank, one)| *rank <= RUNNERS_UP_MAX || one.impact.is_some());
-        let describe = |(_, candidate): (usize, &&Candidate<'_>)| Suspect {
-            service: candidate.owner.into(),
-            impact: candidate.impact.map(|symptom| self.describe(&symptom)),
-            evidence: self.describe_strongest(candidate).into_iter().take(SHOWN_MAX).collect(),
-        };
-        named.take(SUSPECTS_MAX).map(describe).collect()
     }
 
     fn fingerprint(&self, candidates: &[&Candidate<'_>]) -> BTreeMap<String, i32> {
@@ -208,10 +156,9 @@ impl Context<'_> {
         fingerprint
     }
 
-    fn blind_spots(&self, origin: &str, is_unlinked: bool) -> Vec<String> {
+    fn blind_spots(&self, origin: &str, is_unlinked: bool) -> Vec<Evidence> {
         let origin_series = || self.series.iter().filter(|series| series.owner == origin);
         let gaps = [
-            (is_unlinked, "whether the affected services call each other".into()),
             (self.graph.callees(origin).is_empty(), format!("any calls that {origin} makes")),
             (
                 origin_series().all(|candidate| candidate.past.is_empty()),
@@ -226,6 +173,22 @@ impl Context<'_> {
                 format!("the logs of {origin}"),
             ),
         ];
-        gaps.into_iter().filter(|(applies, _)| *applies).map(|(_, gap)| gap).collect()
+        let gaps = gaps.into_iter().filter(|(applies, _)| *applies).map(|(_, gap)| gap);
+        let describe = |gap: String| Evidence::new(EvidenceKind::BlindSpot, origin, gap);
+
+        // This one remains if the origin moves.
+        let link = describe("whether the affected services call each other".into()).pointing_to("");
+        is_unlinked.then_some(link).into_iter().chain(gaps.map(describe)).collect()
     }
+}
+
+fn describe_dependents(origin: &str, callers: Vec<String>) -> Option<Evidence> {
+    let words = match &callers[..] {
+        [] => return None,
+        [one] => format!("{one} depends on {origin}, and is affected"),
+        all => format!("{} depend on {origin}, and are affected", all.join(", ")),
+    };
+
+    let fact = Evidence::new(EvidenceKind::Symptom, origin, words).with_surprise(SHOWN_POINTS_MIN);
+    Some(Evidence { peers: callers, ..fact })
 }

@@ -2,10 +2,10 @@
 
 use crate::conclusion::{Harm, HarmKind};
 use crate::ranking::{Reader, select};
-use crate::service_signals::{LOGGED_ERRORS, REQUESTS, SERVICE};
+use crate::service_signals::{ERROR_SIGNAL, LOGGED_ERRORS, REQUESTS, SERVICE};
 use crate::sparse;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_diagnose::{ERROR_SIGNAL, MonitorFindings};
+use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings};
 use synod_diagnose_ranker::CallGraph;
 use synod_jobs::logs::ErrorExample;
 use synod_promql::{NAME, Sample, SeriesSource};
@@ -214,16 +214,20 @@ pub(crate) fn find(
 
 /// Describes the services that log errors all the time. Those of a first release have no baseline, so
 /// nothing else would mention them.
-pub(crate) fn steady_errors(reader: &mut Reader<'_>, found: &MonitorFindings) -> Vec<String> {
+pub(crate) fn steady_errors(reader: &mut Reader<'_>, found: &MonitorFindings) -> Vec<Evidence> {
     let [minute, now] = ["1m", "20s"]
         .map(|window| format!("sum by ({SERVICE}) (increase({LOGGED_ERRORS}[{window}]))"));
     let rows = reader.query(&format!("{minute} >= {SURGE_COUNT_MIN} and {now} > 0"));
     let lines = rows.iter().filter_map(|(labels, count)| {
         let service = labels.get(SERVICE);
-        let subject = format!("{ERROR_SIGNAL} of {service} ");
+        let is_listed =
+            |fact: &Evidence| fact.kind == EvidenceKind::ErrorRate && fact.is_owned_by(service);
         let is_told = found.verdicts.iter().any(|verdict| verdict.involves(service))
-            || found.anomalies.iter().any(|line| line.starts_with(&subject));
-        (!is_told).then(|| format!("{subject}is {count:.0} a minute"))
+            || found.anomalies.iter().any(is_listed);
+
+        let words = format!("{ERROR_SIGNAL} of {service} is {count:.0} a minute");
+        (!is_told)
+            .then(|| Evidence::new(EvidenceKind::ErrorRate, service, words).with_surprise(0.0))
     });
     lines.take(STEADY_MAX).collect()
 }

@@ -4,7 +4,8 @@ use crate::peers::PeerUsage;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use synod_diagnose::{RELEASE_SIGNAL, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
+use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot};
 
 /// A change is a prime suspect if harm follows within this time, ms.
@@ -26,8 +27,10 @@ pub struct JobFacts {
     pub(crate) is_service: bool,
     pub(crate) is_stopped: bool,
     pub(crate) is_running: bool,
-    /// Whether it is one run of a schedule.
-    pub(crate) is_scheduled: bool,
+    /// For one run of a schedule, the time between two runs, ms.
+    pub(crate) period_ms: Option<u64>,
+    /// The number of instances of a service that `synod scale` can give more.
+    pub(crate) scalable_count: Option<u32>,
     /// For a schedule, how many of its latest runs have failed in a row.
     pub(crate) failures: usize,
     /// Whether it is a batch job with a task that is retried again and again.
@@ -47,6 +50,29 @@ pub struct JobFacts {
 }
 
 pub(crate) type Jobs = BTreeMap<String, JobFacts>;
+
+impl JobFacts {
+    /// Returns whether the calm time before an incident had such runs too, and this one is not overdue.
+    fn is_routine(&self, now_ms: u64) -> bool {
+        let age_ms = now_ms.saturating_sub(self.began_ms.unwrap_or(now_ms));
+        self.period_ms.is_some_and(|period_ms| {
+            period_ms < PAST_ROUNDS as u64 * ROUND_MS && (!self.is_running || age_ms <= period_ms)
+        })
+    }
+}
+
+/// Returns the advice to restart a service, or an empty string if Synod does not run it.
+pub(crate) fn restart_advice(jobs: &Jobs, service: &str) -> String {
+    let Some(job) = jobs.get(service) else { return String::new() };
+    let command = synod_advice::restart(synod_advice::service(&job.application, service));
+    format!("{command} replaces its instances")
+}
+
+/// Describes a release with the names of the settings that it has changed.
+pub(crate) fn describe_release(name: &str, job: &JobFacts, when: &str) -> Evidence {
+    let fact = Evidence::new(EvidenceKind::Release, name, format!("the release of {name} ("));
+    Evidence { since_ms: job.began_ms, ..fact.with_quote(&job.changes, format!(") began {when}")) }
+}
 
 /// Returns the facts about all jobs, by name.
 pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> {
@@ -78,7 +104,13 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
             is_service: job.is_service,
             is_stopped: record.stopped,
             is_running: started.contains_key(name),
-            is_scheduled: schedule.is_some_and(|stored| stored.record.job.schedule.is_some()),
+            period_ms: schedule.and_then(|stored| {
+                let schedule = stored.record.job.schedule.as_ref()?;
+                let next_ms = schedule.next_after(record.submitted_ms)?;
+                Some(schedule.next_after(next_ms)? - next_ms)
+            }),
+            scalable_count: (job.is_service && job.volumes.is_empty() && job.scaling.is_none())
+                .then_some(job.count),
             began_ms,
             failures: if job.schedule.is_some() && !record.stopped {
                 view.failed_runs_in_a_row(name)
@@ -163,10 +195,6 @@ impl Onset {
         Some(now_ms.saturating_sub(began_ms)).filter(|age_ms| *age_ms < REPAIR_MS)
     }
 
-    fn describe_release(self, name: &str, job: &JobFacts) -> String {
-        format!("{RELEASE_SIGNAL} of {name} ({}) began {}", job.changes, self.describe(job))
-    }
-
     fn describe(self, job: &JobFacts) -> String {
         match self.noticed_ms.saturating_sub(job.began_ms.unwrap_or(0)) / 1_000 {
             0 => "together with the incident".into(),
@@ -176,7 +204,58 @@ impl Onset {
     }
 }
 
-/// Puts the release of the origin or else of a victim, and the batch jobs that may have harmed it, before a verdict's evidence.
+/// Describes the latest change of the origin, with the action that undoes it.
+fn origin_change(
+    origin: &str,
+    job: &JobFacts,
+    onset: Onset,
+    (window_ms, now_ms): (u64, u64),
+) -> Option<Evidence> {
+    let target = synod_advice::service(&job.application, origin);
+    let advice =
+        |remedy: String| Evidence::new(EvidenceKind::Outage, origin, "").with_remedy(remedy);
+
+    if job.is_stopped {
+        return Some(advice(format!("{} starts it again", synod_advice::start(target))));
+    }
+    if !onset.follows(job, window_ms) {
+        let age_s = onset.repair_age_ms(job, now_ms)? / 1_000;
+        return Some(advice(format!(
+            "wait a minute: {origin} was released {age_s} s ago, which may have ended the problem"
+        )));
+    }
+
+    let release = describe_release(origin, job, &onset.describe(job));
+    // A return is to what had run well, and undoing it would bring back the version that it has replaced.
+    if job.is_return {
+        return Some(Evidence { kind: EvidenceKind::Change, ..release });
+    }
+    let remedy =
+        format!("{} undoes the release{}", synod_advice::rollback(target), job.migration_warning);
+    Some(release.with_label("a release").with_remedy(remedy))
+}
+
+/// Describes a batch job that has `held` connections to the origin.
+fn describe_job(name: &str, job: &JobFacts, origin: &str, held: u64, onset: Onset) -> Evidence {
+    let (kind, state) = match held {
+        _ if !job.is_running => (EvidenceKind::Context, "has ended".into()),
+        0 => (EvidenceKind::Change, "is still running".into()),
+        1 => (EvidenceKind::Behaviour, format!("holds a connection to {origin}")),
+        _ => (EvidenceKind::Behaviour, format!("holds {held} connections to {origin}")),
+    };
+    let words = format!("the job {name} began {}, and {state}", onset.describe(job));
+    let fact =
+        Evidence { since_ms: job.began_ms, ..Evidence::new(kind, name, words).pointing_to(origin) };
+
+    match job.is_running {
+        true => fact
+            .with_label(format!("the job {name}"))
+            .with_remedy(format!("{} ends that job", synod_advice::job_stop(name))),
+        false => fact,
+    }
+}
+
+/// Adds the release of the origin or else of a victim, and the batch jobs that may have harmed it.
 pub(crate) fn explain(
     verdict: &mut ServiceVerdict,
     jobs: &Jobs,
@@ -185,73 +264,36 @@ pub(crate) fn explain(
     (release_window_ms, now_ms): (u64, u64),
 ) {
     let origin = &verdict.origin;
-    let (mut lines, mut undo) = (Vec::new(), Vec::new());
-    let target = |job: &JobFacts| synod_advice::service(&job.application, origin);
-    match jobs.get(origin).filter(|job| job.is_service) {
-        Some(job) if job.is_stopped => {
-            undo.push(format!("{} starts it again", synod_advice::start(target(job))))
-        }
-        Some(job) if onset.follows(job, release_window_ms) => {
-            lines.push(onset.describe_release(origin, job));
-            // Undoing a rollback would bring back the version that it has replaced.
-            let rollback = || {
-                format!(
-                    "{} undoes the release{}",
-                    synod_advice::rollback(target(job)),
-                    job.migration_warning
-                )
-            };
-            undo.extend((!job.is_return).then(rollback));
-        }
-        Some(job) => undo.extend(onset.repair_age_ms(job, now_ms).map(|age_ms| {
-            format!(
-                "wait a minute: {origin} was released {} s ago, which may have ended the problem",
-                age_ms / 1_000
-            )
-        })),
-        None => {}
-    }
     let owner = [origin].into_iter().chain(&verdict.affected).find_map(|name| jobs.get(name));
-    let application = owner.map(|job| &job.application);
-    if undo.is_empty() && lines.is_empty() {
-        let callers = verdict.affected.iter().filter_map(|name| jobs.get_key_value(name));
-        let mut own = callers.filter(|(_, job)| Some(&job.application) == application);
-        if let Some((name, job)) =
-            own.rfind(|(_, job)| job.is_service && onset.follows(job, PROMPT_MS))
-        {
-            lines.push(onset.describe_release(name, job));
-        }
-    }
-    let batch =
-        jobs.iter().filter(|(_, job)| !job.is_service && Some(&job.application) == application);
+    let is_sibling = |job: &JobFacts| Some(&job.application) == owner.map(|job| &job.application);
+
+    let service = jobs.get(origin).filter(|job| job.is_service);
+    let own =
+        service.and_then(|job| origin_change(origin, job, onset, (release_window_ms, now_ms)));
+    let change = own.or_else(|| {
+        let mut callers = verdict.affected.iter().filter_map(|name| jobs.get_key_value(name));
+        let (name, job) = callers
+            .rfind(|(_, job)| job.is_service && is_sibling(job) && onset.follows(job, PROMPT_MS))?;
+        Some(describe_release(name, job, &onset.describe(job)))
+    });
+
     let mut suspects = Vec::new();
-    for (name, job) in
-        batch.filter(|(_, job)| job.began_ms.is_some_and(|ms| ms <= onset.noticed_ms))
-    {
+    for (name, job) in jobs.iter().filter(|(_, job)| !job.is_service && is_sibling(job)) {
+        if job.began_ms.is_none_or(|ms| ms > onset.noticed_ms) || job.is_routine(now_ms) {
+            continue;
+        }
+
         let held = connections.iter().find(|row| row.caller == *name && row.peer == *origin);
-        let held = held.map_or(0.0, |row| row.open.round());
+        let held = held.map_or(0, |row| row.open.round() as u64);
         // The jobs without an application have nothing to do with each other.
         let is_prompt = onset.follows(job, PROMPT_MS) && job.application != DEFAULT_APPLICATION;
-        if job.is_running && held > 0.0 || is_prompt {
-            suspects.push((name, job, held));
+        if job.is_running && held > 0 || is_prompt {
+            suspects.push(describe_job(name, job, origin, held, onset));
         }
     }
-    suspects.sort_by_key(|(_, job, held)| (!job.is_running, -*held as i64, job.began_ms));
-    for (name, job, held) in suspects.into_iter().take(JOBS_MAX) {
-        let state = match held as u64 {
-            _ if !job.is_running => "has ended".into(),
-            0 => "is still running".into(),
-            1 => format!("holds a connection to {origin}"),
-            _ => format!("holds {held} connections to {origin}"),
-        };
-        lines.push(format!("the job {name} began {}, and {state}", onset.describe(job)));
-        undo.extend(
-            job.is_running.then(|| format!("{} ends that job", synod_advice::job_stop(name))),
-        );
-    }
-    verdict.evidence.splice(..0, lines);
-    undo.extend(Some(verdict.undo.clone()).filter(|advice| !advice.is_empty()));
-    verdict.undo = undo.join(", or ");
+    Evidence::rank(&mut suspects, None, verdict.since_ms);
+
+    verdict.add(change.into_iter().chain(suspects.into_iter().take(JOBS_MAX)));
 }
 
 #[cfg(test)]
@@ -280,10 +322,37 @@ mod tests {
             let mut verdict = ServiceVerdict { origin: "web".into(), ..ServiceVerdict::default() };
             let onset = Onset { noticed_ms: 100_000, began_ms: 100_000 };
             explain(&mut verdict, &[("web".into(), web)].into(), &[], onset, (PROMPT_MS, now_ms));
+            verdict.write();
             verdict.undo
         };
         assert!(advice(208_000).starts_with("wait a minute: web was released 8 s ago"));
         assert_eq!(advice(300_000), "");
+    }
+
+    #[test]
+    fn job_that_runs_every_minute_is_left_out_unless_it_is_overdue() {
+        let is_named = |period_s: u64, is_running, now_ms| {
+            let run = JobFacts {
+                application: "shop".into(),
+                period_ms: Some(period_s * 1_000),
+                began_ms: Some(980_000),
+                is_running,
+                ..JobFacts::default()
+            };
+            let db =
+                JobFacts { application: "shop".into(), is_service: true, ..JobFacts::default() };
+            let jobs = [("db".to_owned(), db), ("tick.1".to_owned(), run)].into();
+
+            let mut verdict = ServiceVerdict { origin: "db".into(), ..ServiceVerdict::default() };
+            let onset = Onset { noticed_ms: 1_000_000, began_ms: 1_000_000 };
+            explain(&mut verdict, &jobs, &[], onset, (PROMPT_MS, now_ms));
+            !verdict.facts.is_empty()
+        };
+
+        assert!(!is_named(60, false, 1_100_000));
+        assert!(!is_named(60, true, 1_010_000));
+        assert!(is_named(60, true, 1_100_000), "it has never taken that long");
+        assert!(is_named(86_400, false, 1_010_000), "a nightly job is rare");
     }
 
     #[test]
@@ -307,9 +376,14 @@ mod tests {
         let held =
             [PeerUsage { caller: "leak".into(), peer: "db".into(), open: 97.0, waiting: 0.0 }];
         let explained = |window_ms| {
-            let mut verdict = ServiceVerdict { origin: "db".into(), ..ServiceVerdict::default() };
+            let mut verdict = ServiceVerdict {
+                origin: "db".into(),
+                since_ms: 1_000_000,
+                ..ServiceVerdict::default()
+            };
             let onset = Onset { noticed_ms: 1_000_000, began_ms: 985_000 };
             explain(&mut verdict, &jobs, &held, onset, (window_ms, 1_030_000));
+            verdict.write();
             verdict
         };
         let expected = [

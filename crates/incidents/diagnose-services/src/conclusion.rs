@@ -2,13 +2,14 @@
 //! release, and then finds each verdict's origin and cause.
 
 use crate::causes::{self, GRADUAL_MS, Onset, PROMPT_MS};
+use crate::inspection::Inspector;
 use crate::peers::PeerUsage;
 use crate::placement::Facts;
 use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use crate::{errors, noise, statements};
 use std::collections::BTreeSet;
-use synod_diagnose::{MonitorFindings, ServiceVerdict, Suspect};
+use synod_diagnose::{Aspect, Evidence, EvidenceKind, MonitorFindings, ServiceVerdict};
 use synod_jobs::DEFAULT_APPLICATION;
 use synod_jobs::logs::ErrorExample;
 
@@ -63,31 +64,37 @@ impl Harm {
         };
         let has_no_callers = facts.graph.callers(service).is_empty()
             && !matches!(self.kind, HarmKind::Failures | HarmKind::LostPages | HarmKind::Slowness);
-        let blind_spot = has_no_callers.then(|| "how much work is delayed or lost".to_owned());
+        let blind_spot = has_no_callers.then(|| {
+            Evidence::new(EvidenceKind::BlindSpot, service, "how much work is delayed or lost")
+        });
+        let deviations = facts.deviations_of(service).iter().cloned();
         ServiceVerdict {
             origin: service.clone(),
             since_ms: self.since_ms,
             is_slow: self.kind == HarmKind::Slowness,
             is_inquiry: self.kind == HarmKind::Inquiry,
-            summary: format!("{headline}. The problem may begin at {service}"),
-            evidence: facts.deviations.get(service).cloned().unwrap_or_default(),
-            blind_spots: blind_spot.into_iter().collect(),
-            fingerprint: [(headline, 100)].into(),
+            facts: deviations.chain(blind_spot).collect(),
+            fingerprint: [(headline.clone(), 100)].into(),
+            headline,
             ..ServiceVerdict::default()
         }
     }
 
     fn add_to(&self, verdict: &mut ServiceVerdict) {
-        let Harm { service, description, .. } = self;
-        let separator = if verdict.impact.is_empty() { "" } else { "; " };
-        verdict.impact += &format!("{separator}{description}");
+        let Harm { kind, service, since_ms, description } = self;
+        let harm = Evidence::new(EvidenceKind::OtherHarm, service, description).since(*since_ms);
+        verdict.facts.push(match kind {
+            HarmKind::Kills => {
+                let remedy = format!("raise the memory limit of {service}, and deploy it again");
+                Evidence { kind: EvidenceKind::MemoryKills, ..harm.with_remedy(remedy) }
+            }
+            _ => harm,
+        });
+
+        verdict.add_candidate(service);
         verdict.also_harmed.remove(service);
         if !verdict.affected.contains(service) {
             verdict.affected.push(service.clone());
-        }
-        if verdict.suspects.iter().all(|suspect| suspect.service != *service) {
-            let (service, impact) = (service.clone(), Some(description.clone()));
-            verdict.suspects.push(Suspect { service, impact, evidence: Vec::new() });
         }
     }
 }
@@ -169,6 +176,7 @@ pub(crate) fn conclude(
     found: &mut MonitorFindings,
     mut harms: Vec<Harm>,
     facts: &Facts<'_>,
+    inspector: &Inspector,
     (examples, connections): (&[ErrorExample], &[PeerUsage]),
     reader: &mut Reader<'_>,
 ) -> BTreeSet<String> {
@@ -176,9 +184,11 @@ pub(crate) fn conclude(
     let mut implicated = BTreeSet::new();
     found.verdicts.retain(|verdict| {
         let release = interrupting_release(verdict, facts, || is_ongoing(verdict, reader));
-        let note =
-            release.map(|name| format!("while {name} was being released, {}", verdict.impact));
-        found.anomalies.extend(note);
+        let harm = verdict.facts.iter().find(|fact| fact.kind.is_harm());
+        found.anomalies.extend(release.zip(harm).map(|(name, harm)| {
+            let words = format!("while {name} was being released, {}", harm.words);
+            Evidence { kind: EvidenceKind::Context, words, ..harm.clone().naming(name) }
+        }));
         release.is_none()
     });
     let ranked = found.verdicts.len();
@@ -197,29 +207,35 @@ pub(crate) fn conclude(
         };
         let involved = || [&verdict.origin].into_iter().chain(&verdict.affected);
         let below = involved().flat_map(|name| facts.graph.downstream(name)).map(String::from);
-        verdict.related =
-            below.chain(verdict.suspects.iter().map(|one| one.service.clone())).collect();
+        verdict.related = below.chain(verdict.candidates.iter().cloned()).collect();
         // A host outside the cluster has no application.
         let application =
             involved().find_map(|name| facts.jobs.get(name)).map(|job| &job.application);
         let siblings = facts.jobs.iter().filter(|(_, job)| Some(&job.application) == application);
         let siblings: BTreeSet<String> = siblings.map(|(name, _)| name.clone()).collect();
-        let is_telling = |one: &&ErrorExample| {
-            verdict.impact.contains("4xx") || !noise::is_refusal(&one.message)
-        };
+        let is_refusing = verdict.has_fact(EvidenceKind::Refusals)
+            || found.criteria.iter().any(|(criterion, _)| {
+                criterion.aspect == Aspect::Refusals && verdict.harms(&criterion.service)
+            });
+        let is_telling = |error: &&ErrorExample| is_refusing || !noise::is_refusal(&error.message);
         let examples: Vec<ErrorExample> = examples.iter().filter(is_telling).cloned().collect();
         match errors::quote(source, &examples, verdict, &siblings, now_ms) {
-            Ok(errors) => verdict.errors = errors,
+            Ok(quotes) => {
+                let errors: Vec<Evidence>;
+                (verdict.errors, errors) = quotes.into_iter().unzip();
+                verdict.add(errors);
+            }
             Err(e) => found.problem = Some(format!("cannot read the logged errors: {e}")),
         }
         let clues = crate::wire::Clues::read(reader, verdict, facts);
-        facts.place(verdict, onset, clues.accused(facts));
+        let frozen = inspector.frozen(verdict, facts);
+        facts.place(verdict, onset, clues.accused(facts), frozen);
         let has_clue = clues.accuse(&verdict.origin);
         clues.add_to(verdict, facts, connections);
         let mut own = verdict.errors.iter().filter(|error| error.service == verdict.origin);
         if own.all(|error| errors::repeats_status(&error.message)) {
             match errors::new_lines(source, verdict, now_ms) {
-                Ok(lines) => verdict.evidence.extend(lines),
+                Ok(lines) => verdict.add(lines),
                 Err(e) => found.problem = Some(format!("cannot read the logged lines: {e}")),
             }
         }
@@ -239,12 +255,11 @@ pub(crate) fn conclude(
             verdict.related.extend(siblings.into_iter().take(APPLICATION_JOBS_MAX));
         }
     }
-    let is_told = |line: &String| {
-        let verdicts = found.verdicts.iter().filter(|one| !one.is_inquiry);
-        let mut lines = verdicts.flat_map(|one| one.evidence.iter().chain(&one.runners_up));
-        lines.any(|told| told.ends_with(line))
+    let is_told = |anomaly: &Evidence| {
+        let mut verdicts = found.verdicts.iter().filter(|verdict| !verdict.is_inquiry);
+        verdicts.any(|verdict| verdict.facts.contains(anomaly))
     };
-    found.anomalies.retain(|line| !is_told(line));
+    found.anomalies.retain(|anomaly| !is_told(anomaly));
     implicated
 }
 
@@ -322,6 +337,7 @@ mod tests {
         ];
         let mut verdicts = Vec::new();
         at(500, |facts| add_harms(&mut verdicts, &mut harms, facts));
+        verdicts.iter_mut().for_each(ServiceVerdict::write);
         let found: Vec<_> = verdicts.iter().map(|one| (&*one.origin, &*one.impact)).collect();
         assert_eq!(found, [("web", "web; worker"), ("blog", "blog")]);
         assert!(verdicts[0].summary.starts_with("Processes of web keep running out of memory."));

@@ -4,20 +4,19 @@
 //! **Invariant**: each of these may be an effect or a coincidence, so none changes a verdict's origin or
 //! its certainty.
 
-use crate::evidence::{self, Evidence, Weight};
+use crate::causes::{Jobs, restart_advice};
 use crate::interior::{LEAD_MS, format_age};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
-use synod_diagnose::{FILE_SIGNAL, PAGE_SIGNAL, PROCESS_SIGNAL, ProbeAnswer, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, ONSET_ERROR_MS, ProbeAnswer, ServiceVerdict};
 use synod_diagnose_ranker::Unit;
 use synod_jobs::digest::{ConditionDigest, FileChange, FileEvent, FileLock, ReachedLimit};
 
-/// The start of an incident is an estimate, which may precede its cause by this much.
-const SLACK_MS: u64 = 20_000;
 /// Maximum changes of one service, and how much further from the incident than the nearest they may be.
 const CHANGES_MAX: usize = 3;
 const SPREAD_MS: u64 = 60_000;
 const BLIND_SPOTS_MAX: usize = 3;
+const FILE: &str = "a file in a volume";
 
 /// The latest digests of the nodes and the balancers.
 #[derive(Default)]
@@ -26,12 +25,14 @@ pub(crate) struct Conditions {
     pub answers: Vec<ProbeAnswer>,
 }
 
-fn describe_limit(service: &str, limit: &ReachedLimit) -> Evidence {
+fn describe_limit(service: &str, limit: &ReachedLimit, jobs: &Jobs) -> Evidence {
     let bytes = |count: &u64| Unit::Bytes.format(*count as f64);
     let rest = match limit {
         ReachedLimit::OpenFiles { program, used, limit } => {
             let rest = format!("is at its limit of {limit} open files, with {used} in use");
-            return Evidence::quoting(Weight::Cause, PROCESS_SIGNAL, service, program, &rest);
+            return Evidence::quoting(EvidenceKind::Obstacle, "a process", service, program, &rest)
+                .with_label("too many open files")
+                .with_remedy(restart_advice(jobs, service));
         }
         ReachedLimit::Processes { used, limit } => {
             format!("is at its limit of {limit} processes and threads, with {used} in use")
@@ -52,10 +53,25 @@ fn describe_limit(service: &str, limit: &ReachedLimit) -> Evidence {
             format!("has its volume {volume} on a read-only file system")
         }
     };
-    // Healthy programs reach these two as well.
-    let is_soft = matches!(limit, ReachedLimit::Memory { .. } | ReachedLimit::Cpu { .. });
-    let weight = if is_soft { Weight::Context } else { Weight::Cause };
-    Evidence::new(weight, service, format!("an instance of {service} {rest}"))
+    let fact =
+        Evidence::new(EvidenceKind::Obstacle, service, format!("an instance of {service} {rest}"));
+
+    match limit {
+        // Healthy programs reach these two as well.
+        ReachedLimit::Memory { .. } | ReachedLimit::Cpu { .. } => {
+            Evidence { kind: EvidenceKind::Context, ..fact }
+        }
+        ReachedLimit::OpenFiles { .. } | ReachedLimit::Processes { .. } => {
+            fact.with_label("too many processes").with_remedy(restart_advice(jobs, service))
+        }
+        ReachedLimit::Space { .. } | ReachedLimit::Inodes { .. } => {
+            let command = synod_advice::volume_move("VOLUME", "NODE");
+            let remedy =
+                format!("enlarge the disk, or take the volume to another machine with {command}");
+            fact.with_label("a full disk").with_remedy(remedy)
+        }
+        ReachedLimit::ReadOnly { .. } => fact.with_label("a read-only disk"),
+    }
 }
 
 fn describe_change(service: &str, change: &FileChange, when: &str) -> Evidence {
@@ -72,23 +88,27 @@ fn describe_change(service: &str, change: &FileChange, when: &str) -> Evidence {
         0 => format!("was {verb} {when}"),
         count => format!("was {verb} {when}, with at least {count} more"),
     };
-    Evidence::quoting(Weight::Change, FILE_SIGNAL, service, &change.path, &rest)
+    Evidence::quoting(EvidenceKind::Change, FILE, service, &change.path, &rest)
+        .since(change.at_ms)
+        .with_label("a changed file")
 }
 
 fn describe_lock(service: &str, lock: &FileLock, now_ms: u64) -> Evidence {
     let FileLock { path, program, pid, is_exclusive, since_ms } = lock;
-    let (weight, kind) =
-        if *is_exclusive { (Weight::Cause, "write") } else { (Weight::Context, "read") };
+    let (kind, mode, label) = match is_exclusive {
+        true => (EvidenceKind::Obstacle, "write", "a locked file"),
+        false => (EvidenceKind::Context, "read", ""),
+    };
     let age = format_age(now_ms.saturating_sub(*since_ms));
     let rest = format!(
-        "is locked from outside the service: {program}, with the process ID {pid}, has held a {kind} lock for {age}"
+        "is locked from outside the service: {program}, with the process ID {pid}, has held a {mode} lock for {age}"
     );
-    Evidence::quoting(weight, FILE_SIGNAL, service, path, &rest)
+    Evidence::quoting(kind, FILE, service, path, &rest).with_label(label)
 }
 
 impl Conditions {
     /// Describes a service around the start of its incident.
-    fn describe(&self, service: &str, start_ms: u64, now_ms: u64) -> Vec<Evidence> {
+    fn describe(&self, service: &str, jobs: &Jobs, start_ms: u64, now_ms: u64) -> Vec<Evidence> {
         let own = || self.digests.iter().filter(|one| one.job == service);
         let from_ms = start_ms.saturating_sub(LEAD_MS);
         let lock = own().flat_map(|one| &one.locks).find(|lock| lock.since_ms >= from_ms);
@@ -97,11 +117,11 @@ impl Conditions {
         for limit in own().flat_map(|one| &one.limits) {
             if !kinds.contains(&discriminant(limit)) {
                 kinds.push(discriminant(limit));
-                found.push(describe_limit(service, limit));
+                found.push(describe_limit(service, limit, jobs));
             }
         }
         let mut changes = Vec::from_iter(own().flat_map(|one| &one.changes));
-        changes.retain(|one| (from_ms..=start_ms + SLACK_MS).contains(&one.at_ms));
+        changes.retain(|one| (from_ms..=start_ms + ONSET_ERROR_MS).contains(&one.at_ms));
         changes.sort_by_key(|one| one.at_ms.abs_diff(start_ms));
         let reach_ms = changes.first().map_or(0, |one| one.at_ms.abs_diff(start_ms)) + SPREAD_MS;
         let mut paths = BTreeSet::new();
@@ -116,12 +136,12 @@ impl Conditions {
         }
         let answer = self.answer(service).filter(|one| one.is_failure || one.since_ms >= from_ms);
         found.extend(answer.map(|ProbeAnswer { path, answer, .. }| {
-            Evidence::quoting(Weight::Context, PAGE_SIGNAL, service, &format!("GET {path}"), answer)
+            Evidence::quoting(EvidenceKind::Page, "a page", service, &format!("GET {path}"), answer)
         }));
         let blind_spots = BTreeSet::from_iter(own().flat_map(|one| &one.blind_spots));
         for spot in blind_spots.into_iter().take(BLIND_SPOTS_MAX) {
             let line = format!("not visible in {service}: {spot}");
-            found.push(Evidence::new(Weight::Context, service, line));
+            found.push(Evidence::new(EvidenceKind::Note, service, line));
         }
         found
     }
@@ -132,20 +152,19 @@ impl Conditions {
     }
 
     /// Adds the conditions of a verdict's services, and of the origin's `dependencies`.
-    pub fn attach(&self, verdict: &mut ServiceVerdict, dependencies: &[&str], now_ms: u64) {
+    pub fn attach(
+        &self,
+        verdict: &mut ServiceVerdict,
+        dependencies: &[&str],
+        jobs: &Jobs,
+        now_ms: u64,
+    ) {
         let involved = verdict.affected.iter().chain([&verdict.origin]).map(String::as_str);
         let mut found = Vec::new();
         for service in BTreeSet::from_iter(involved.chain(dependencies.iter().copied())) {
-            found.extend(self.describe(service, verdict.since_ms, now_ms));
+            found.extend(self.describe(service, jobs, verdict.since_ms, now_ms));
         }
-        for one in &mut found {
-            // The verdict has a better explanation, which must stay its first line.
-            let is_aside = one.service != verdict.origin || !verdict.undo.is_empty();
-            if one.weight == Weight::Change && is_aside {
-                one.weight = Weight::Context;
-            }
-        }
-        evidence::attach(verdict, found);
+        verdict.add(found);
     }
 }
 
@@ -173,7 +192,8 @@ mod tests {
         let conditions = Conditions { digests, answers: Vec::new() };
         let mut verdict =
             ServiceVerdict { origin: "web".into(), since_ms: 900_000, ..Default::default() };
-        conditions.attach(&mut verdict, &[], 960_000);
+        conditions.attach(&mut verdict, &[], &Jobs::new(), 960_000);
+        verdict.write();
         let expected = [
             "a file in a volume of web (/a) was emptied 5 s before the incident",
             "an instance of web is throttled at its CPU limit of 0.50 cores",

@@ -1,12 +1,9 @@
 //! Compares a service's clients, user agents, pages and statements with their own past.
 
-use crate::evidence::{Evidence, Weight};
 use crate::lost_pages::{LASTING_ROUNDS, LostPages};
 use std::collections::{BTreeMap, VecDeque};
-use synod_diagnose::{
-    AGENT_SIGNAL, CLIENT_SIGNAL, Facet, PAGE_SIGNAL, STATEMENT_SIGNAL, TRAFFIC_WINDOW_MS, Tally,
-};
-use synod_diagnose_ranker::{HOLD_MS_MAX, ROUND_MS, Unit};
+use synod_diagnose::{Evidence, EvidenceKind, Facet, TRAFFIC_WINDOW_MS, Tally};
+use synod_diagnose_ranker::{HOLD_MS_MAX, ROUND_MS, Unit, surprise};
 
 /// A round becomes part of the past after this many more, so that the start of a fault does not.
 const DELAY_ROUNDS: usize = 6;
@@ -88,12 +85,12 @@ pub(crate) fn count_large_pages(groups: &mut Groups) {
     groups.entry((Facet::All, String::new())).and_modify(|all| all.slow += added);
 }
 
-fn signal(facet: Facet) -> &'static str {
+fn noun(facet: Facet) -> &'static str {
     match facet {
-        Facet::Client => CLIENT_SIGNAL,
-        Facet::Agent => AGENT_SIGNAL,
-        Facet::Statement => STATEMENT_SIGNAL,
-        Facet::Page | Facet::All => PAGE_SIGNAL,
+        Facet::Client => "a client",
+        Facet::Agent => "a user agent",
+        Facet::Statement => "a statement",
+        Facet::Page | Facet::All => "a page",
     }
 }
 
@@ -203,7 +200,10 @@ impl Demand {
                     all.requests,
                     Unit::Share.format(now.ms / all.ms.max(1.0))
                 );
-                found.push(Evidence::quoting(Weight::Cause, signal(key.0), service, &key.1, &rest));
+                let fact =
+                    Evidence::quoting(EvidenceKind::Behaviour, noun(key.0), service, &key.1, &rest);
+                let fact = fact.with_surprise(surprise(now.requests / usual));
+                found.push(fact.with_label("a surge of requests"));
             }
         }
         if is_flood && found.is_empty() {
@@ -211,7 +211,7 @@ impl Demand {
                 "{service} got {} requests in {WINDOW_S} s, usually {usual_all:.0}, and no client, user agent or page stands out",
                 all.requests
             );
-            found.push(Evidence::new(Weight::Context, service, line));
+            found.push(Evidence::new(EvidenceKind::Context, service, line));
         }
         found
     }
@@ -234,7 +234,9 @@ impl Demand {
                 }
                 None => return None,
             };
-            Some(Evidence::quoting(Weight::Context, signal(facet), service, &key.1, &rest))
+            let kind =
+                if facet == Facet::Page { EvidenceKind::Page } else { EvidenceKind::Context };
+            Some(Evidence::quoting(kind, noun(facet), service, &key.1, &rest))
         });
         described.take(DESCRIBED_MAX).collect()
     }
@@ -304,7 +306,7 @@ mod tests {
     fn only_additional_demand_is_a_surge() {
         let found = after_a_quiet_night(&[("/", 10.0, 20.0), ("/login", 90.0, 20.0)]).surges("web");
         let expected = "a page of web (/login) accounts for 90 of the 100 requests in 45 s, usually 0 of 10, and for 90 % of their time";
-        assert_eq!((found.len(), &*found[0].line), (1, expected));
+        assert_eq!((found.len(), &*found[0].to_string()), (1, expected));
         let count = |rows: &[(&str, f64, f64)]| after_a_quiet_night(rows).surges("web").len();
         assert_eq!(count(&[("/", 10.0, 20.0), ("/export", 4.0, 9_000.0)]), 1);
         assert_eq!(count(&[("/", 4.0, 9_000.0), ("/new", 6.0, 9_000.0)]), 0, "all are victims");
@@ -314,7 +316,7 @@ mod tests {
     fn slower_page_is_a_regression_and_only_a_slow_site_is_harm() {
         let demand = after_a_quiet_night(&[("/", 10.0, 200.0)]);
         let found = demand.regressions("web", Facet::Page, false);
-        assert_eq!(found[0].line, "a page of web (/) takes 200 ms, usually 20 ms");
+        assert_eq!(found[0].to_string(), "a page of web (/) takes 200 ms, usually 20 ms");
         assert_eq!(demand.sparse_slowness("web"), None);
         assert!(after_a_quiet_night(&[("/", 4.0, 9_000.0)]).sparse_slowness("web").is_some());
         let outlier = after_a_quiet_night(&[("/", 1.0, 9_000.0)]);
@@ -346,7 +348,7 @@ mod tests {
                 demand.observe(from("proxy", 10.0), None);
             }
             demand.observe(from(client, 400.0), None);
-            demand.surges("web").iter().any(|one| one.line.starts_with(CLIENT_SIGNAL))
+            demand.surges("web").iter().any(|fact| fact.words.starts_with("a client"))
         };
         assert_eq!(["proxy", "bot"].map(is_named), [false, true]);
     }

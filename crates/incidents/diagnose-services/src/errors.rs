@@ -3,7 +3,8 @@
 use crate::service_signals::{LOG_LINES, LOGGED_ERRORS, SERVICE};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_diagnose::{NEW_LINE_SIGNAL, QuotedError, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, QuotedError, ServiceVerdict};
+use synod_diagnose_ranker::surprise;
 use synod_jobs::logs::ErrorExample;
 use synod_promql::{Matcher, NAME, Sample, SeriesSource};
 
@@ -52,6 +53,8 @@ struct Occurrences {
     /// In the `USUAL_MS` before the incident.
     usual: f64,
     is_known: bool,
+    /// The first one since shortly before the incident, and the last one.
+    first_ms: Option<i64>,
     last_ms: i64,
 }
 
@@ -70,6 +73,9 @@ impl Occurrences {
             }
             if sample.timestamp_ms >= onset_ms {
                 self.during += increase;
+                if increase > 0.0 && self.first_ms.is_none_or(|ms| sample.timestamp_ms < ms) {
+                    self.first_ms = Some(sample.timestamp_ms);
+                }
             } else if sample.value > 0.0 {
                 self.is_known = true;
                 if sample.timestamp_ms >= onset_ms - USUAL_MS {
@@ -79,23 +85,27 @@ impl Occurrences {
         }
     }
 
-    fn has_surged(&self, during_ms: i64) -> bool {
-        let expected = self.usual * during_ms as f64 / USUAL_MS as f64;
-        self.during > SURGE_FACTOR * expected
+    /// Returns how many times more frequent it is than usual.
+    fn growth(&self, during_ms: i64) -> f64 {
+        self.during / (self.usual * during_ms as f64 / USUAL_MS as f64)
+    }
+
+    fn rate(&self, fact: Evidence, during_ms: i64) -> Evidence {
+        let since_ms = self.first_ms.map(|ms| ms as u64);
+        Evidence { since_ms, ..fact }.with_surprise(surprise(self.growth(during_ms)))
     }
 }
 
-/// Returns the errors to quote, those of the likeliest origin first. Of `bystanders`, which no known
-/// call links to the incident, only new errors count.
+/// Returns the errors to quote, each also as a fact, those of the likeliest origin first. Of `bystanders`,
+/// which no known call links to the incident, only new errors count.
 pub(crate) fn quote(
     source: &dyn SeriesSource,
     examples: &[ErrorExample],
     verdict: &ServiceVerdict,
     bystanders: &BTreeSet<String>,
     now_ms: i64,
-) -> Result<Vec<QuotedError>, String> {
+) -> Result<Vec<(QuotedError, Evidence)>, String> {
     let onset_ms = (verdict.since_ms as i64 - LEAD_MS).max(now_ms - HISTORY_MS);
-    let ranked = || verdict.suspects.iter().map(|suspect| &suspect.service);
     let is_linked = |service: &String| verdict.related.contains(service);
     let services: BTreeSet<&String> = examples.iter().map(|example| &example.service).collect();
     let mut quotes = Vec::new();
@@ -116,7 +126,7 @@ pub(crate) fn quote(
         }
         let continues = |group: &Occurrences| group.last_ms >= verdict.since_ms as i64 - STOPPED_MS;
         groups.retain(|_, group| {
-            group.has_surged(now_ms - onset_ms)
+            group.growth(now_ms - onset_ms) > SURGE_FACTOR
                 && (!group.is_known || continues(group) && is_linked(service))
         });
         let quote = |(id, group): (&String, &Occurrences)| {
@@ -135,10 +145,20 @@ pub(crate) fn quote(
         // One exception that is raised in several places says nothing new the second time.
         let mut messages = BTreeSet::new();
         own.retain(|quote| messages.insert(quote.message.clone()));
-        quotes.extend(own.into_iter().take(SERVICE_QUOTES_MAX));
+
+        for quote in own.into_iter().take(SERVICE_QUOTES_MAX) {
+            let mut fact = groups[&quote.id].rate(quote.evidence(), now_ms - onset_ms);
+            // The harm says as much, and an error that has stopped explains no harm that goes on.
+            if repeats_status(&quote.message) {
+                fact = fact.with_surprise(0.0).with_label("");
+            } else if !continues(&groups[&quote.id]) {
+                fact.surprise /= 2.0;
+            }
+            quotes.push((quote, fact));
+        }
     }
-    quotes.sort_by_key(|quote| {
-        let rank = ranked().position(|service| *service == quote.service);
+    quotes.sort_by_key(|(quote, _)| {
+        let rank = verdict.candidates.iter().position(|service| *service == quote.service);
         (rank.unwrap_or(usize::MAX), !verdict.related.contains(&quote.service))
     });
     quotes.truncate(QUOTES_MAX);
@@ -151,7 +171,7 @@ pub(crate) fn new_lines(
     source: &dyn SeriesSource,
     verdict: &ServiceVerdict,
     now_ms: i64,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<Evidence>, String> {
     let (origin, onset_ms) = (&verdict.origin, verdict.since_ms as i64 - LEAD_MS);
     let matchers = [Matcher::new(NAME, "=", LOG_LINES)?, Matcher::new(SERVICE, "=", origin)?];
     let mut templates = BTreeMap::<String, Occurrences>::new();
@@ -163,7 +183,7 @@ pub(crate) fn new_lines(
     }
     // Every line of a service that has just started is new.
     let has_past = templates.values().any(|lines| lines.is_known);
-    let is_quoted = |template: &String| verdict.evidence.iter().any(|l| l.contains(&**template));
+    let is_quoted = |template: &String| verdict.facts.iter().any(|fact| fact.quote == *template);
     let new = templates.iter().filter(|(template, lines)| {
         has_past && !lines.is_known && !template.starts_with('(') && !is_quoted(template)
     });
@@ -172,9 +192,12 @@ pub(crate) fn new_lines(
     let mut rows: Vec<_> =
         rows.filter(|(is_warning, count, _)| *is_warning || *count >= NEW_LINES_MIN).collect();
     rows.sort_by_key(|row| Reverse(*row));
-    let describe = |(_, count, text): (bool, u64, &String)| {
+    let describe = |(is_warning, count, text): (bool, u64, &String)| {
         let times = if count == 1 { "once".into() } else { format!("{count} times") };
-        format!("{NEW_LINE_SIGNAL} of {origin} ({text}) has appeared {times}")
+        let kind = if is_warning { EvidenceKind::Change } else { EvidenceKind::Context };
+        let fact = Evidence::new(kind, origin, format!("a new log line of {origin} ("));
+        templates[text]
+            .rate(fact.with_quote(text, format!(") has appeared {times}")), now_ms - onset_ms)
     };
     Ok(rows.into_iter().take(SERVICE_QUOTES_MAX).map(describe).collect())
 }
@@ -182,7 +205,6 @@ pub(crate) fn new_lines(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_diagnose::Suspect;
     use synod_promql::{Labels, Series, all_match};
 
     const SINCE_MS: i64 = 10_000_000;
@@ -224,10 +246,9 @@ mod tests {
             message: id.into(),
             ..ErrorExample::default()
         };
-        let suspect = |name: &str| Suspect { service: name.into(), ..Suspect::default() };
         let verdict = ServiceVerdict {
             since_ms: SINCE_MS as u64,
-            suspects: ["db", "web"].map(suspect).into(),
+            candidates: ["db", "web"].map(String::from).into(),
             related: ["db", "web"].map(String::from).into(),
             ..ServiceVerdict::default()
         };
@@ -239,7 +260,7 @@ mod tests {
             "web: surged (309 times)",
             "cache: new (90 times, new)",
         ];
-        assert_eq!(Vec::from_iter(quotes.iter().map(ToString::to_string)), expected);
+        assert_eq!(Vec::from_iter(quotes.iter().map(|(_, fact)| fact.to_string())), expected);
     }
 
     #[test]
@@ -264,7 +285,11 @@ mod tests {
         let (since_ms, related) = (SINCE_MS as u64, ["web".to_owned()].into());
         let verdict = ServiceVerdict { since_ms, related, ..ServiceVerdict::default() };
         let quotes = quote(&groups, &examples, &verdict, &BTreeSet::new(), NOW_MS).unwrap();
-        assert_eq!(Vec::from_iter(quotes.iter().map(|one| &*one.message)), [cause, status]);
+        assert_eq!(
+            Vec::from_iter(quotes.iter().map(|(error, _)| &*error.message)),
+            [cause, status]
+        );
+        assert!(quotes[0].1.weight(since_ms) > quotes[1].1.weight(since_ms));
         assert!(is_warning("* W slow query") && !is_warning("* I Welcome"));
     }
 }

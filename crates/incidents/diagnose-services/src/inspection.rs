@@ -2,10 +2,9 @@
 //! notice for a service that has none.
 
 use crate::activity::{Activity, Measure};
-use crate::causes::{GRADUAL_MS, Jobs};
+use crate::causes::{GRADUAL_MS, Jobs, describe_release};
 use crate::conclusion::{Harm, HarmKind};
 use crate::demand::{Demand, Groups, Hold, count_large_pages};
-use crate::evidence::{self, Evidence, Weight};
 use crate::interior::{Interior, LEAD_MS, format_age};
 use crate::placement::{Facts, has_own_error};
 use crate::ranking::Reader;
@@ -14,8 +13,8 @@ use crate::statements::{STATEMENT_CALLS, STATEMENT_SECONDS};
 use crate::time_split::TimeSplit;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{
-    Facet, LOGGED_ERROR_SIGNAL, MonitorFindings, PAGE_SIGNAL, RELEASE_SIGNAL, ServiceVerdict,
-    TRAFFIC_WINDOW_MS, Tally, TrafficDigest,
+    Evidence, EvidenceKind, Facet, MonitorFindings, ServiceVerdict, TRAFFIC_WINDOW_MS, Tally,
+    TrafficDigest,
 };
 use synod_diagnose_ranker::CallGraph;
 use synod_jobs::DEFAULT_APPLICATION;
@@ -69,7 +68,13 @@ fn recurring_errors(reader: &mut Reader<'_>, examples: &[ErrorExample]) -> Vec<E
         let error = examples.iter().find(|one| one.service == service && one.id == id)?;
         let rest = format!("has recurred on {count} occasions in 15 min");
         (!crate::noise::is_refusal(&error.message)).then(|| {
-            Evidence::quoting(Weight::Context, LOGGED_ERROR_SIGNAL, service, &error.message, &rest)
+            Evidence::quoting(
+                EvidenceKind::Context,
+                "a logged error",
+                service,
+                &error.message,
+                &rest,
+            )
         })
     });
     found.collect()
@@ -149,7 +154,7 @@ impl Inspector {
             found.extend(self.interior.stopped(service, u64::MAX));
             found.extend(self.interior.queue(service));
             let consumers = self.interior.consumers(service, activity).into_iter();
-            found.extend(consumers.filter(|one| one.weight == Weight::Cause));
+            found.extend(consumers.filter(|fact| fact.kind.is_cause()));
         }
         for (service, demand) in &self.demand {
             let worse = [Facet::Statement, Facet::Page]
@@ -178,9 +183,9 @@ impl Inspector {
             harms.iter().map(|harm| (harm.service.clone(), harm.since_ms)).collect();
         found.extend(recurring_errors(reader, examples));
         let known = std::mem::take(&mut self.notices);
-        for one in found {
-            let since_ms = known.get(&one.service).map_or(now_ms, |(since_ms, _)| *since_ms);
-            self.notices.entry(one.service.clone()).or_insert((since_ms, Vec::new())).1.push(one);
+        for fact in found {
+            let since_ms = known.get(&fact.subject).map_or(now_ms, |(since_ms, _)| *since_ms);
+            self.notices.entry(fact.subject.clone()).or_insert((since_ms, Vec::new())).1.push(fact);
         }
         self.join(examples, activity);
         harms
@@ -204,7 +209,7 @@ impl Inspector {
                     "answered the request {id} with {status}, and {} logged the error {} for that request",
                     error.service, error.id
                 );
-                Some(Evidence::quoting(Weight::Context, PAGE_SIGNAL, service, page, &rest))
+                Some(Evidence::quoting(EvidenceKind::Page, "a page", service, page, &rest))
             });
             self.joined.extend(kept.or(new).map(|evidence| (key, evidence)));
         }
@@ -242,41 +247,71 @@ impl Inspector {
                 facts.jobs.get(service).is_none_or(|job| job.is_service && !job.is_stopped);
             let is_told = |verdict: &ServiceVerdict| {
                 verdict.involves(service)
-                    || notices.iter().all(|one| verdict.evidence.contains(&one.line))
+                    || notices.iter().all(|notice| {
+                        verdict.facts.iter().any(|fact| fact.to_string() == notice.to_string())
+                    })
             };
             if !is_live || found.verdicts.iter().filter(|one| !one.is_inquiry).any(is_told) {
                 continue;
             }
             if self.demand.get(service).is_some_and(|one| !one.lost.describe(service).is_empty()) {
                 found.lost_pages.insert(service.clone());
-            } else if found.notices.len() >= LISTED_MAX {
+            } else if found.anomalies.len() >= LISTED_MAX {
                 continue;
             }
             let mut change = self.change_before(service, *since_ms, facts.jobs);
-            for Evidence { line, .. } in notices.iter().take(NOTICES_MAX) {
-                let ending = change.take().map_or(String::new(), |change| format!("; {change}"));
-                found.notices.push((service.clone(), format!("{line}{ending}")));
+            for notice in notices.iter().take(NOTICES_MAX).cloned() {
+                found.anomalies.push(match change.take() {
+                    Some(change) => notice.followed_by(change),
+                    None => notice,
+                });
             }
         }
     }
 
     /// Describes the last release, job or command of a service's application before `at_ms`.
-    fn change_before(&self, service: &str, at_ms: u64, jobs: &Jobs) -> Option<String> {
+    fn change_before(&self, service: &str, at_ms: u64, jobs: &Jobs) -> Option<Evidence> {
         let (window, mut changes) = (at_ms.saturating_sub(GRADUAL_MS)..=at_ms, Vec::new());
         for (name, job) in jobs.iter().filter(|(name, _)| are_siblings(jobs, service, name)) {
-            let command = self.interior.command(name, ("that", at_ms), GRADUAL_MS);
-            changes.extend(command.map(|(ms, evidence)| (ms, evidence.line)));
+            changes.extend(self.interior.command(name, ("that", at_ms), GRADUAL_MS));
+
             // A frequent schedule precedes everything.
-            if let Some(ms) = job.began_ms.filter(|ms| window.contains(ms) && !job.is_scheduled) {
-                let subject = match job.is_service {
-                    true => format!("{RELEASE_SIGNAL} of {name} ({})", job.changes),
-                    false => format!("the job {name}"),
-                };
-                changes
-                    .push((ms, format!("{subject} began {} before that", format_age(at_ms - ms))));
+            if let Some(ms) =
+                job.began_ms.filter(|ms| window.contains(ms) && job.period_ms.is_none())
+            {
+                let when = format!("{} before that", format_age(at_ms - ms));
+                changes.push(match job.is_service {
+                    true => describe_release(name, job, &when),
+                    false => Evidence::new(
+                        EvidenceKind::Change,
+                        name,
+                        format!("the job {name} began {when}"),
+                    )
+                    .since(ms),
+                });
             }
         }
-        changes.into_iter().max().map(|(_, line)| line)
+        changes.into_iter().max_by_key(|change| change.since_ms)
+    }
+
+    /// Describes a process of a service that a signal has stopped since shortly before an incident.
+    fn frozen_in(
+        &self,
+        service: &str,
+        verdict: &ServiceVerdict,
+        facts: &Facts<'_>,
+    ) -> Option<Evidence> {
+        let age_ms_max = facts.now_ms.saturating_sub(verdict.since_ms) + LEAD_MS;
+        let fact = self.interior.stopped(service, age_ms_max)?;
+        Some(fact.with_remedy(facts.restart_advice(service)))
+    }
+
+    /// Finds such a process in the ranker's origin, or else in a service that the harmed ones need.
+    pub fn frozen(&self, verdict: &ServiceVerdict, facts: &Facts<'_>) -> Option<Evidence> {
+        let involved = [&verdict.origin].into_iter().chain(&verdict.affected);
+        let below = involved.flat_map(|name| facts.graph.downstream(name));
+        let mut names = [verdict.origin.as_str()].into_iter().chain(below);
+        names.find_map(|name| self.frozen_in(name, verdict, facts))
     }
 
     fn complete(
@@ -285,20 +320,11 @@ impl Inspector {
         facts: &Facts<'_>,
         implicated: &BTreeSet<String>,
     ) {
-        let stop_ms_max = facts.now_ms.saturating_sub(verdict.since_ms) + LEAD_MS;
-        let is_stopped = |name: &str| self.interior.stopped(name, stop_ms_max).is_some();
-        let below = facts.graph.downstream(&verdict.origin);
-        if !is_stopped(&verdict.origin)
-            && let Some(name) = below.into_iter().find(|name| is_stopped(name))
-        {
-            facts.move_origin(verdict, name.into());
-            verdict.undo.clear();
-        }
         let mut found = Vec::new();
         let key = |service: &str, id: &str| (service.to_owned(), id.to_owned());
         let joined = verdict.errors.iter().find_map(|error| {
             let request = self.joined.get(&key(&error.service, &error.id))?;
-            are_siblings(facts.jobs, &request.service, &error.service).then(|| request.clone())
+            are_siblings(facts.jobs, &request.subject, &error.service).then(|| request.clone())
         });
         found.extend(joined);
         let involved = BTreeSet::from_iter(verdict.affected.iter().chain([&verdict.origin]));
@@ -309,7 +335,7 @@ impl Inspector {
             |name: &&String| involved.iter().any(|one| are_siblings(facts.jobs, one, name));
         let near = verdict.related.iter().filter(is_near).chain(involved.iter().copied());
         for name in BTreeSet::from_iter(near) {
-            found.extend(self.interior.stopped(name, stop_ms_max));
+            found.extend(self.frozen_in(name, verdict, facts));
             let demand = self.demand.get(name).filter(|_| involved.contains(name));
             found.extend(demand.into_iter().flat_map(|one| one.surges(name)));
             found.extend(self.interior.consumers(name, facts.activity));
@@ -321,18 +347,21 @@ impl Inspector {
             );
             if let Some(job) = facts.jobs.get(name).filter(|job| job.failures >= FAILURES_MIN) {
                 let line = format!("the last {} runs of the job {name} have failed", job.failures);
-                found.push(Evidence::new(Weight::Context, name, line));
+                found.push(Evidence::new(EvidenceKind::Context, name, line));
             }
             if facts.jobs.get(name).is_some_and(|job| job.is_retried) {
                 let line = format!("a task of the job {name} fails and is retried again and again");
-                found.push(Evidence::new(Weight::Context, name, line));
+                found.push(Evidence::new(EvidenceKind::Context, name, line));
             }
         }
         doubt(verdict, &found, facts, implicated);
         let mut used = Vec::from_iter(facts.graph.downstream(&verdict.origin));
         used.retain(|name| are_siblings(facts.jobs, name, &verdict.origin));
-        self.conditions.attach(verdict, &used, facts.now_ms);
-        evidence::attach(verdict, found);
+        self.conditions.attach(verdict, &used, facts.jobs, facts.now_ms);
+        verdict.add(found);
+
+        let has_queue = self.interior.queue(&verdict.origin).is_some();
+        verdict.add(crate::capacity::examine(verdict, facts, has_queue));
     }
 }
 
@@ -344,28 +373,29 @@ fn doubt(
     implicated: &BTreeSet<String>,
 ) {
     let origin = verdict.origin.clone();
-    let is_cause = |one: &Evidence| one.weight == Weight::Cause && one.service == origin;
+    let is_cause = |fact: &Evidence| fact.kind.is_cause() && fact.subject == origin;
     if implicated.contains(&origin) || found.iter().any(is_cause) {
         return;
     }
-    let leads = found.iter().filter(|one| one.weight != Weight::Context);
-    let suspected = BTreeSet::from_iter(leads.map(|one| one.service.as_str()));
+    let leads =
+        found.iter().filter(|fact| fact.kind.is_cause() || fact.kind == EvidenceKind::Change);
+    let suspected = BTreeSet::from_iter(leads.map(|fact| fact.subject.as_str()));
     let points_away = !suspected.is_empty() && !suspected.contains(origin.as_str());
     let has_evidence = has_own_error(verdict)
         || TimeSplit::of(&origin, facts.activity, facts.graph).is_some_and(|time| time.is_busy);
     // With advice, it names a change or a second candidate already.
-    let needs_rival = verdict.is_slow && points_away && !has_evidence && verdict.undo.is_empty();
+    let has_advice = verdict.facts.iter().any(|fact| !fact.remedy.is_empty());
+    let needs_rival = verdict.is_slow && points_away && !has_evidence && !has_advice;
     match facts.graph.callees(&origin).into_iter().find(|peer| suspected.contains(*peer)) {
-        Some(peer) if needs_rival => facts.add_rival(verdict, peer.into()),
-        _ if verdict.is_probable && (points_away || !has_evidence) => verdict.suggest(&origin),
-        _ => {}
+        Some(peer) if needs_rival => facts.add_rival(verdict, peer),
+        _ => verdict.is_probable &= has_evidence && !points_away,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causes::JobFacts;
+    use crate::causes::{JobFacts, Onset};
     use synod_diagnose::QuotedError;
     use synod_jobs::digest::{CommandRun, ProgramUsage, TaskDigest};
     use synod_promql::{Matcher, Series, SeriesSource};
@@ -399,7 +429,14 @@ mod tests {
             now_ms: 930_000,
         };
         let mut found = MonitorFindings { verdicts, ..MonitorFindings::default() };
+        for verdict in &mut found.verdicts {
+            if let Some(frozen) = inspector.frozen(verdict, &facts) {
+                let onset = Onset { noticed_ms: verdict.since_ms, began_ms: verdict.since_ms };
+                facts.place(verdict, onset, None, Some(frozen));
+            }
+        }
         inspector.report(&mut found, &facts, &BTreeSet::new());
+        found.write();
         found
     }
 
@@ -459,7 +496,7 @@ mod tests {
         let slower = |usual: Tally| Tally { ms: 1_800.0, ..usual };
         let found = after_change(100, slower);
         let expected = "a page of web (GET /cart) takes 200 ms, usually 20 ms; the job mail began 20 s before that";
-        assert_eq!((found.notices[0].1.as_str(), found.lost_pages.len()), (expected, 0));
+        assert_eq!((&*found.anomalies[0].to_string(), found.lost_pages.len()), (expected, 0));
         assert!(after_change(400, slower).is_empty());
         let blank = after_change(9, |usual| Tally { blank: 9.0, bytes: 0.0, ..usual });
         assert!(blank.lost_pages.contains("web"), "{blank:?}");

@@ -2,9 +2,8 @@
 
 use crate::activity::{Activity, Measure};
 use crate::causes::PROMPT_MS;
-use crate::evidence::{Evidence, Weight};
-use synod_diagnose::{COMMAND_SIGNAL, PROCESS_SIGNAL};
-use synod_diagnose_ranker::Unit;
+use synod_diagnose::{Evidence, EvidenceKind};
+use synod_diagnose_ranker::{Unit, surprise};
 use synod_jobs::digest::{CommandRun, ProgramUsage, TaskDigest};
 
 /// The copy of a volume pauses its program for less than this.
@@ -51,7 +50,9 @@ impl Interior {
         let program =
             self.programs(service).into_iter().find(|one| ages.contains(&one.stopped_ms))?;
         let rest = format!("was stopped by a signal {} ago", format_age(program.stopped_ms));
-        Some(Evidence::quoting(Weight::Cause, PROCESS_SIGNAL, service, &program.name, &rest))
+        let fact =
+            Evidence::quoting(EvidenceKind::Outage, "a process", service, &program.name, &rest);
+        Some(fact.with_label("a stopped process"))
     }
 
     /// Names the programs behind an unusual use of the CPU or of memory.
@@ -66,14 +67,15 @@ impl Interior {
                 count => format!(" together with {} more of that name", count - 1),
             };
             let rest = format!("uses {amount}{others}, and all of {service} usually {usual}");
-            Evidence::quoting(Weight::Cause, PROCESS_SIGNAL, service, &program.name, &rest)
+            Evidence::quoting(EvidenceKind::Behaviour, "a process", service, &program.name, &rest)
         };
         let (programs, mut found) = (self.programs(service), Vec::new());
         if let Some((usual, now)) = risen(Measure::Cores, CORES_RISE_MIN)
             && let Some(top) = programs.iter().copied().max_by(|a, b| a.cores.total_cmp(&b.cores))
             && top.cores >= CORES_SHARE_MIN * (now - usual)
         {
-            found.push(describe(top, format!("{:.2} cores", top.cores), format!("{usual:.2}")));
+            let fact = describe(top, format!("{:.2} cores", top.cores), format!("{usual:.2}"));
+            found.push(fact.with_surprise(surprise(now / usual)).with_label("a busy process"));
         }
         let has_risen = risen(Measure::Memory, BYTES_RISE_MIN).is_some();
         let limit = activity.latest(service, Measure::MemoryLimit);
@@ -85,11 +87,14 @@ impl Interior {
             let amount = format!("{} of resident memory", Unit::Bytes.format(bytes));
             // The rise may be in the page cache, or in other programs.
             if has_risen && bytes > usual {
-                found.push(describe(top, amount, Unit::Bytes.format(usual)));
+                let fact = describe(top, amount, Unit::Bytes.format(usual));
+                found.push(
+                    fact.with_surprise(surprise(now / usual)).with_label("a growing process"),
+                );
             } else if limit > 0.0 && now >= FULL_SHARE * limit {
                 let rest = format!("uses {amount}, and {service} is close to its memory limit");
-                let weight = Weight::Context;
-                found.push(Evidence::quoting(weight, PROCESS_SIGNAL, service, &top.name, &rest));
+                let kind = EvidenceKind::Context;
+                found.push(Evidence::quoting(kind, "a process", service, &top.name, &rest));
             }
         }
         found
@@ -101,27 +106,31 @@ impl Interior {
         let length: u64 = tasks.map(|task| u64::from(task.backlog)).sum();
         (length > 1).then(|| {
             let line = format!("{length} connections wait in the accept queue of {service}, so none of its workers is free");
-            Evidence::new(Weight::Context, service, line)
+            Evidence::new(EvidenceKind::Context, service, line)
         })
     }
 
     /// Describes the last command before an incident of a site that usually gets `rate` requests a second.
     pub fn command_before_harm(&self, service: &str, since_ms: u64, rate: f64) -> Option<Evidence> {
         let within = |window_ms| self.command(service, ("the incident", since_ms), window_ms);
-        let (_, evidence) = within(LEAD_MS)?;
+        let evidence = within(LEAD_MS)?;
         let healthy_ms = (HEALTHY_REQUESTS * 1e3 / rate).min(LEAD_MS as f64) as u64;
         let is_recent = within(PROMPT_MS + healthy_ms).is_some();
-        Some(if is_recent { evidence } else { Evidence { weight: Weight::Context, ..evidence } })
+
+        Some(match evidence.kind {
+            EvidenceKind::Change if is_recent => evidence.with_label("a command before it"),
+            _ => Evidence { kind: EvidenceKind::Context, ..evidence },
+        })
     }
 
-    /// Returns the start and the description of the last command that ran in a service within `window_ms`
+    /// Describes the last command that ran in a service within `window_ms`
     /// before `event`. One that began later is somebody's investigation.
     pub fn command(
         &self,
         service: &str,
         (event, at_ms): (&str, u64),
         window_ms: u64,
-    ) -> Option<(u64, Evidence)> {
+    ) -> Option<Evidence> {
         let is_near = |run: &&CommandRun| {
             run.job == service
                 && run.began_ms <= at_ms
@@ -138,13 +147,14 @@ impl Interior {
         let age = format_age(at_ms - run.began_ms);
         let rest = format!("was started{user} {age} before {event}{state}");
         // A forgotten shell precedes everything, and so does a regular backup.
-        let weight = if at_ms - run.began_ms <= window_ms && !run.is_own {
-            Weight::Change
+        let kind = if at_ms - run.began_ms <= window_ms && !run.is_own {
+            EvidenceKind::Change
         } else {
-            Weight::Context
+            EvidenceKind::Context
         };
-        let evidence = Evidence::quoting(weight, COMMAND_SIGNAL, service, &run.program, &rest);
-        Some((run.began_ms, evidence))
+        let fact =
+            Evidence::quoting(kind, "a command in an instance", service, &run.program, &rest);
+        Some(fact.since(run.began_ms))
     }
 }
 
@@ -154,15 +164,15 @@ mod tests {
 
     #[test]
     fn command_that_healthy_traffic_has_followed_does_not_lead() {
-        let weight = |ended_ms, rate| {
+        let kind = |ended_ms, rate| {
             let (job, program) = ("web".into(), "sh".into());
             let commands =
                 vec![CommandRun { job, program, user: None, is_own: false, began_ms: 0, ended_ms }];
             let interior = Interior { commands, ..Interior::default() };
-            interior.command_before_harm("web", 120_000, rate).unwrap().weight
+            interior.command_before_harm("web", 120_000, rate).unwrap().kind
         };
-        assert_eq!(weight(Some(1_000), 1.0), Weight::Context);
-        assert_eq!([weight(Some(1_000), 0.0), weight(None, 1.0)], [Weight::Change; 2]);
+        assert_eq!(kind(Some(1_000), 1.0), EvidenceKind::Context);
+        assert_eq!([kind(Some(1_000), 0.0), kind(None, 1.0)], [EvidenceKind::Change; 2]);
     }
 
     #[test]
@@ -177,12 +187,12 @@ mod tests {
         };
         let found = |commands| {
             let interior = Interior { commands, ..Interior::default() };
-            let (began_ms, evidence) = interior.command("db", ("the error", 9), 100).unwrap();
-            (began_ms, evidence.weight)
+            let evidence = interior.command("db", ("the error", 9), 100).unwrap();
+            (evidence.since_ms.unwrap(), evidence.kind)
         };
 
-        assert_eq!(found(vec![run(true, 2)]), (2, Weight::Context));
-        assert_eq!(found(vec![run(false, 1), run(true, 2)]), (1, Weight::Change));
+        assert_eq!(found(vec![run(true, 2)]), (2, EvidenceKind::Context));
+        assert_eq!(found(vec![run(false, 1), run(true, 2)]), (1, EvidenceKind::Change));
     }
 
     #[test]

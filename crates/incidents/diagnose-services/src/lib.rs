@@ -1,17 +1,20 @@
 //! The diagnosis of services: reads their signals from the monitor, has `synod-diagnose-ranker`
 //! rank them, and reports their usage.
 //!
+//! Each source of evidence has a file, and returns `synod_diagnose::Evidence`. `placement.rs` chooses the
+//! origin, and `capacity.rs` recognises a hang or an overload.
+//!
 //! **Must not know**: the node's settings, how a task runs.
 
 mod activity;
 mod bursts;
+mod capacity;
 mod causes;
 mod conclusion;
 mod conditions;
 mod demand;
 mod error_codes;
 mod errors;
-mod evidence;
 mod inquiries;
 mod inspection;
 mod interior;

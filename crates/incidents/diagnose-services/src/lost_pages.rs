@@ -3,9 +3,8 @@
 //! **Invariant**: owners delete and move pages, so one lost page other than the front page is no incident.
 
 use crate::demand::{Groups, MEMORY_ROUNDS, OVERLAP, REQUESTS_MIN, SURGE_FACTOR};
-use crate::evidence::{Evidence, Weight};
 use std::collections::BTreeMap;
-use synod_diagnose::{Facet, PAGE_SIGNAL, Tally};
+use synod_diagnose::{Evidence, EvidenceKind, Facet, Tally};
 use synod_diagnose_ranker::{HOLD_MS_MAX, ROUND_MS};
 
 const FRONT_PAGE: &str = "GET /";
@@ -147,7 +146,7 @@ impl LostPages {
                 Answer::Loop => "a redirect that may be endless",
             };
             let rest = format!("had content, and now answers with {answer}");
-            Evidence::quoting(Weight::Context, PAGE_SIGNAL, service, page, &rest)
+            Evidence::quoting(EvidenceKind::Page, "a page", service, page, &rest)
         });
         lines.collect()
     }

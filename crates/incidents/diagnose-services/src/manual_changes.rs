@@ -1,10 +1,9 @@
 //! Suspects the secrets and routes that were changed shortly before an incident.
 
 use crate::causes::GRADUAL_MS;
-use crate::evidence::{Evidence, Weight, attach};
 use crate::interior::{LEAD_MS, format_age};
 use std::collections::BTreeSet;
-use synod_diagnose::{CHANGE_SIGNAL, MonitorFindings};
+use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings};
 use synod_jobs::model::history::{Entry, History, Kind, Verb};
 use synod_jobs::model::releases::secret_file;
 use synod_jobs::model::state::{keys, records::decode};
@@ -42,9 +41,9 @@ fn suspects(history: &History, job: &Job, since_ms: u64) -> Vec<Evidence> {
         let lead_ms = since_ms.checked_sub(entry.at_ms).filter(|ms| *ms <= GRADUAL_MS)?;
         let subject = subject(entry, job)?;
 
-        // A release has a line of its own, which stays ahead.
+        // A release has a fact of its own.
         let leads = lead_ms <= LEAD_MS && entry.is_manual && entry.verb != Verb::Added;
-        let weight = if leads { Weight::Change } else { Weight::Context };
+        let kind = if leads { EvidenceKind::Change } else { EvidenceKind::Context };
         let verb = match entry.verb {
             Verb::Added => "added",
             Verb::Removed => "removed",
@@ -52,7 +51,8 @@ fn suspects(history: &History, job: &Job, since_ms: u64) -> Vec<Evidence> {
         };
         let rest =
             format!("was {verb} by {} {} before the incident", entry.author, format_age(lead_ms));
-        Some(Evidence::quoting(weight, CHANGE_SIGNAL, &job.name, &subject, &rest))
+        let fact = Evidence::quoting(kind, "a setting", &job.name, &subject, &rest);
+        Some(fact.since(entry.at_ms).with_label(if leads { "a changed setting" } else { "" }))
     };
 
     history.0.iter().filter_map(describe).take(CHANGES_MAX).collect()
@@ -77,10 +77,10 @@ pub(crate) fn report(found: &mut MonitorFindings, read: ReadRange<'_>) {
         for service in BTreeSet::from_iter(involved) {
             evidence.extend(look_up(read, service, verdict.since_ms).unwrap_or_else(|error| {
                 let line = format!("the changes of {service} cannot be read: {error}");
-                vec![Evidence::new(Weight::Context, service, line)]
+                vec![Evidence::new(EvidenceKind::Note, service, line)]
             }));
         }
-        attach(verdict, evidence);
+        verdict.add(evidence);
     }
 }
 
@@ -94,12 +94,12 @@ mod tests {
         let job = Job { name: "shop-web".into(), env_from, ..Job::default() };
 
         for (kind, name, service, at_s, expected) in [
-            (Kind::Secret, "token", None, 990, Some(Weight::Change)),
-            (Kind::Secret, "token", None, 400, Some(Weight::Context)),
+            (Kind::Secret, "token", None, 990, Some(EvidenceKind::Change)),
+            (Kind::Secret, "token", None, 400, Some(EvidenceKind::Context)),
             (Kind::Secret, "token", None, 10, None),
             (Kind::Secret, "token", None, 1_001, None),
             (Kind::Secret, "unused", None, 990, None),
-            (Kind::Route, "a.test", Some("shop-web"), 990, Some(Weight::Change)),
+            (Kind::Route, "a.test", Some("shop-web"), 990, Some(EvidenceKind::Change)),
             (Kind::Route, "a.test", Some("shop-api"), 990, None),
         ] {
             let mut entry = Entry::new("shop", kind, name, Verb::Changed);
@@ -108,7 +108,7 @@ mod tests {
             entry.is_manual = true;
 
             let found = suspects(&History(vec![entry]), &job, 1_000_000);
-            assert_eq!(found.first().map(|evidence| evidence.weight), expected, "{name} {at_s}");
+            assert_eq!(found.first().map(|evidence| evidence.kind), expected, "{name} {at_s}");
         }
     }
 }

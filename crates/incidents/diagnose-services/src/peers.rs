@@ -5,6 +5,7 @@ use crate::ranking::Reader;
 use crate::service_signals::SERVICE;
 use std::collections::{BTreeMap, BTreeSet};
 pub use synod_api_records::usage::PeerUsage;
+use synod_diagnose::EvidenceKind;
 use synod_diagnose_ranker::{Kind, Observation, Signal, Thresholds, Unit};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
@@ -14,7 +15,7 @@ pub const CONNECTIONS: &str = "synod_task_connections";
 /// The gauge of those on which the peer has yet to respond.
 pub const WAITING: &str = "synod_task_connections_waiting";
 
-pub(crate) const WAITING_SIGNAL: &str = "the number of connections that wait for a response";
+const WAITING_SIGNAL: &str = "the number of connections that wait for a response";
 const OPEN_SIGNAL: &str = "the number of connections to";
 
 /// What a worker cannot know about the addresses on other machines.
@@ -84,12 +85,13 @@ pub(crate) fn read(
 /// Returns the signals whose values [`observations`] supplies. By Little's law, the waiting connections
 /// grow with the peer's latency. They start no incident, because a long poll waits too.
 pub(crate) fn signals() -> [Signal; 2] {
-    let signal = |name, kind, instance_label, resolution| Signal {
+    let signal = |name, kind, evidence, instance_label, resolution| Signal {
         name,
         query: String::new(),
         owner_label: SERVICE,
         instance_label,
         kind,
+        evidence,
         unit: Unit::Number(""),
         thresholds: Thresholds {
             resolution,
@@ -99,8 +101,8 @@ pub(crate) fn signals() -> [Signal; 2] {
         },
     };
     [
-        signal(WAITING_SIGNAL, Kind::Latency, None, 0.5),
-        signal(OPEN_SIGNAL, Kind::Detail, Some("thing"), 5.0),
+        signal(WAITING_SIGNAL, Kind::Latency, EvidenceKind::Waiting, None, 0.5),
+        signal(OPEN_SIGNAL, Kind::Detail, EvidenceKind::Measurement, Some("thing"), 5.0),
     ]
 }
 

@@ -1,13 +1,13 @@
-//! Corrects a verdict's origin with facts that the ranker cannot weigh: what the errors say, who waits
-//! for whom, and what was stopped or released.
+//! Chooses a verdict's origin. The ranker's choice stands unless there is a lead: a fact that it cannot
+//! weigh, such as what the errors say, who waits for whom, or what was stopped or released.
+//!
+//! **Invariant**: the origin is the subject of the strongest lead, in the order of [`Evidence::rank`].
 
 use crate::activity::{Activity, Measure};
 use crate::causes::{Jobs, Onset, PROMPT_MS};
-use crate::peers::WAITING_SIGNAL;
-use crate::service_signals::{DEMAND_SIGNAL, TRAFFIC_SIGNAL};
 use crate::time_split::TimeSplit;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_diagnose::{QuotedError, ServiceVerdict, Suspect, is_outside};
+use synod_diagnose::{Evidence, EvidenceKind, QuotedError, ServiceVerdict, is_outside};
 use synod_diagnose_ranker::CallGraph;
 
 /// Rarer errors do not move the origin.
@@ -51,12 +51,14 @@ pub(crate) struct Facts<'a> {
     pub jobs: &'a Jobs,
     pub activity: &'a Activity,
     /// The strongest deviations of each service.
-    pub deviations: &'a BTreeMap<String, Vec<String>>,
+    pub deviations: &'a BTreeMap<String, Vec<Evidence>>,
     pub now_ms: u64,
 }
 
-/// A better origin, and the reason for it. The reason is empty if other lines give it.
-type Move = (String, String);
+/// Returns a sign that the harm of a service comes from its peer. It has no words if other facts say so.
+fn trace(service: &str, peer: &str, words: impl Into<String>) -> Evidence {
+    Evidence::new(EvidenceKind::Trace, service, words).pointing_to(peer)
+}
 
 fn says(error: &QuotedError, phrases: &[&str]) -> bool {
     let message = error.message.to_lowercase();
@@ -73,6 +75,18 @@ pub(crate) fn has_own_error(verdict: &ServiceVerdict) -> bool {
 }
 
 impl Facts<'_> {
+    pub fn deviations_of(&self, service: &str) -> &[Evidence] {
+        self.deviations.get(service).map_or(&[], Vec::as_slice)
+    }
+
+    fn deviates(&self, service: &str, kind: EvidenceKind) -> bool {
+        self.deviations_of(service).iter().any(|fact| fact.kind == kind)
+    }
+
+    pub fn restart_advice(&self, service: &str) -> String {
+        crate::causes::restart_advice(self.jobs, service)
+    }
+
     /// Returns whether two services are of different applications, neither depends on the other, and
     /// nothing is wrong with a dependency of both.
     pub fn are_strangers(&self, one: &str, other: &str) -> bool {
@@ -103,7 +117,7 @@ impl Facts<'_> {
     }
 
     /// Finds a dependency that was stopped just before the harm.
-    fn stopped(&self, verdict: &ServiceVerdict, onset: Onset) -> Option<Move> {
+    fn stopped(&self, verdict: &ServiceVerdict, onset: Onset) -> Option<Evidence> {
         let mut below = verdict
             .affected
             .iter()
@@ -113,16 +127,21 @@ impl Facts<'_> {
             self.jobs.get(*name).is_some_and(|job| job.is_service && job.is_stopped)
                 && self.activity.absent_ms(name).is_some_and(is_recent)
         })?;
-        Some((name.into(), format!("{name} was stopped")))
+        Some(
+            Evidence::new(EvidenceKind::Outage, name, format!("{name} was stopped"))
+                .with_label("a stopped service"),
+        )
     }
 
     /// Finds the peer for which unusually many of a service's connections wait.
-    fn awaited(&self, service: &str) -> Option<Move> {
+    fn awaited(&self, service: &str) -> Option<Evidence> {
         let time = TimeSplit::of(service, self.activity, self.graph)?;
         let is_working = time.is_busy || time.is_bottleneck;
         // A service that has multiplied its calls waits for the peer that it overloads.
-        let peer = time.awaited.filter(|_| !is_working && !self.is_demanding(service))?;
-        Some((peer.into(), format!("{service} waits for responses of {peer}")))
+        let peer = time
+            .awaited
+            .filter(|_| !is_working && !self.deviates(service, EvidenceKind::Demand))?;
+        Some(trace(service, peer, format!("{service} waits for responses of {peer}")))
     }
 
     /// Returns the affected service whose time bears on a suspect: itself, or else one of its callers.
@@ -144,10 +163,10 @@ impl Facts<'_> {
     /// second candidate if the evidence does not decide between them.
     fn weigh(&self, verdict: &ServiceVerdict, suspect: &str) -> Option<(String, Option<String>)> {
         let (witness, time) = self.witness(verdict, suspect)?;
-        let deviations = self.deviations.get(suspect).map_or(&[][..], Vec::as_slice);
+        let deviations = self.deviations_of(suspect);
         // A caller can cause these two by itself.
         let is_own =
-            |line: &String| !line.starts_with(WAITING_SIGNAL) && !line.starts_with(TRAFFIC_SIGNAL);
+            |fact: &Evidence| !matches!(fact.kind, EvidenceKind::Waiting | EvidenceKind::Traffic);
         let is_affected = verdict.affected.iter().any(|name| name == suspect);
         let has_evidence =
             deviations.iter().any(is_own) || is_affected || !errors_of(verdict, suspect).is_empty();
@@ -158,31 +177,29 @@ impl Facts<'_> {
             awaited if time.is_busy => (witness, awaited),
             _ if witness == suspect => return None,
             Some(peer) => (peer, None),
-            None if deviations.iter().any(|line| line.starts_with(WAITING_SIGNAL)) => {
-                (suspect, Some(witness))
-            }
+            None if self.deviates(suspect, EvidenceKind::Waiting) => (suspect, Some(witness)),
             None => (witness, Some(suspect)),
         };
         Some((origin.into(), rival.map(String::from)))
     }
 
     /// Names a second candidate, and the command that tells it from the origin.
-    pub fn add_rival(&self, verdict: &mut ServiceVerdict, rival: String) {
-        let origin = &verdict.origin;
-        let is_caller = self.graph.callees(origin).contains(&rival.as_str());
-        let (caller, peer) = if is_caller { (origin, &rival) } else { (&rival, origin) };
+    pub fn add_rival(&self, verdict: &mut ServiceVerdict, rival: &str) {
+        let origin = verdict.origin.as_str();
+        let is_caller = self.graph.callees(origin).contains(&rival);
+        let (caller, peer) = if is_caller { (origin, rival) } else { (rival, origin) };
+
         let job = self.jobs.get(caller);
         let target = job.map(|job| synod_advice::service(&job.application, caller));
-        verdict.undo = format!(
+        let remedy = format!(
             "watch {}: if connections keep waiting for {peer}, the problem is there, and otherwise in {caller}",
-            synod_advice::top(target.as_ref().unwrap_or(caller))
+            synod_advice::top(target.as_deref().unwrap_or(caller))
         );
-        let places = format!("{origin} or at {rival}");
-        verdict.suggest(&places);
-        // The suspects decide which teams may read the summary.
-        if verdict.suspects.iter().all(|suspect| suspect.service != rival) {
-            verdict.suspects.push(Suspect { service: rival, ..Suspect::default() });
-        }
+
+        let fact = Evidence::new(EvidenceKind::Rival, origin, "").pointing_to(rival);
+        verdict.facts.push(fact.with_remedy(remedy));
+        verdict.add_candidate(rival);
+        verdict.is_probable = false;
     }
 
     /// Returns whether a service calls no other, and its own requests or queries fail or are slow.
@@ -194,24 +211,16 @@ impl Facts<'_> {
 
     /// Finds the only peer that is measured to fail. That is current, whereas quoted errors may belong
     /// to an earlier fault.
-    fn failing(&self, verdict: &ServiceVerdict, service: &str) -> Option<Move> {
+    fn failing(&self, verdict: &ServiceVerdict, service: &str) -> Option<Evidence> {
         let mut peers = self.graph.callees(service);
         peers.retain(|peer| self.is_failing_leaf(verdict, peer));
         let [peer] = peers[..] else { return None };
         // A service that has multiplied its calls may have caused that.
-        (!self.is_demanding(service)).then(|| (peer.into(), String::new()))
-    }
-
-    fn is_demanding(&self, service: &str) -> bool {
-        self.deviations
-            .get(service)
-            .into_iter()
-            .flatten()
-            .any(|line| line.starts_with(DEMAND_SIGNAL))
+        (!self.deviates(service, EvidenceKind::Demand)).then(|| trace(service, peer, ""))
     }
 
     /// Finds the peer that a service's errors come from.
-    fn blamed(&self, verdict: &ServiceVerdict, service: &str) -> Option<Move> {
+    fn blamed(&self, verdict: &ServiceVerdict, service: &str) -> Option<Evidence> {
         let (own, peers) = (errors_of(verdict, service), self.graph.callees(service));
         let has_failed_calls = own.iter().any(|error| says(error, &CALL_FAILURES));
         for &peer in &peers {
@@ -221,12 +230,16 @@ impl Facts<'_> {
                 text.len() >= QUOTE_BYTES_MIN && own.iter().any(|own| own.message.contains(text))
             };
             if theirs.iter().any(is_repeated) {
-                return Some((peer.into(), format!("{service} logs the same error as {peer}")));
+                return Some(trace(
+                    service,
+                    peer,
+                    format!("{service} logs the same error as {peer}"),
+                ));
             }
             // A proxy passes errors on, and logs only that its calls have failed.
             let is_proxy = peers.len() == 1 && (own.is_empty() || has_failed_calls);
             if is_proxy && !theirs.is_empty() && !self.graph.callees(peer).is_empty() {
-                return Some((peer.into(), String::new()));
+                return Some(trace(service, peer, ""));
             }
         }
         let is_named = |peer: &&&str| {
@@ -238,21 +251,23 @@ impl Facts<'_> {
             !own.is_empty() && has_changed && errors.any(|error| self.names(error, peer))
         };
         if let Some(peer) = peers.iter().find(is_named) {
-            return Some(((*peer).into(), format!("the errors of its callers name {peer}")));
+            return Some(trace(service, peer, format!("the errors of its callers name {peer}")));
         }
         // A client passes on its server's complaint, often without the server's name.
         let is_full = |name: &str| {
-            self.deviations.get(name).into_iter().flatten().any(|line| line.contains(MEMORY))
+            // A program may export a metric of its memory.
+            self.deviates(name, EvidenceKind::Memory)
+                || self.deviations_of(name).iter().any(|fact| fact.quote.contains(MEMORY))
         };
         if own.iter().any(|error| says(error, &[MEMORY]))
             && !is_full(service)
-            && !verdict.impact.contains(MEMORY)
+            && !verdict.has_fact(EvidenceKind::MemoryKills)
             && let Some(peer) = peers.iter().find(|peer| is_full(peer))
         {
             let reason = format!(
                 "the errors of {service} are about memory, and only that of {peer} is unusual"
             );
-            return Some(((*peer).into(), reason));
+            return Some(trace(service, peer, reason));
         }
         let hosts: Vec<&str> = peers.into_iter().filter(|peer| is_outside(peer)).collect();
         let has_surged = |host: &&&str| {
@@ -263,7 +278,7 @@ impl Facts<'_> {
             let reason = format!(
                 "the connections of {service} to {host} have multiplied since its errors began"
             );
-            return Some(((*host).into(), reason));
+            return Some(trace(service, host, reason));
         }
         let [host] = hosts[..] else { return None };
         let is_http =
@@ -272,25 +287,26 @@ impl Facts<'_> {
         let is_explained =
             self.graph.callees(service).iter().any(|peer| verdict.involves(peer) && *peer != host);
         (own.iter().any(is_http) && !is_explained).then(|| {
-            (host.into(), format!("calls of {service} fail, and {host} is the only outside host that it is known to call"))
+            trace(service, host, format!("calls of {service} fail, and {host} is the only outside host that it is known to call"))
         })
     }
 
     /// Finds the only caller whose credentials the origin rejects.
-    fn rejected(&self, verdict: &ServiceVerdict, origin: &str) -> Option<Move> {
+    fn rejected(&self, verdict: &ServiceVerdict, origin: &str) -> Option<Evidence> {
         let is_rejected =
             |name: &&str| errors_of(verdict, name).iter().any(|e| says(e, &BAD_CREDENTIALS));
         let callers: Vec<&str> =
             self.graph.callers(origin).into_iter().filter(is_rejected).collect();
         let [caller] = callers[..] else { return None };
-        Some((
-            caller.into(),
-            format!("{origin} rejects the credentials of {caller}, and of no other caller"),
-        ))
+
+        let words = format!("{origin} rejects the credentials of {caller}, and of no other caller");
+        let remedy = format!("give {caller} the user and password that its database has now");
+        let fact = Evidence::new(EvidenceKind::Obstacle, caller, words).naming(origin);
+        Some(fact.with_label("rejected credentials").with_remedy(remedy))
     }
 
     /// Finds a service that was released just before the harm, unless the origin was too.
-    fn released(&self, verdict: &ServiceVerdict, origin: &str, onset: Onset) -> Option<String> {
+    fn released(&self, verdict: &ServiceVerdict, origin: &str, onset: Onset) -> Option<Evidence> {
         // Rolling one service back must not pass the blame to the next.
         let is_released = |name: &&str| {
             self.jobs
@@ -312,79 +328,96 @@ impl Facts<'_> {
         let with_errors =
             released.iter().find(|name| !fails_itself && !errors_of(verdict, name).is_empty());
         let name = with_errors.or(released.first().filter(|_| released.len() == 1))?;
-        (!is_released(&origin)).then(|| (*name).into())
+        (!is_released(&origin)).then(|| Evidence::new(EvidenceKind::Release, name, ""))
     }
 
-    /// Moves the verdict's origin to where the facts point. The traffic has evidence against `accused`.
-    pub fn place(&self, verdict: &mut ServiceVerdict, onset: Onset, accused: Option<String>) {
-        let mut best = (verdict.origin.clone(), String::new());
-        let mut rival = None;
-        if let Some(stopped) = self.stopped(verdict, onset) {
-            best = stopped;
-        } else {
-            let mut seen = BTreeSet::from([best.0.clone()]);
-            while let Some(next) = self
-                .failing(verdict, &best.0)
-                .or_else(|| self.awaited(&best.0))
-                .or_else(|| self.blamed(verdict, &best.0))
-                && seen.insert(next.0.clone())
-            {
-                best = next;
+    /// Follows the harm from the ranker's origin down the calls, and returns the last step.
+    fn follow(&self, verdict: &ServiceVerdict) -> Option<Evidence> {
+        let mut seen = BTreeSet::from([verdict.origin.clone()]);
+        let mut last: Option<Evidence> = None;
+        loop {
+            let service = last.as_ref().map_or(&verdict.origin, |step| &step.subject);
+            let step = self
+                .failing(verdict, service)
+                .or_else(|| self.awaited(service))
+                .or_else(|| self.blamed(verdict, service));
+
+            match step {
+                Some(step) if seen.insert(step.subject.clone()) => last = Some(step),
+                _ => return last,
             }
-            // A reason is evidence already.
-            if let Some(accused) = accused.filter(|_| best.1.is_empty())
-                && !self.graph.downstream(&accused).contains(best.0.as_str())
-            {
-                best.0 = accused;
-            } else if best.1.is_empty()
-                && let Some(weighed) = self.weigh(verdict, &best.0)
-            {
-                (best.0, rival) = weighed;
-            }
-            let caller = self.rejected(verdict, &best.0);
-            if let Some((caller, _)) = &caller {
-                verdict.undo =
-                    format!("give {caller} the user and password that its database has now");
-            }
-            // The way in which a release fails is still worth telling.
-            let released = || Some((self.released(verdict, &best.0, onset)?, best.1.clone()));
-            let changed = caller.or_else(released);
-            rival = rival.filter(|_| changed.is_none());
-            best = changed.unwrap_or(best);
         }
-        let (origin, reason) = best;
-        if origin != verdict.origin {
+    }
+
+    /// Moves the verdict's origin to the strongest lead. The traffic has evidence against `accused`, and
+    /// `frozen` is a process that a signal has stopped.
+    pub fn place(
+        &self,
+        verdict: &mut ServiceVerdict,
+        onset: Onset,
+        accused: Option<String>,
+        frozen: Option<Evidence>,
+    ) {
+        let trail = self.follow(verdict);
+        let end = trail.as_ref().map_or(&verdict.origin, |step| &step.subject).clone();
+
+        // A service that is accused may itself be a victim of one that it calls.
+        let accused = accused.filter(|name| !self.graph.downstream(name).contains(end.as_str()));
+        let suspect = accused.as_ref().unwrap_or(&end);
+
+        // The use of time decides only where nothing else gives a reason.
+        let has_reason =
+            accused.is_some() || trail.as_ref().is_some_and(|step| !step.words.is_empty());
+        let (weighed, rival) = self.weigh(verdict, &end).filter(|_| !has_reason).unzip();
+        let suspect = weighed.as_ref().unwrap_or(suspect);
+
+        let leads = [
+            self.stopped(verdict, onset),
+            frozen,
+            self.released(verdict, suspect, onset),
+            self.rejected(verdict, suspect),
+            accused.as_ref().map(|name| Evidence::new(EvidenceKind::Obstacle, name, "")),
+            weighed.as_ref().map(|name| trace(name, name, "")),
+            trail,
+        ];
+        let mut leads = Vec::from_iter(leads.into_iter().flatten());
+        Evidence::rank(&mut leads, None, verdict.since_ms);
+
+        let strongest = leads.first().map(|lead| (lead.kind, lead.subject.clone()));
+        if let Some((_, origin)) = &strongest {
             self.move_origin(verdict, origin);
         }
+        verdict.add(leads.into_iter().filter(|lead| !lead.words.is_empty()));
+
         let witness = self.witness(verdict, &verdict.origin);
-        let times = witness.and_then(|(name, time)| time.describe(name));
-        let reason = (!reason.is_empty()).then_some(reason);
-        verdict.evidence.splice(..0, reason.into_iter().chain(times));
-        if let Some(rival) = rival {
-            self.add_rival(verdict, rival);
+        let times = witness.and_then(|(name, time)| {
+            let fact = Evidence::new(EvidenceKind::Context, name, time.describe(name)?);
+            Some(fact.pointing_to(&verdict.origin))
+        });
+        verdict.add(times);
+
+        if let (Some(rival), Some((EvidenceKind::Trace, _))) = (rival.flatten(), strongest) {
+            self.add_rival(verdict, &rival);
         }
         if is_outside(&verdict.origin) {
-            verdict.blind_spots = vec![format!("anything inside {}", verdict.origin)];
+            let words = format!("anything inside {}", verdict.origin);
+            verdict.facts.retain(|fact| fact.kind != EvidenceKind::BlindSpot);
+            verdict.facts.push(Evidence::new(EvidenceKind::BlindSpot, &verdict.origin, words));
         }
     }
 
-    /// Makes another service the origin, and replaces the evidence with its deviations.
-    pub fn move_origin(&self, verdict: &mut ServiceVerdict, origin: String) {
-        let evidence = self.deviations.get(&origin).cloned().unwrap_or_default();
-        let former = std::mem::replace(&mut verdict.origin, origin.clone());
-        verdict.runners_up.retain(|line| !line.starts_with(&format!("{origin}: ")));
-        let strongest = self.deviations.get(&former).and_then(|lines| lines.first());
-        verdict.runners_up.splice(..0, strongest.map(|line| format!("{former}: {line}")));
-        verdict.runners_up.truncate(2);
-        verdict.blind_spots.retain(|line| !line.split(' ').any(|word| word == former));
-        verdict.suggest(&origin);
-        let known = verdict.suspects.iter().position(|suspect| suspect.service == origin);
-        let suspect = known.map(|index| verdict.suspects.remove(index));
-        let new = || Suspect { service: origin.clone(), impact: None, evidence: evidence.clone() };
-        verdict.suspects.insert(0, suspect.unwrap_or_else(new));
+    fn move_origin(&self, verdict: &mut ServiceVerdict, origin: &str) {
+        if verdict.origin == origin {
+            return;
+        }
+
+        verdict.origin = origin.into();
+        verdict.is_probable = false;
+        verdict.candidates.retain(|name| name != origin);
+        verdict.candidates.insert(0, origin.into());
+        verdict.related.insert(origin.into());
         verdict.errors.sort_by_key(|error| error.service != origin);
-        verdict.evidence = evidence;
-        verdict.related.insert(origin);
+        verdict.add(self.deviations_of(origin).to_vec());
     }
 }
 
@@ -400,7 +433,7 @@ mod tests {
     struct Shop {
         jobs: Jobs,
         activity: Activity,
-        deviations: BTreeMap<String, Vec<String>>,
+        deviations: BTreeMap<String, Vec<Evidence>>,
         /// Besides nginx.
         affected: Vec<String>,
     }
@@ -438,7 +471,8 @@ mod tests {
             };
             let mut verdict = ServiceVerdict {
                 origin: ranked.into(),
-                summary: summary.into(),
+                headline: summary.into(),
+                since_ms: NOW_MS,
                 is_slow: !summary.is_empty(),
                 affected: [vec!["nginx".into()], self.affected.clone()].concat(),
                 errors: errors.iter().map(error).collect(),
@@ -446,7 +480,8 @@ mod tests {
             };
             let Shop { jobs, activity, deviations, .. } = self;
             let facts = Facts { graph: &graph, jobs, activity, deviations, now_ms: NOW_MS };
-            facts.place(&mut verdict, Onset { noticed_ms: NOW_MS, began_ms: NOW_MS }, None);
+            facts.place(&mut verdict, Onset { noticed_ms: NOW_MS, began_ms: NOW_MS }, None, None);
+            verdict.write();
             verdict
         }
     }
@@ -466,11 +501,12 @@ mod tests {
         assert_eq!(shop.origin("web", &[("web", "lookup redis: no such host")]), "redis");
         let named = [("web", "redis.exceptions.ResponseError")];
         assert_eq!(shop.origin("web", &named), "web", "redis looks as usual");
-        shop.deviations.insert("redis".into(), vec!["memory".into()]);
+        shop.deviations
+            .insert("redis".into(), vec![Evidence::new(EvidenceKind::Memory, "redis", "")]);
         assert_eq!(shop.origin("web", &named), "redis");
         let unnamed = [("web", "out of memory")];
         assert_eq!(shop.origin("web", &unnamed), "redis");
-        shop.deviations.insert("web".into(), vec!["memory".into()]);
+        shop.deviations.insert("web".into(), vec![Evidence::new(EvidenceKind::Memory, "web", "")]);
         assert_eq!(shop.origin("web", &unnamed), "web");
     }
 
@@ -535,7 +571,7 @@ mod tests {
         ] {
             let mut shop = Shop::default().measured(20, 0.05, 0.1).measured(2, cores, waiting);
             shop.affected.push("web".into());
-            let verdict = shop.verdict("Requests to nginx are slow. It is db", "db", &[]);
+            let verdict = shop.verdict("Requests to nginx are slow", "db", &[]);
             assert_eq!(verdict.origin, origin, "{verdict:?}");
             assert_eq!(verdict.summary.ends_with("at web or at db"), has_rival, "{verdict:?}");
             assert_eq!(verdict.undo.contains("top web"), has_rival, "{verdict:?}");
@@ -555,8 +591,9 @@ mod tests {
         let origin = |cores, waiting| {
             let mut shop = Shop::default().measured(20, 0.05, 0.0).measured(2, cores, waiting);
             shop.affected.push("web".into());
-            shop.deviations.insert("db".into(), vec!["the thread count".into()]);
-            shop.verdict("Requests to nginx are slow. It is db", "db", &[]).origin
+            shop.deviations
+                .insert("db".into(), vec![Evidence::new(EvidenceKind::Measurement, "db", "")]);
+            shop.verdict("Requests to nginx are slow", "db", &[]).origin
         };
         assert_eq!([origin(4.0, 0.2), origin(4.0, 3.0)], ["web", "db"]);
     }

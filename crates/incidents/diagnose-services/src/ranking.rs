@@ -16,9 +16,7 @@ use synod_diagnose::{
     Criterion, IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings,
     NOTES_MAX, OPEN_INCIDENTS, PROBE_REPORTS, ProbeReport, Recovery, ServiceVerdict,
 };
-use synod_diagnose_ranker::{
-    CallGraph, Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,
-};
+use synod_diagnose_ranker::{CallGraph, Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Tracker};
 use synod_http::Router;
 use synod_jobs::logs::ErrorExample;
 use synod_kv_coordination::txn::single_key;
@@ -147,6 +145,7 @@ fn observe(
         let notes = notes(handle, &verdict.origin);
         memory.recognise(verdict, &notes);
     }
+    found.write();
     Ok(found)
 }
 
@@ -252,17 +251,22 @@ fn complete(
         let jobs = read_jobs();
         let ties = ties::read(&mut reader, &jobs, &graph, tracker);
         if let Some(verdicts) = tracker.regroup(&ties, now_ms) {
-            found.verdicts = verdicts.into_iter().map(to_record).collect();
+            found.verdicts = verdicts;
         }
         let deviations = tracker.deviations();
         idle.retain(|name, _| jobs.get(name).is_some_and(|job| job.is_service && !job.is_stopped));
         let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
-        let implicated =
-            conclusion::conclude(found, harms, &facts, (&examples, connections), &mut reader);
+        let implicated = conclusion::conclude(
+            found,
+            harms,
+            &facts,
+            inspector,
+            (&examples, connections),
+            &mut reader,
+        );
         inspector.report(found, &facts, &implicated);
         for verdict in &mut found.verdicts {
-            let line = ties::shared_machine(verdict, &ties);
-            verdict.evidence.extend(line);
+            verdict.add(ties::shared_machine(verdict, &ties));
             ties::name_lost_machine(verdict, &jobs, &ties, tracker.ties());
         }
     }
@@ -478,35 +482,12 @@ fn run_round(
         )
     });
     MonitorFindings {
-        verdicts: report.verdicts.into_iter().map(to_record).collect(),
+        verdicts: report.verdicts,
         anomalies: report.anomalies,
         calls: report.calls,
         alerts: alerts.into_iter().collect(),
         problem: reader.problem.or(over_limit),
         ..MonitorFindings::default()
-    }
-}
-
-fn to_record(verdict: Verdict) -> ServiceVerdict {
-    let suspect = |Suspect { service, impact, evidence }| synod_diagnose::Suspect {
-        service,
-        impact,
-        evidence,
-    };
-    ServiceVerdict {
-        origin: verdict.origin,
-        is_probable: verdict.is_probable,
-        is_slow: verdict.is_slow,
-        affected: verdict.affected,
-        since_ms: verdict.since_ms,
-        summary: verdict.summary,
-        impact: verdict.impact,
-        evidence: verdict.evidence,
-        runners_up: verdict.runners_up,
-        blind_spots: verdict.blind_spots,
-        fingerprint: verdict.fingerprint,
-        suspects: verdict.suspects.into_iter().map(suspect).collect(),
-        ..ServiceVerdict::default()
     }
 }
 

@@ -9,13 +9,12 @@ use crate::conclusion::{Harm, HarmKind};
 use crate::demand::REQUESTS_MIN;
 use crate::inspection::Inspector;
 use crate::ranking::{Reader, select};
-use crate::service_signals::{
-    ABANDONED_SIGNAL, CALLER, CLIENT_ERROR_SIGNAL, LATENCY_SIGNAL, LOG_LINES, LOGGED_ERRORS,
-    REQUESTS, SERVICE,
-};
+use crate::service_signals::{CALLER, LOG_LINES, LOGGED_ERRORS, REQUESTS, SERVICE};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use synod_diagnose::{Aspect, Criterion, MonitorFindings, Recovery, ServiceVerdict, Tally};
+use synod_diagnose::{
+    Aspect, Criterion, EvidenceKind, MonitorFindings, Recovery, ServiceVerdict, Tally,
+};
 use synod_diagnose_ranker::HOLD_MS_MAX;
 use synod_promql::{NAME, quoted};
 
@@ -219,16 +218,15 @@ pub(crate) fn outline(
         found.push(Criterion { service: service.into(), aspect, part, usual: None, since_ms });
     };
     for verdict in ranked {
-        for suspect in &verdict.suspects {
-            let Some(impact) = &suspect.impact else { continue };
-            let aspect = if impact.starts_with(CLIENT_ERROR_SIGNAL) {
-                Aspect::Refusals
-            } else if impact.starts_with(LATENCY_SIGNAL) || impact.starts_with(ABANDONED_SIGNAL) {
-                Aspect::Latency
-            } else {
-                Aspect::Failures
+        for service in &verdict.candidates {
+            let mut harms = verdict.facts.iter().filter(|fact| fact.kind.is_harm());
+            let aspect = match harms.find(|fact| fact.is_owned_by(service)).map(|fact| fact.kind) {
+                None => continue,
+                Some(EvidenceKind::Refusals) => Aspect::Refusals,
+                Some(EvidenceKind::Slowness) => Aspect::Latency,
+                Some(_) => Aspect::Failures,
             };
-            push(&suspect.service, aspect, None, verdict.since_ms);
+            push(service, aspect, None, verdict.since_ms);
         }
     }
     for Harm { kind, service, since_ms, .. } in harms {

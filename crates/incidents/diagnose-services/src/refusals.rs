@@ -8,7 +8,7 @@ use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use std::collections::BTreeMap;
 use synod_api_records::routes::{ROUTES, RouteOptions, RouteTarget};
-use synod_diagnose::{MonitorFindings, ServiceVerdict, Suspect};
+use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings, ServiceVerdict};
 use synod_jobs::ReadRange;
 use synod_jobs::model::history::{History, Kind};
 use synod_metrics::requests::REFUSED;
@@ -50,16 +50,15 @@ impl Refusal {
         Some(format!("the {name} of the route {}", self.route))
     }
 
-    fn describe(&self, subject: &str) -> String {
+    fn describe(&self, kind: EvidenceKind, subject: &str) -> Evidence {
         let Refusal { service, count, .. } = self;
-        let line = format!("{subject} has refused {count:.0} requests to {service} in {WINDOW}");
-
-        match &self.change {
-            Some((author, age_ms)) => {
-                format!("{line}; {author} set it {} ago", format_age(*age_ms))
-            }
-            None => line,
+        let mut words =
+            format!("{subject} has refused {count:.0} requests to {service} in {WINDOW}");
+        if let Some((author, age_ms)) = &self.change {
+            words += &format!("; {author} set it {} ago", format_age(*age_ms));
         }
+
+        Evidence::new(kind, service, words)
     }
 
     fn is_harmful(&self) -> bool {
@@ -72,26 +71,20 @@ impl Refusal {
     fn verdict(&self, subject: &str, since_ms: u64) -> ServiceVerdict {
         let service = &self.service;
         let impact = format!("most requests to {service} get the status 429 from the balancer");
-        let evidence = vec![self.describe(subject)];
-        let suspect = Suspect {
-            service: service.clone(),
-            impact: Some(impact.clone()),
-            evidence: evidence.clone(),
-        };
+        let harm = Evidence::new(EvidenceKind::Refusals, service, impact).since(since_ms);
 
         let command = synod_advice::route_unset_limit(&self.route, service);
+        let remedy = format!("raise the limit, or remove it with {command}");
+        let cause = self.describe(EvidenceKind::Obstacle, subject).with_remedy(remedy);
 
         ServiceVerdict {
             origin: service.clone(),
             is_probable: true,
             affected: vec![service.clone()],
             since_ms,
-            summary: format!("Requests to {service} are refused by {subject}"),
-            impact,
-            evidence,
-            suspects: vec![suspect],
+            headline: format!("Requests to {service} are refused by {subject}"),
+            facts: vec![harm, cause],
             fingerprint: [(subject.to_owned(), 100)].into(),
-            undo: format!("raise the limit, or remove it with {command}"),
             is_refusal: true,
             ..ServiceVerdict::default()
         }
@@ -162,7 +155,7 @@ impl Refusals {
             let service = &refusal.service;
             let has_verdict = found.verdicts.iter().any(|verdict| verdict.involves(service));
             if has_verdict || !refusal.is_harmful() {
-                found.notices.push((service.clone(), refusal.describe(&subject)));
+                found.anomalies.push(refusal.describe(EvidenceKind::Context, &subject));
                 continue;
             }
 

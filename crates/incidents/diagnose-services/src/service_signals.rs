@@ -1,6 +1,7 @@
 //! The signals that the ranker evaluates. A new signal needs only an entry here.
 
 use crate::program_signals::Derived;
+use synod_diagnose::EvidenceKind;
 use synod_diagnose_ranker::{Kind, Signal, Thresholds, Unit};
 use synod_jobs::logs::STACK_TRACE;
 
@@ -17,10 +18,8 @@ pub const LOGGED_ERRORS: &str = "synod_service_log_errors_total";
 
 pub(crate) const SERVER_ERROR_SIGNAL: &str = "the 5xx share";
 pub(crate) const CLIENT_ERROR_SIGNAL: &str = "the 4xx share";
-pub(crate) const LATENCY_SIGNAL: &str = "the mean latency";
-pub(crate) const ABANDONED_SIGNAL: &str = "the share of abandoned requests";
-pub(crate) const TRAFFIC_SIGNAL: &str = "the request rate";
-pub(crate) const DEMAND_SIGNAL: &str = "the number of calls per request to";
+const LATENCY_SIGNAL: &str = "the mean latency";
+pub(crate) const ERROR_SIGNAL: &str = "the rate of logged errors";
 pub(crate) const LOG_LINES: &str = "synod_service_log_lines_total";
 const TASK: &str = "task";
 pub(crate) const REQUESTS: &str = "synod_service_requests_total";
@@ -56,6 +55,15 @@ fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) 
         None => (SERVICE.to_owned(), SERVICE),
     };
     format!(r#"sum by ({group_by}) (increase({metric}{{{known}!=""{matchers}}}[{window}]))"#)
+}
+
+/// Returns the harm that a signal about requests measures.
+fn harm_kind(name: &str, kind: Kind) -> EvidenceKind {
+    match kind {
+        Kind::Latency => EvidenceKind::Slowness,
+        _ if name == CLIENT_ERROR_SIGNAL => EvidenceKind::Refusals,
+        _ => EvidenceKind::Failures,
+    }
 }
 
 /// Returns the signals about requests, either of whole services or of their instances.
@@ -104,6 +112,7 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
         owner_label: SERVICE,
         instance_label: instance,
         kind,
+        evidence: harm_kind(name, kind),
         unit,
         thresholds,
     };
@@ -125,7 +134,7 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
             CLIENT_ERRORS,
         ),
         signal(
-            ABANDONED_SIGNAL,
+            "the share of abandoned requests",
             share_of(&of_pages, &abandoned),
             Kind::Latency,
             Unit::Share,
@@ -163,6 +172,7 @@ fn page_signals() -> [Signal; 3] {
             owner_label: SERVICE,
             instance_label: Some("path"),
             kind,
+            evidence: harm_kind(name, kind),
             unit,
             thresholds: Thresholds {
                 impact_threshold,
@@ -188,16 +198,23 @@ fn task_signals() -> [Signal; 9] {
         owner_label: SERVICE,
         instance_label: Some(TASK),
         kind: Kind::Other,
+        evidence: EvidenceKind::Measurement,
         unit,
         thresholds: Thresholds { resolution, ..Thresholds::NONE },
     };
     let (cores, count) = (Unit::Number(" cores"), Unit::Number(""));
+    let of_memory = |signal| Signal { evidence: EvidenceKind::Memory, ..signal };
     let memory_limit_share = "synod_task_memory_bytes / (synod_task_memory_limit_bytes > 0)";
     [
         signal("the CPU use", "rate(synod_task_cpu_seconds_total[20s])", cores, 0.05),
         signal("the CPU wait", "rate(synod_task_cpu_waiting_seconds_total[20s])", cores, 0.1),
-        signal("the memory use", "synod_task_memory_bytes", Unit::Bytes, 16e6),
-        signal("the used share of the memory limit", memory_limit_share, Unit::Share, 0.5),
+        of_memory(signal("the memory use", "synod_task_memory_bytes", Unit::Bytes, 16e6)),
+        of_memory(signal(
+            "the used share of the memory limit",
+            memory_limit_share,
+            Unit::Share,
+            0.5,
+        )),
         signal("the thread count", "synod_task_threads", count, 10.0),
         signal("the open file count", "synod_task_open_files", count, 20.0),
         signal(
@@ -224,11 +241,12 @@ fn log_signal() -> Signal {
     let rates = format!("sum by ({SERVICE}, template) (rate({lines}[20s]))");
     let max_rate = format!("clamp_min(max by ({SERVICE}) ({rates}), 1)");
     Signal {
-        name: synod_diagnose::LOG_SIGNAL,
+        name: "the relative frequency of a log statement",
         query: format!("{rates} / on ({SERVICE}) group_left {max_rate}"),
         owner_label: SERVICE,
         instance_label: Some("template"),
         kind: Kind::Log,
+        evidence: EvidenceKind::LogRate,
         unit: Unit::Share,
         thresholds: Thresholds { resolution: 0.1, ..Thresholds::NONE },
     }
@@ -239,11 +257,12 @@ fn log_signal() -> Signal {
 fn error_signal() -> Signal {
     let rates = format!("sum by ({SERVICE}) (rate({LOGGED_ERRORS}[20s]))");
     Signal {
-        name: synod_diagnose::ERROR_SIGNAL,
+        name: ERROR_SIGNAL,
         query: format!("{rates} or 0 * count by ({SERVICE}) (synod_task_threads)"),
         owner_label: SERVICE,
         instance_label: None,
         kind: Kind::Errors,
+        evidence: EvidenceKind::ErrorRate,
         unit: Unit::Number("/s"),
         thresholds: Thresholds { resolution: 0.5, ..NO_IMPACT },
     }
@@ -265,6 +284,7 @@ fn detail_signal(name: &'static str, query: String, unit: Unit, resolution: f64)
         owner_label: SERVICE,
         instance_label: Some("thing"),
         kind: Kind::Detail,
+        evidence: EvidenceKind::Measurement,
         unit,
         thresholds: Thresholds { resolution, ..Thresholds::NONE },
     }
@@ -290,7 +310,13 @@ fn demand_signals() -> [Signal; 3] {
     [
         Signal {
             kind: Kind::Demand,
-            ..detail_signal(DEMAND_SIGNAL, per_request, Unit::Number(""), 0.2)
+            evidence: EvidenceKind::Demand,
+            ..detail_signal(
+                "the number of calls per request to",
+                per_request,
+                Unit::Number(""),
+                0.2,
+            )
         },
         detail_signal("the rate of requests to", requests.clone(), Unit::Number("/s"), 1.0),
         detail_signal(
@@ -322,11 +348,12 @@ fn program_signals() -> [Signal; 5] {
 /// Returns all signals.
 pub(crate) fn all() -> Vec<Signal> {
     let traffic = Signal {
-        name: TRAFFIC_SIGNAL,
+        name: "the request rate",
         query: format!("sum by ({SERVICE}) (rate({REQUESTS}[20s]))"),
         owner_label: SERVICE,
         instance_label: None,
         kind: Kind::Traffic,
+        evidence: EvidenceKind::Traffic,
         unit: Unit::Number("/s"),
         thresholds: Thresholds { resolution: 1.0, ..Thresholds::NONE },
     };

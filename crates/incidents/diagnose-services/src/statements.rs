@@ -4,7 +4,8 @@
 use crate::service_signals::{CALLER, SERVICE};
 use std::collections::{BTreeMap, BTreeSet};
 pub use synod_api_records::usage::{StatementUsage, Statements};
-use synod_diagnose::{STATEMENT_SIGNAL, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
+use synod_diagnose_ranker::surprise;
 use synod_metrics::requests::REQUESTS;
 use synod_promql::{Matcher, NAME, Sample, Series, SeriesSource};
 
@@ -48,6 +49,8 @@ struct Totals {
     calls: f64,
     seconds: f64,
     errors: BTreeMap<String, f64>,
+    /// The time of its first sample, in any period.
+    first_ms: Option<i64>,
 }
 
 impl Totals {
@@ -91,6 +94,9 @@ impl<const N: usize> Periods<'_, N> {
                 let key = [CALLER, SERVICE, "statement"].map(|label| labels.get(label).to_owned());
                 let row = all.entry(key).or_insert_with(|| self.periods.map(|_| Totals::default()));
                 for (totals, period) in row.iter_mut().zip(self.periods) {
+                    let first_ms = samples.first().map(|sample| sample.timestamp_ms);
+                    totals.first_ms = totals.first_ms.into_iter().chain(first_ms).min();
+
                     let added = increase(&samples, period);
                     match name {
                         _ if added == 0.0 => {}
@@ -162,7 +168,7 @@ fn format_time(seconds: f64) -> String {
 
 /// One shape before and during an incident.
 struct Comparison<'a> {
-    database: &'a str,
+    key: &'a Key,
     history: &'a Totals,
     usual: &'a Totals,
     current: &'a Totals,
@@ -172,29 +178,49 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Returns a fact about the shape, of which something has grown by `factor`.
+    fn fact(&self, change: &str, factor: f64, label: &str) -> Evidence {
+        let [caller, database, shape] = self.key;
+        Evidence::new(EvidenceKind::Behaviour, caller, format!("a statement of {caller} ("))
+            .with_quote(shape, format!(") {change}"))
+            .pointing_to(database)
+            .with_surprise(surprise(factor))
+            .with_label(label)
+    }
+
+    /// Returns whether the shape is new, and slow enough to hold up others.
+    fn may_block(&self) -> bool {
+        // Without earlier statements of the caller, every statement would be new.
+        self.history.calls == 0.0
+            && self.seconds[0] > 0.0
+            && self.current.mean_seconds().is_some_and(|mean| mean >= NEW_SLOW_SECS)
+    }
+
     /// Describes the error code that has surged most, and returns its count.
-    fn failure(&self) -> Option<(f64, String)> {
+    fn failure(&self) -> Option<(f64, Evidence)> {
+        let expected = |code: &String| {
+            let count = self.usual.errors.get(code).copied().unwrap_or(0.0);
+            count / self.usual.calls.max(1.0) * self.current.calls
+        };
         let has_surged = |(code, count): &(&String, &f64)| {
-            let usual = self.usual.errors.get(*code).map_or(0.0, |n| n / self.usual.calls.max(1.0));
-            **count >= FAILURES_MIN && **count > SURGE_FACTOR * usual * self.current.calls
+            **count >= FAILURES_MIN && **count > SURGE_FACTOR * expected(code)
         };
         let surged = self.current.errors.iter().filter(has_surged);
         let (code, count) = surged.max_by(|a, b| a.1.total_cmp(b.1))?;
         let new = if self.history.errors.contains_key(code) { "" } else { ", new" };
         let meaning = crate::error_codes::meaning(code);
         let reason = meaning.map_or(String::new(), |text| format!(", because {text}"));
-        let database = self.database;
-        Some((*count, format!("fails in {database} with {code} ({count} times{new}){reason}")))
+        let change = format!("fails in {} with {code} ({count} times{new}){reason}", self.key[1]);
+        Some((*count, self.fact(&change, count / expected(code), "a failing statement")))
     }
 
     /// Describes how the shape has become more expensive, and returns the seconds that this costs.
-    fn slowdown(&self) -> Option<(f64, String)> {
-        let Comparison { database, usual, current, .. } = *self;
+    fn slowdown(&self) -> Option<(f64, Evidence)> {
+        let Comparison { key: [_, database, _], usual, current, .. } = *self;
         let (unit, [usual_base, base], more_min) = match self.requests.iter().all(|n| *n > 0.0) {
             true => ("request", self.requests, MORE_PER_REQUEST_MIN),
             false => ("second", self.seconds, MORE_PER_SECOND_MIN),
         };
-        // Without earlier statements of the caller, every statement would be new.
         let mean = current.mean_seconds().filter(|_| self.seconds[0] > 0.0)?;
         let (rate, usual_rate) = (current.calls / base, usual.calls / usual_base);
         let is_frequent = rate >= SURGE_FACTOR * usual_rate && rate - usual_rate >= more_min;
@@ -205,22 +231,29 @@ impl Comparison<'_> {
                 true => format!("is new: it is sent to {database} {times}, and takes {time}"),
                 false => format!("is new, and takes {time} in {database}"),
             };
-            return (is_frequent || mean >= NEW_SLOW_SECS).then_some((current.seconds, text));
+            let factor = if self.may_block() { f64::INFINITY } else { rate / more_min };
+            let fact = self.fact(&text, factor, "a new statement");
+            let fact = Evidence { since_ms: current.first_ms.map(|ms| ms as u64), ..fact };
+            return (is_frequent || self.may_block()).then_some((current.seconds, fact));
         }
         let usual_mean = usual.mean_seconds().or(self.history.mean_seconds())?;
-        let text = if mean >= SURGE_FACTOR * usual_mean && mean - usual_mean >= SLOWER_SECS_MIN {
-            format!("takes {time} in {database}, usually {}", format_time(usual_mean))
+        let fact = if mean >= SURGE_FACTOR * usual_mean && mean - usual_mean >= SLOWER_SECS_MIN {
+            let text = format!("takes {time} in {database}, usually {}", format_time(usual_mean));
+            self.fact(&text, mean / usual_mean, "a slow statement")
         } else if is_frequent {
-            format!("is sent to {database} {times}, usually {}", format_number(usual_rate))
+            let text =
+                format!("is sent to {database} {times}, usually {}", format_number(usual_rate));
+            self.fact(&text, rate / usual_rate, "a frequent statement")
         } else {
             return None;
         };
-        Some((current.seconds - usual_rate * base * usual_mean, text))
+        Some((current.seconds - usual_rate * base * usual_mean, fact))
     }
 }
 
 /// Adds the statements that have changed to a verdict's evidence: those that its origin receives,
-/// and those that its services send. Errors come first, and then what costs the most time.
+/// and those that its services send. Of equally unusual ones, errors come first, and then what costs the
+/// most time.
 pub(crate) fn quote(
     source: &dyn SeriesSource,
     verdict: &mut ServiceVerdict,
@@ -245,30 +278,38 @@ pub(crate) fn quote(
         let covered_ms = first_ms.map_or(0, |first_ms| (onset_ms - first_ms).min(USUAL_MS));
         usual_seconds.insert(caller, covered_ms as f64 / 1e3);
     }
+
+    let comparisons = all.iter().map(|(key @ [caller, ..], [history, usual, now])| {
+        let seconds = [usual_seconds[caller], (current.1 - current.0) as f64 / 1e3];
+        Comparison { key, history, usual, current: now, requests: served[caller], seconds }
+    });
+    let comparisons = Vec::from_iter(comparisons);
+
+    // Known statements that have become slow behind a new one are its victims, however much time they take.
+    let came_first = |comparison: &&Comparison<'_>| {
+        let latest_ms = since_ms + synod_diagnose::ONSET_ERROR_MS as i64;
+        comparison.may_block() && comparison.current.first_ms.is_some_and(|ms| ms <= latest_ms)
+    };
+    let blocked = BTreeSet::from_iter(comparisons.iter().filter(came_first).map(|new| &new.key[1]));
+
     let (mut failures, mut slowdowns) = (Vec::new(), Vec::new());
-    for (key @ [caller, database, _], [history, usual, now]) in &all {
-        let (requests, seconds) =
-            (served[caller], [usual_seconds[caller], (current.1 - current.0) as f64 / 1e3]);
-        let comparison = Comparison { database, history, usual, current: now, requests, seconds };
-        match comparison.failure() {
-            Some(failure) => failures.push((failure, key)),
-            None => slowdowns.extend(comparison.slowdown().map(|slowdown| (slowdown, key))),
+    for comparison in &comparisons {
+        if let Some(failure) = comparison.failure() {
+            failures.push(failure);
+        } else if let Some((cost, mut fact)) = comparison.slowdown() {
+            if comparison.history.calls > 0.0 && blocked.contains(&comparison.key[1]) {
+                fact.kind = EvidenceKind::Context;
+            }
+            slowdowns.push((cost, fact));
         }
     }
     for list in [&mut failures, &mut slowdowns] {
-        list.sort_by(|((a, _), _), ((b, _), _)| b.total_cmp(a));
+        list.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     }
-    for ((_, change), [caller, database, shape]) in
-        failures.iter().chain(&slowdowns).take(QUOTES_MAX)
-    {
-        let line = format!("{STATEMENT_SIGNAL} of {caller} ({shape}) {change}");
-        // A team's part of the verdict is built from its suspects.
-        let suspects = verdict.suspects.iter_mut();
-        for suspect in suspects.filter(|one| [caller, database].contains(&&one.service)) {
-            suspect.evidence.push(line.clone());
-        }
-        verdict.evidence.push(line);
-    }
+
+    let mut facts = Vec::from_iter(failures.into_iter().chain(slowdowns).map(|(_, fact)| fact));
+    Evidence::rank(&mut facts, Some(&verdict.origin), verdict.since_ms);
+    verdict.add(facts.into_iter().take(QUOTES_MAX));
     Ok(())
 }
 
@@ -327,6 +368,7 @@ mod tests {
             let since_ms = SINCE_MS as u64;
             let mut verdict = ServiceVerdict { origin, affected, since_ms, ..Default::default() };
             quote(self, &mut verdict, NOW_MS).unwrap();
+            verdict.write();
             verdict.evidence
         }
     }
@@ -345,6 +387,18 @@ mod tests {
         ];
         assert_eq!(counters.evidence("web"), expected);
         assert_eq!(Counters::busy().evidence("db"), [""; 0]);
+    }
+
+    #[test]
+    fn new_command_that_blocks_a_database_comes_before_its_victims() {
+        let mut counters = Counters::busy().with("web", "KEYS ?", [0.0, 0.2], [0.0, 2_000.0]);
+        for victim in ["GET ?", "HGET ? ?", "LPUSH ? ?", "SET ? ?"] {
+            counters = counters.with("web", victim, [20.0, 20.0], [0.1, 900.0]);
+        }
+
+        let evidence = counters.evidence("db");
+        assert_eq!(evidence[0], "a statement of web (KEYS ?) is new, and takes 2.0 s in db");
+        assert_eq!(evidence.len(), QUOTES_MAX);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use crate::causes::Jobs;
 use crate::ranking::Reader;
 use crate::service_signals::SERVICE;
 use std::collections::BTreeSet;
-use synod_diagnose::ServiceVerdict;
+use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{CallGraph, Ties, Tracker};
 
 /// A service lacks CPU on a machine if it waits for this many cores, unless its own limit throttles it.
@@ -71,21 +71,20 @@ pub(crate) fn name_lost_machine(
     let ties = if is_shared { lasting } else { current };
     let mut own = ties.get(&verdict.origin).into_iter().flatten();
     let Some(machine) = own.find_map(|tie| tie.strip_prefix(LOST)) else { return };
-    verdict.suggest(&format!("the machine {machine}"));
-    verdict.evidence.insert(
-        0,
-        format!("the machine {machine} stopped reporting around the time of this incident"),
-    );
-    verdict.runners_up.clear();
+
+    let words = format!("the machine {machine} stopped reporting around the time of this incident");
+    verdict.add([Evidence::new(EvidenceKind::Outage, &verdict.origin, words)]);
+    verdict.is_probable = false;
     verdict.lost_machine = machine.into();
 }
 
 /// Describes a saturated machine that is all that the origin and an affected service share.
-pub(crate) fn shared_machine(verdict: &ServiceVerdict, ties: &Ties) -> Option<String> {
+pub(crate) fn shared_machine(verdict: &ServiceVerdict, ties: &Ties) -> Option<Evidence> {
     let (origin, own) = (&verdict.origin, ties.get(&verdict.origin)?);
     verdict.affected.iter().find_map(|name| {
         let shared = own.intersection(ties.get(name)?).map(|tie| tie.strip_prefix(MACHINE));
         let machine = shared.collect::<Option<Vec<&str>>>()?.pop()?;
-        Some(format!("{origin} and {name} both wait for the CPUs of {machine}"))
+        let words = format!("{origin} and {name} both wait for the CPUs of {machine}");
+        Some(Evidence::new(EvidenceKind::Context, origin, words).naming(name))
     })
 }

@@ -11,13 +11,12 @@ use crate::activity::Measure;
 use crate::bursts::read_events;
 use crate::causes::Jobs;
 use crate::conclusion::{Harm, HarmKind};
-use crate::evidence::{Evidence, Weight, attach};
 use crate::peers::PeerUsage;
 use crate::placement::Facts;
 use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use std::collections::BTreeSet;
-use synod_diagnose::{ServiceVerdict, is_outside};
+use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict, is_outside};
 use synod_diagnose_ranker::{HOLD_MS_MAX, Unit};
 use synod_promql::NAME;
 
@@ -45,7 +44,7 @@ const STRANGER: &str = "a job of another application";
 #[derive(Clone, Debug, Default)]
 struct Clue {
     service: String,
-    line: String,
+    fact: Evidence,
     since_ms: u64,
     /// The time at which it was last observed.
     seen_ms: u64,
@@ -55,8 +54,8 @@ struct Clue {
     accused: Option<String>,
     /// Whether it may be a result of the harm rather than its cause.
     is_symptom: bool,
-    /// The job that the line names, and the line for readers outside that job's application.
-    holder: Option<(String, String)>,
+    /// The job that the fact names, and the fact for readers outside that job's application.
+    holder: Option<(String, Evidence)>,
 }
 
 impl Clue {
@@ -66,10 +65,18 @@ impl Clue {
             .contains(&self.since_ms)
     }
 
-    fn line_for(&self, jobs: &Jobs) -> &String {
+    /// Returns the service or `HOST:PORT` that it accuses.
+    fn place(&self, facts: &Facts<'_>) -> Option<String> {
+        let accused = self.accused.as_deref()?;
+        let host = format!("{accused}:");
+        let mut peers = facts.graph.callees(&self.service).into_iter();
+        peers.find(|peer| *peer == accused || peer.starts_with(&host)).map(String::from)
+    }
+
+    fn fact_for(&self, jobs: &Jobs) -> &Evidence {
         match &self.holder {
             Some((holder, masked)) if !are_siblings(jobs, holder, &self.service) => masked,
-            _ => &self.line,
+            _ => &self.fact,
         }
     }
 }
@@ -202,13 +209,7 @@ impl Clues {
 
     /// Returns the lowest service or host that the clues accuse, unless there are several.
     pub fn accused(&self, facts: &Facts<'_>) -> Option<String> {
-        let place = |clue: &Clue| {
-            let accused = clue.accused.as_deref()?;
-            let host = format!("{accused}:");
-            let mut peers = facts.graph.callees(&clue.service).into_iter();
-            peers.find(|peer| *peer == accused || peer.starts_with(&host)).map(String::from)
-        };
-        let mut places = BTreeSet::from_iter(self.0.iter().filter_map(place));
+        let mut places = BTreeSet::from_iter(self.0.iter().filter_map(|clue| clue.place(facts)));
         let above = BTreeSet::from_iter(places.iter().flat_map(|name| facts.graph.upstream(name)));
         places.retain(|name| !above.contains(name.as_str()));
         places.pop_first().filter(|_| places.is_empty())
@@ -223,15 +224,22 @@ impl Clues {
     ) {
         let mut found = Vec::<Evidence>::new();
         for clue in self.0.into_iter().chain(main_caller(verdict, facts, connections)) {
-            let line = clue.line_for(facts.jobs);
-            if !found.iter().any(|told| told.line.starts_with(line.as_str())) {
-                let weight = if clue.is_symptom { Weight::Context } else { Weight::Cause };
-                found.push(Evidence::new(weight, &clue.service, line.clone()));
+            let mut fact = clue.fact_for(facts.jobs).clone();
+            if found.iter().any(|told| told.to_string().starts_with(&fact.to_string())) {
+                continue;
             }
+
+            if clue.is_symptom {
+                fact = Evidence { kind: EvidenceKind::Context, ..fact.with_label("") };
+            }
+            if let Some(accused) = clue.place(facts) {
+                fact.subject = accused;
+            }
+            found.push(fact);
         }
-        found.sort_by_key(|one| one.weight);
-        found.truncate(CLUES_MAX);
-        attach(verdict, found);
+
+        Evidence::rank(&mut found, Some(&verdict.origin), verdict.since_ms);
+        verdict.add(found.into_iter().take(CLUES_MAX));
     }
 }
 
@@ -250,14 +258,16 @@ fn main_caller(
     let usual = facts.activity.compare(caller, Measure::OpenTo(origin.clone()));
     let has_risen = usual.is_some_and(|(usual, _)| *open >= 2.0 * usual);
     let is_notable = has_risen || usual.is_none() || verdict.affected.contains(origin);
-    let line =
-        |who: &str| format!("{who} holds {open:.0} of the {total:.0} connections to {origin}");
+    let describe = |who: &str| {
+        let words = format!("{who} holds {open:.0} of the {total:.0} connections to {origin}");
+        Evidence::new(EvidenceKind::Behaviour, origin, words).with_label("one caller's connections")
+    };
     (is_notable && facts.jobs.get(caller)?.is_service).then(|| Clue {
         service: origin.clone(),
-        line: line(caller),
+        fact: describe(caller),
         // A pool always holds its connections.
         is_symptom: !has_risen,
-        holder: Some((caller.clone(), line(STRANGER))),
+        holder: Some((caller.clone(), describe(STRANGER))),
         ..Clue::default()
     })
 }
@@ -286,10 +296,11 @@ mod tests {
         let jobs = [("web", "shop"), ("cron", "shop"), ("blog", "blog")];
         let jobs = Jobs::from(jobs.map(|(name, application)| (name.to_owned(), job(application))));
         let line = |holder: &str| {
-            let holder = Some((holder.to_owned(), "masked".to_owned()));
+            let fact = |words: &str| Evidence::new(EvidenceKind::Obstacle, "web", words);
+            let holder = Some((holder.to_owned(), fact("masked")));
             let clue =
-                Clue { service: "web".into(), line: "named".into(), holder, ..Clue::default() };
-            clue.line_for(&jobs).clone()
+                Clue { service: "web".into(), fact: fact("named"), holder, ..Clue::default() };
+            clue.fact_for(&jobs).to_string()
         };
         assert_eq!(["cron", "blog", "deleted"].map(line), ["named", "masked", "masked"]);
     }

@@ -4,48 +4,20 @@
 //! - A program's output is shown only to those who may read its job.
 //! - A team's view is assembled from the parts that are known to be its own, so a new signal or
 //!   cause stays hidden until it is added here.
+//! - Evidence is filtered by its owner before its sentence is written. A sentence that arrives without
+//!   its evidence is never searched, but shown or hidden as a whole.
 
 use crate::cause::Cause;
 use crate::diagnosis::{Diagnosis, Incident, IncidentContext, analyze_with};
+use crate::evidence::{Evidence, EvidenceKind};
 use crate::quotes::QuotedError;
 use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
-use crate::suffering::{self, MonitorFindings, ServiceVerdict, Suspect};
+use crate::suffering::{self, MonitorFindings};
 use crate::timeline::{ChangeEvent, ChangeKind};
+use crate::verdict::ServiceVerdict;
 use crate::{jobs, services, sites};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The name of the signal whose descriptions quote a log line: `NAME of SERVICE (TEMPLATE) is …`.
-pub const LOG_SIGNAL: &str = "the relative frequency of a log statement";
-/// Begins a description that quotes a database statement: `NAME of CALLER (SHAPE) …`.
-pub const STATEMENT_SIGNAL: &str = "a statement";
-/// Begins a description that quotes a log line which has just appeared: `NAME of SERVICE (TEMPLATE) …`.
-pub const NEW_LINE_SIGNAL: &str = "a new log line";
-/// Begins a description that names a job's settings: `NAME of SERVICE (CHANGES) …`.
-pub const RELEASE_SIGNAL: &str = "the release";
-/// Begin descriptions that quote a name which a visitor or a program has chosen: `NAME of SERVICE (QUOTE) …`.
-pub const CLIENT_SIGNAL: &str = "a client";
-pub const AGENT_SIGNAL: &str = "a user agent";
-pub const PAGE_SIGNAL: &str = "a page";
-pub const FILE_SIGNAL: &str = "a file in a volume";
-pub const PROCESS_SIGNAL: &str = "a process";
-pub const COMMAND_SIGNAL: &str = "a command in an instance";
-pub const CHANGE_SIGNAL: &str = "a setting";
-pub const LOGGED_ERROR_SIGNAL: &str = "a logged error";
-/// The signals whose quotes need the permission to read the job.
-const QUOTING_SIGNALS: &[&str] = &[
-    LOG_SIGNAL,
-    STATEMENT_SIGNAL,
-    NEW_LINE_SIGNAL,
-    RELEASE_SIGNAL,
-    CLIENT_SIGNAL,
-    AGENT_SIGNAL,
-    PAGE_SIGNAL,
-    FILE_SIGNAL,
-    PROCESS_SIGNAL,
-    COMMAND_SIGNAL,
-    CHANGE_SIGNAL,
-    LOGGED_ERROR_SIGNAL,
-];
 /// Stands in for a program's output.
 pub const HIDDEN_OUTPUT: &str = "(hidden: needs permission to read the job)";
 
@@ -59,13 +31,6 @@ pub struct Audience {
     pub own_jobs: BTreeSet<String>,
     /// By job: the time before which its name may have been another team's.
     pub own_since_ms: BTreeMap<String, u64>,
-}
-
-/// Hides what follows the first colon, which is where a message begins to quote.
-fn hide_quote(text: &mut String) {
-    if let Some((subject, _)) = text.split_once(": ") {
-        *text = format!("{subject}: {HIDDEN_OUTPUT}");
-    }
 }
 
 impl Audience {
@@ -101,17 +66,53 @@ impl Audience {
         self.reads_all_jobs || self.own_jobs.contains(job)
     }
 
-    /// Cuts a description at the first statement or setting that the caller may not read.
-    fn hide_statements(&self, text: &mut String) {
-        let starts = QUOTING_SIGNALS.iter().flat_map(|signal| text.match_indices(*signal));
-        let hidden_from = starts.filter_map(|(start, _)| {
-            let (subject, _) = text[start..].split_once(" (")?;
-            let service = subject.rsplit(' ').next()?;
-            (!self.reads_output(service)).then_some(start + subject.len())
-        });
-        if let Some(end) = hidden_from.min() {
-            *text = format!("{} has changed {HIDDEN_OUTPUT}", &text[..end]);
+    /// Returns whether a team owns a service, or calls it if it is a host outside the cluster.
+    fn owns(&self, service: &str, calls: &[(String, String)]) -> bool {
+        let is_own_call =
+            |(from, to): &(String, String)| to == service && self.own_jobs.contains(from);
+        self.own_jobs.contains(service)
+            || suffering::is_outside(service) && calls.iter().any(is_own_call)
+    }
+
+    /// Returns a fact as the caller may see it, or `None` if it may not.
+    fn limit_fact(&self, fact: Evidence, calls: &[(String, String)]) -> Option<Evidence> {
+        if !self.sees_cluster {
+            let owner = fact.owner.as_ref().filter(|owner| self.owns(owner, calls))?;
+            let is_known = |name: &String| {
+                name.is_empty()
+                    || self.owns(name, calls)
+                    || calls.iter().any(|(from, to)| from == owner && to == name)
+            };
+            if !fact.peers.iter().chain([&fact.subject]).all(is_known) {
+                return None;
+            }
         }
+
+        let is_readable =
+            self.reads_all_jobs || fact.owner.as_ref().is_some_and(|job| self.reads_output(job));
+        Some(if is_readable { fact } else { fact.without_quote() })
+    }
+
+    fn limit_facts(
+        &self,
+        facts: impl IntoIterator<Item = Evidence>,
+        calls: &[(String, String)],
+    ) -> Vec<Evidence> {
+        facts.into_iter().filter_map(|fact| self.limit_fact(fact, calls)).collect()
+    }
+
+    /// Writes a verdict for a caller who sees the cluster.
+    fn limit_verdict(&self, verdict: &mut ServiceVerdict) {
+        verdict.errors = self.limit_errors(&verdict.errors);
+        verdict.facts = self.limit_facts(std::mem::take(&mut verdict.facts), &[]);
+
+        // The title and the action of release 0.4 have only names. Any other sentence may quote.
+        if verdict.is_untyped() && !self.reads_all_jobs {
+            verdict.impact = HIDDEN_OUTPUT.into();
+            verdict.evidence.clear();
+            verdict.runners_up.clear();
+        }
+        verdict.write();
     }
 
     /// Removes the errors of the services that the caller may not see, and hides the text of those
@@ -131,7 +132,10 @@ impl Audience {
     /// Removes the output of programs from a node's report.
     pub fn limit_signals(&self, signals: &mut Signals) {
         let crashing = signals.jobs.crashing.iter_mut();
-        crashing.filter(|(job, _)| !self.reads_output(job)).for_each(|(_, text)| hide_quote(text));
+        crashing
+            .filter(|(job, _)| !self.reads_output(job))
+            .for_each(|(_, text)| *text = HIDDEN_OUTPUT.into());
+        signals.verdicts.iter_mut().for_each(|verdict| self.limit_verdict(verdict));
     }
 
     /// Diagnoses as much of the cluster as the caller may see.
@@ -158,13 +162,11 @@ impl Audience {
             }
         }
         for verdict in findings.verdicts.iter_mut().chain(&mut findings.inquiries) {
-            verdict.suspects.clear();
-            verdict.errors = self.limit_errors(&verdict.errors);
-            let lines = verdict.evidence.iter_mut().chain(&mut verdict.runners_up);
-            lines.for_each(|line| self.hide_statements(line));
+            self.limit_verdict(verdict);
         }
-        findings.anomalies.iter_mut().for_each(|line| self.hide_statements(line));
-        findings.notices.iter_mut().for_each(|(_, line)| self.hide_statements(line));
+        findings.anomalies = self.limit_facts(findings.all_anomalies(), &[]);
+        findings.untyped_anomalies.clear();
+        findings.untyped_notices.clear();
         analyze_with(nodes, &services, &findings)
     }
 
@@ -180,7 +182,7 @@ impl Audience {
             None => Some("no leader has reported on your services"),
             Some(_) => findings.lacks_monitor.then_some(suffering::NO_MONITOR),
         };
-        // A verdict has a team's part only if one of its services is a suspect.
+        // A verdict has a team's part only if one of its services is a candidate.
         let harmed =
             self.own_jobs.iter().find(|job| findings.verdicts.iter().any(|one| one.harms(job)));
         let has_cluster_fault = analyze_with(nodes, &[], &MonitorFindings::default())
@@ -193,14 +195,12 @@ impl Audience {
         }
         let mut idle = findings.idle.clone();
         idle.retain(|service, _| self.own_jobs.contains(service));
-        let mut notices = findings.notices.clone();
-        notices.retain(|(service, _)| self.own_jobs.contains(service));
         let own_parts = |all: &[ServiceVerdict]| {
             Vec::from_iter(all.iter().filter_map(|one| self.own_verdict(one, &findings.calls)))
         };
         let findings = MonitorFindings {
             idle,
-            notices,
+            anomalies: self.limit_facts(findings.all_anomalies(), &findings.calls),
             lost_pages: findings.lost_pages.intersection(&self.own_jobs).cloned().collect(),
             unrecovered: findings.unrecovered.intersection(&self.own_jobs).cloned().collect(),
             // The reason may name another team's service.
@@ -219,6 +219,7 @@ impl Audience {
         incidents.extend(sites::route_incidents(&leader, &incidents));
         suffering::add_inquiries(&mut incidents, &findings);
         crate::operations::explain(&mut incidents, &leader);
+        incidents.iter_mut().for_each(Incident::summarize);
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
         warnings.extend(suffering::warning(&findings));
@@ -314,68 +315,45 @@ impl Audience {
         verdict: &ServiceVerdict,
         calls: &[(String, String)],
     ) -> Option<ServiceVerdict> {
-        let is_own = |suspect: &String| {
-            let is_own_call =
-                |(from, to): &(String, String)| to == suspect && self.own_jobs.contains(from);
-            self.own_jobs.contains(suspect)
-                || suffering::is_outside(suspect) && calls.iter().any(is_own_call)
-        };
-        let own: Vec<&Suspect> =
-            verdict.suspects.iter().filter(|suspect| is_own(&suspect.service)).collect();
-        let Suspect { service: origin, evidence, .. } = own.first()?;
-        let affected: Vec<String> =
-            verdict.affected.iter().filter(|s| is_own(s)).cloned().collect();
-        let base = ServiceVerdict {
+        let is_own = |service: &&String| self.owns(service, calls);
+        let named =
+            || [&verdict.origin].into_iter().chain(&verdict.candidates).chain(&verdict.affected);
+        let origin = named().find(is_own)?;
+
+        let mut own = ServiceVerdict {
             origin: origin.clone(),
+            has_foreign_origin: *origin != verdict.origin,
             since_ms: verdict.since_ms,
             lost_machine: verdict.lost_machine.clone(),
-            also_harmed: verdict.also_harmed.iter().filter(|s| is_own(s)).cloned().collect(),
+            affected: verdict.affected.iter().filter(is_own).cloned().collect(),
+            also_harmed: verdict.also_harmed.iter().filter(is_own).cloned().collect(),
+            candidates: verdict.candidates.iter().filter(is_own).cloned().collect(),
+            related: verdict.related.iter().filter(is_own).cloned().collect(),
             errors: self.limit_errors(&verdict.errors),
-            related: verdict.related.iter().filter(|s| is_own(s)).cloned().collect(),
+            facts: self.limit_facts(verdict.facts.clone(), calls),
             ..ServiceVerdict::default()
         };
-        if own.len() == verdict.suspects.len() && affected == verdict.affected {
-            return Some(ServiceVerdict {
-                is_probable: verdict.is_probable,
-                is_slow: verdict.is_slow,
-                is_refusal: verdict.is_refusal,
-                affected,
-                summary: verdict.summary.clone(),
-                impact: verdict.impact.clone(),
-                evidence: verdict.evidence.clone(),
-                runners_up: verdict.runners_up.clone(),
-                blind_spots: verdict.blind_spots.clone(),
-                undo: verdict.undo.clone(),
-                ..base
-            });
+
+        let is_whole = named().all(|service| is_own(&service));
+        if is_whole && !verdict.headline.is_empty() {
+            own.headline.clone_from(&verdict.headline);
+            own.is_probable = verdict.is_probable;
+            own.is_slow = verdict.is_slow;
+            own.is_refusal = verdict.is_refusal;
+        } else {
+            own.headline = match own.affected.first() {
+                Some(outermost) => format!("Clients of {outermost} are affected"),
+                None if own.has_foreign_origin || !own.lost_machine.is_empty() => return None,
+                None => "Clients of another application are affected".into(),
+            };
         }
-        let summary = match (affected.first(), *origin == verdict.origin) {
-            (None, false) => return None,
-            (outermost, _) if !verdict.lost_machine.is_empty() => format!(
-                "Clients of {} are affected. The problem may begin at the machine {}",
-                outermost?, verdict.lost_machine
-            ),
-            (None, true) => {
-                format!(
-                    "Clients of another application are affected. The problem may begin at {origin}"
-                )
-            }
-            (Some(outermost), true) => {
-                format!("Clients of {outermost} are affected. The problem may begin at {origin}")
-            }
-            (Some(outermost), false) => format!(
-                "Clients of {outermost} are affected. The problem may begin at {origin}, or in another application"
-            ),
-        };
-        let symptoms: Vec<&str> = own.iter().filter_map(|one| one.impact.as_deref()).collect();
-        Some(ServiceVerdict {
-            affected,
-            summary,
-            impact: symptoms.join("; "),
-            evidence: evidence.clone(),
-            blind_spots: vec!["the services of other applications".into()],
-            ..base
-        })
+        if !is_whole {
+            let words = "the services of other applications";
+            own.facts.push(Evidence::new(EvidenceKind::BlindSpot, origin, words));
+        }
+
+        own.write();
+        Some(own)
     }
 
     /// Returns a change as the caller may see it, or `None` if it may not.
@@ -389,281 +367,83 @@ impl Audience {
             return is_own.then_some(ChangeEvent { verdict: None, ..change });
         }
         if change.kind == Rollback && !self.at(change.at_ms).reads_output(&change.object) {
-            hide_quote(&mut change.summary);
+            change.summary =
+                format!("Deployment {} was rolled back: {HIDDEN_OUTPUT}", change.object);
         }
-        change.verdict.iter_mut().for_each(|line| self.hide_statements(line));
+        change.verdict.take_if(|_| !self.reads_all_jobs);
         Some(change)
     }
 
     /// Returns an incident about a service from the history as the caller may see it, or `None` if
     /// it may not. Its text was written for the whole cluster.
-    pub fn limit_past_incident(&self, mut incident: Incident) -> Option<Incident> {
-        let service = incident.node.clone();
-        let is_ranked = incident.cause == Cause::ClientsSuffer;
-        let IncidentContext { change, changes, errors, harmed, lost_machine } = incident.context;
-        incident.context = IncidentContext {
-            lost_machine,
-            change: change.and_then(|change| self.limit_change(change)),
-            changes: changes.into_iter().filter_map(|change| self.limit_change(change)).collect(),
-            errors: self.limit_errors(&errors),
-            harmed: harmed.into_iter().filter(|name| self.sees_service(name)).collect(),
-        };
-        if self.sees_cluster {
-            if !is_ranked && !self.reads_output(&service) {
-                incident.evidence.iter_mut().for_each(hide_quote);
-            }
-            if is_ranked || suffering::INQUIRED.contains(&incident.cause) {
-                incident.evidence.iter_mut().for_each(|line| self.hide_statements(line));
-            }
+    pub fn limit_past_incident(&self, incident: Incident) -> Option<Incident> {
+        if self.sees_cluster && self.reads_all_jobs {
             return Some(incident);
         }
-        if is_ranked {
-            incident.summary =
-                format!("Clients are affected. The problem may begin at {}", incident.place());
+        if !self.sees_service(&incident.node) {
+            return None;
         }
-        self.own_jobs.contains(&service).then(|| Incident {
-            impact: String::new(),
-            evidence: Vec::new(),
-            remedy: "`synod incidents` shows the evidence".into(),
-            ..incident
-        })
+
+        let place = incident.place();
+        let Incident { cause, node, context, .. } = incident;
+        let mut verdict = ServiceVerdict {
+            origin: node.clone(),
+            since_ms: incident.since_ms.unwrap_or(u64::MAX),
+            errors: self.limit_errors(&context.errors),
+            facts: self.limit_facts(context.facts, &[]),
+            ..ServiceVerdict::default()
+        };
+        verdict.write();
+
+        // A rule quotes only the service that it is about. A verdict or an inquiry may quote any.
+        let is_ranked = cause == Cause::ClientsSuffer;
+        let has_own_evidence = !is_ranked && !suffering::INQUIRED.contains(&cause);
+        let evidence = match self.sees_cluster {
+            true if has_own_evidence && self.reads_output(&node) => incident.evidence,
+            true if verdict.is_untyped() => vec![HIDDEN_OUTPUT.into()],
+            _ => verdict.evidence.clone(),
+        };
+
+        let mut limited = Incident {
+            summary: match self.sees_cluster || !is_ranked {
+                true => incident.summary,
+                false => format!("Clients are affected. The problem may begin at {place}"),
+            },
+            impact: match self.sees_cluster && !is_ranked {
+                true => incident.impact,
+                false => verdict.impact.clone(),
+            },
+            remedy: match self.sees_cluster {
+                true => incident.remedy,
+                false => "`synod incidents` shows the evidence".into(),
+            },
+            context: IncidentContext {
+                lost_machine: context.lost_machine,
+                change: context.change.and_then(|change| self.limit_change(change)),
+                changes: context
+                    .changes
+                    .into_iter()
+                    .filter_map(|change| self.limit_change(change))
+                    .collect(),
+                harmed: context.harmed.into_iter().filter(|name| self.sees_service(name)).collect(),
+                subject: Some(context.subject)
+                    .filter(|name| self.sees_service(name))
+                    .unwrap_or_default(),
+                top_facts: verdict.top_facts(),
+                signature: verdict.signature(),
+                errors: verdict.errors,
+                facts: verdict.facts,
+            },
+            cause,
+            node,
+            evidence,
+            certainty: incident.certainty,
+            since_ms: incident.since_ms,
+        };
+        limited.summarize();
+        Some(limited)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SECRET: &str = "postgres://u:hunter2@db";
-
-    fn team(job: &str) -> Audience {
-        Audience { own_jobs: [job.to_owned()].into(), ..Audience::default() }
-    }
-
-    #[test]
-    fn next_owner_of_a_name_sees_nothing_from_before_the_removal() {
-        let owner = Audience { own_since_ms: [("web".to_owned(), 10)].into(), ..team("web") };
-        for (at_ms, is_visible) in [(9, false), (10, true)] {
-            let change = ChangeEvent {
-                settings: Vec::new(),
-                is_new: None,
-                at_ms,
-                kind: ChangeKind::Deployment,
-                object: "web".into(),
-                summary: String::new(),
-                verdict: None,
-            };
-
-            assert_eq!(owner.limit_change(change).is_some(), is_visible);
-            assert_eq!(owner.at(at_ms).reads_output("web"), is_visible);
-        }
-    }
-
-    fn metrics_reader() -> Audience {
-        Audience { sees_cluster: true, ..Audience::default() }
-    }
-
-    fn statement(service: &str) -> String {
-        format!("{LOG_SIGNAL} of {service} (cannot reach {SECRET} for {service}) is 90 %")
-    }
-
-    /// Diagnoses a cluster in which `shop-web` and `blog-web` fail in every way at the same time.
-    fn diagnose(audience: &Audience) -> Diagnosis {
-        let names = ["blog-web", "shop-web"];
-        let crashing = names.map(|name| (name.to_owned(), format!("{name}/0 on n1: {SECRET}")));
-        let jobs = JobSignals {
-            nodes: 1,
-            has_scheduler: true,
-            crashing: crashing.into(),
-            ..JobSignals::default()
-        };
-        let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
-        let node = Node { id: "a".into(), signals: Some(signals), ..Node::default() };
-        let service = |name: &str| ServiceSummary {
-            name: name.into(),
-            instances: 1,
-            failure_message: SECRET.into(),
-            dependencies: names.map(String::from).into(),
-            ..ServiceSummary::default()
-        };
-        let suspect = |name: &str| Suspect {
-            service: name.into(),
-            impact: Some(format!("the 5xx share of {name} is 50 %")),
-            evidence: vec![statement(name)],
-        };
-        let error = |name: &str| QuotedError {
-            service: name.into(),
-            message: SECRET.into(),
-            location: SECRET.into(),
-            ..QuotedError::default()
-        };
-        let verdict = ServiceVerdict {
-            origin: "blog-web".into(),
-            affected: names.map(String::from).into(),
-            summary: "Requests to shop-web fail. The problem may begin at blog-web".into(),
-            evidence: vec![
-                statement("blog-web"),
-                format!("{STATEMENT_SIGNAL} of blog-web ({SECRET}) is new"),
-                format!("{NEW_LINE_SIGNAL} of blog-web ({SECRET}) appears 3 times"),
-                format!("{RELEASE_SIGNAL} of blog-web (version 2 changes {SECRET}) began"),
-            ],
-            runners_up: vec![format!("shop-web: {}", statement("shop-web"))],
-            suspects: names.map(suspect).into(),
-            errors: names.map(error).into(),
-            related: names.map(String::from).into(),
-            ..ServiceVerdict::default()
-        };
-        let findings = MonitorFindings {
-            verdicts: vec![verdict],
-            anomalies: vec![statement("blog-web")],
-            notices: vec![(
-                "blog-web".into(),
-                format!("{PAGE_SIGNAL} of blog-web ({SECRET}) is slow"),
-            )],
-            ..MonitorFindings::default()
-        };
-        audience.diagnose(vec![node], names.map(service).into(), findings)
-    }
-
-    #[test]
-    fn output_needs_the_permission_to_read_the_job() {
-        let (all, limited) = (diagnose(&Audience::unrestricted()), diagnose(&metrics_reader()));
-        assert!(format!("{all:?}").contains(SECRET));
-        assert!(!format!("{limited:?}").contains(SECRET), "{limited:?}");
-        assert_eq!((&limited.summary, limited.incidents.len()), (&all.summary, 3));
-        let past = all.incidents.into_iter().map(|one| metrics_reader().limit_past_incident(one));
-        assert!(!format!("{:?}", past.collect::<Vec<_>>()).contains(SECRET));
-    }
-
-    #[test]
-    fn team_sees_its_own_faults_and_no_other_name() {
-        for (own, other) in [("shop-web", "blog"), ("blog-web", "shop")] {
-            let found = diagnose(&team(own));
-            let causes: Vec<Cause> = found.incidents.iter().map(|one| one.cause).collect();
-            assert_eq!(causes, [Cause::ServiceDown, Cause::ClientsSuffer]);
-            assert_eq!(found.verdicts[0].evidence, [statement(own)]);
-            assert_eq!(found.incidents[1].context.errors[0].message, SECRET);
-            let past = diagnose(&Audience::unrestricted()).incidents.into_iter();
-            let past: Vec<_> = past.filter_map(|one| team(own).limit_past_incident(one)).collect();
-            assert!(!past.is_empty() && found.warnings.len() == 1);
-            assert!(!format!("{found:?} {past:?}").contains(other), "{found:?} {past:?}");
-        }
-        assert!(diagnose(&team("wiki-web")).summary.starts_with("All is well with your"));
-    }
-
-    #[test]
-    fn team_gets_only_its_own_part_of_an_inquiry() {
-        let names = ["blog-web", "shop-web"].map(String::from);
-        let file = |name: &str| format!("{FILE_SIGNAL} of {name} (/{name}.php) was emptied");
-        let suspect =
-            |service: String| Suspect { evidence: vec![file(&service)], service, impact: None };
-        let inquiry = ServiceVerdict {
-            origin: "blog-web".into(),
-            affected: names.to_vec(),
-            evidence: names.iter().map(|name| file(name)).collect(),
-            suspects: names.clone().map(suspect).into(),
-            errors: vec![QuotedError { service: "blog-web".into(), ..QuotedError::default() }],
-            ..ServiceVerdict::default()
-        };
-        let findings = MonitorFindings { inquiries: vec![inquiry], ..MonitorFindings::default() };
-        let failures = names.map(|service| sites::FailingRoute { service, ..Default::default() });
-        let mut nodes = crate::diagnosis::tests::cluster();
-        nodes[0].signals.as_mut().unwrap().sites =
-            Some(sites::SiteSignals { failures: failures.into(), ..Default::default() });
-        let all = analyze_with(nodes.clone(), &[], &findings).incidents;
-        for (own, other) in [("shop-web", "blog"), ("blog-web", "shop")] {
-            let found = team(own).diagnose(nodes.clone(), Vec::new(), findings.clone());
-            assert_eq!(found.incidents[0].evidence, [file(own)]);
-            let past = all.iter().filter_map(|one| team(own).limit_past_incident(one.clone()));
-            let shown = format!("{found:?} {:?}", Vec::from_iter(past));
-            assert!(!shown.contains(other), "{shown}");
-        }
-    }
-
-    #[test]
-    fn team_learns_that_the_analysis_is_incomplete_but_not_why() {
-        let problem = Some("cannot read blog-web".to_owned());
-        let findings = MonitorFindings { problem, ..MonitorFindings::default() };
-        let nodes = crate::diagnosis::tests::cluster();
-        let found = team("shop-web").diagnose(nodes, Vec::new(), findings);
-        assert_eq!(found.summary, "No fault is known, but not all services can be analyzed.");
-        assert!(!format!("{found:?}").contains("blog"), "{found:?}");
-    }
-
-    #[test]
-    fn rollback_shows_its_reason_only_to_readers_of_the_job() {
-        let change = ChangeEvent {
-            settings: Vec::new(),
-            is_new: None,
-            at_ms: 1,
-            kind: ChangeKind::Rollback,
-            object: "shop-web".into(),
-            summary: format!("Deployment shop-web was rolled back from version 2 to 1: {SECRET}"),
-            verdict: Some(format!("Requests to shop-web fail: {}", statement("blog-web"))),
-        };
-        let shown = |audience: Audience| format!("{:?}", audience.limit_change(change.clone()));
-        assert_eq!(Audience::unrestricted().limit_change(change.clone()).as_ref(), Some(&change));
-        assert!(!shown(metrics_reader()).contains(SECRET));
-        assert!(shown(team("shop-web")).contains(SECRET));
-        assert!(!shown(team("shop-web")).contains("blog"));
-        assert_eq!(shown(team("blog-web")), "None");
-    }
-
-    #[test]
-    fn worse_release_is_not_well_for_its_own_team() {
-        let diagnose = |audience: Audience, is_news: bool| {
-            let worse =
-                crate::WorseReleaseSignal { job: "shop-web".into(), is_news, ..Default::default() };
-            let mut nodes = crate::diagnosis::tests::cluster();
-            nodes[0].signals.as_mut().unwrap().jobs.worse_releases.push(worse);
-            audience.diagnose(nodes, Vec::new(), MonitorFindings::default())
-        };
-
-        for audience in [team("shop-web"), Audience::unrestricted()] {
-            assert!(diagnose(audience, true).summary.contains("shop-web is worse since"));
-        }
-        assert_eq!(diagnose(team("blog-web"), true).summary, "All is well with your services.");
-        assert!(diagnose(team("shop-web"), false).summary.contains("All is well"));
-    }
-
-    #[test]
-    fn lost_page_is_not_well_for_its_own_team() {
-        let summary = |job: &str| {
-            let findings = MonitorFindings {
-                lost_pages: ["shop-web".to_owned()].into(),
-                ..MonitorFindings::default()
-            };
-            team(job).diagnose(crate::diagnosis::tests::cluster(), Vec::new(), findings).summary
-        };
-        assert_eq!(
-            summary("shop-web"),
-            "No fault is known, but a page of shop-web has lost its content."
-        );
-        assert_eq!(summary("blog-web"), "All is well with your services.");
-    }
-
-    #[test]
-    fn nothing_is_well_while_a_part_is_missing() {
-        use crate::diagnosis::tests::cluster;
-        let (none, web) = (MonitorFindings::default, || BTreeSet::from(["web".to_owned()]));
-        let mut silent_leader = cluster();
-        silent_leader[0].signals = None;
-        let verdicts = vec![ServiceVerdict { also_harmed: web(), ..ServiceVerdict::default() }];
-        let service =
-            ServiceSummary { name: "web".into(), instances: 1, healthy: 1, ..Default::default() };
-        for (nodes, findings, is_well) in [
-            (cluster(), none(), true),
-            (silent_leader, none(), false),
-            (cluster(), MonitorFindings { is_pending: true, ..none() }, false),
-            (cluster(), MonitorFindings { lacks_monitor: true, ..none() }, false),
-            (cluster(), MonitorFindings { unrecovered: web(), ..none() }, false),
-            (cluster(), MonitorFindings { verdicts, ..none() }, false),
-        ] {
-            for audience in [team("web"), Audience::unrestricted()] {
-                let found =
-                    audience.diagnose(nodes.clone(), vec![service.clone()], findings.clone());
-                assert_eq!(found.summary.starts_with("All is well"), is_well, "{found:?}");
-            }
-        }
-    }
-}
+mod tests;

@@ -3,8 +3,8 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Diagnosis, Incident};
-use crate::suffering::ServiceVerdict;
 use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
+use crate::verdict::ServiceVerdict;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 

@@ -1,11 +1,13 @@
 //! Derives incidents and warnings from signals.
 
 use crate::cause::Cause;
+use crate::evidence::Evidence;
 use crate::quotes::QuotedError;
 use crate::recovery::{Criterion, Recovery};
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
-use crate::suffering::{self, MonitorFindings, ServiceVerdict};
+use crate::suffering::{self, MonitorFindings};
 use crate::timeline::ChangeEvent;
+use crate::verdict::{ServiceVerdict, Signature, TOP_FACTS};
 use crate::{
     addresses, cells, client_errors, exhaustion, jobs, links, load, lost_state, machine, restarts,
     services, sites, zookeeper,
@@ -95,9 +97,46 @@ pub struct IncidentContext {
     /// The machine whose loss may explain it, or an empty string.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub lost_machine: String,
+    /// The service that the summary is about, or an empty string.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub subject: String,
+    /// The strongest errors and lines of evidence, the likeliest cause first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub top_facts: Vec<String>,
+    #[serde(skip_serializing_if = "Signature::is_empty")]
+    pub signature: Signature,
+    /// The observations of its verdict, from which a past incident is written anew for each reader.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub facts: Vec<Evidence>,
 }
 
 impl Incident {
+    /// Fills in the subject, the top facts and the signature, as far as no verdict has.
+    pub(crate) fn summarize(&mut self) {
+        let context = &mut self.context;
+        let errors = context.errors.iter().take(1).map(QuotedError::to_string);
+        let is_ranked = self.cause == Cause::ClientsSuffer && !context.facts.is_empty();
+        for line in errors.chain(self.evidence.iter().cloned()).filter(|_| !is_ranked) {
+            if context.top_facts.len() < TOP_FACTS && !context.top_facts.contains(&line) {
+                context.top_facts.push(line);
+            }
+        }
+
+        if !self.cause.is_about_service() {
+            return;
+        }
+        if context.subject.is_empty() && self.cause != Cause::ClientsSuffer {
+            context.subject.clone_from(&self.node);
+        }
+        if let Some(error) = context.errors.first() {
+            context.signature.error.clone_from(&error.id);
+        }
+        // A probe sees only where a failure ends.
+        if context.signature.origin.is_empty() && self.cause != Cause::SiteFails {
+            context.signature.origin.clone_from(&self.node);
+        }
+    }
+
     /// Returns where it may begin, as a message names that.
     pub fn place(&self) -> String {
         match &self.context.lost_machine[..] {
@@ -228,6 +267,7 @@ pub fn analyze_with(
     let disks = jobs::leader_jobs(&nodes).into_iter().flat_map(|jobs| &jobs.full_disks);
     incidents.extend(disks.map(crate::VolumeDisk::incident));
     incidents.extend(client_errors::incidents(&nodes));
+    incidents.iter_mut().for_each(Incident::summarize);
     let summary = summarize(&nodes, &incidents, services, findings);
     // A report shows only the first few warnings.
     let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();

@@ -1,6 +1,9 @@
 //! Root cause analysis for a cluster: finds faults, their locations and their remedies from what
 //! the nodes report about themselves and each other.
 //!
+//! An observation about a service is an [`Evidence`] (`evidence.rs`). An [`Audience`] filters those by
+//! their owner, and only then does a [`ServiceVerdict`] write its sentences (`verdict.rs`).
+//!
 //! **Invariants**
 //! - A verdict depends only on the signals and needs no quorum, so any node can compute it.
 //! - A verdict lists its evidence, and says so when that is inconclusive.
@@ -17,6 +20,7 @@ mod certificates;
 mod client_errors;
 mod correlation;
 mod diagnosis;
+mod evidence;
 mod exhaustion;
 mod health_checks;
 mod history;
@@ -42,28 +46,26 @@ mod snapshots;
 mod suffering;
 mod timeline;
 mod traffic;
+mod verdict;
 mod volumes;
 mod workers;
 mod zookeeper;
 
-pub use audience::{
-    AGENT_SIGNAL, Audience, CHANGE_SIGNAL, CLIENT_SIGNAL, COMMAND_SIGNAL, FILE_SIGNAL,
-    HIDDEN_OUTPUT, LOG_SIGNAL, LOGGED_ERROR_SIGNAL, NEW_LINE_SIGNAL, PAGE_SIGNAL, PROCESS_SIGNAL,
-    RELEASE_SIGNAL, STATEMENT_SIGNAL,
-};
+pub use audience::{Audience, HIDDEN_OUTPUT};
 pub use backups::{BackupProblem, BackupTarget};
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord, CertificateRemedy};
 pub use diagnosis::{
     Certainty, Diagnosis, GRACEFUL_STOP, Incident, IncidentContext, Warning, analyze, analyze_with,
 };
+pub use evidence::{Evidence, EvidenceKind, ONSET_ERROR_MS};
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use operations::{OperationSignal, VolumeWork};
 pub use probe_answer::ProbeAnswer;
 pub use proxies::EXPOSED_PROXIES;
-pub use quotes::{ERROR_SIGNAL, IGNORED_ERRORS, QuotedError};
+pub use quotes::{IGNORED_ERRORS, QuotedError};
 pub use recovery::{Aspect, Criterion, OPEN_INCIDENTS, Recovery};
 pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
@@ -79,8 +81,9 @@ pub use sites::{
     BALANCER_REPORTS, Balancers, FailingRoute, PROBE_REPORTS, PROBES_MAX, ProbeReport, PublicRoute,
     SiteSignals,
 };
-pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
+pub use suffering::{MonitorFindings, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline, service_state};
 pub use traffic::{Facet, TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
+pub use verdict::{RUNNERS_UP_MAX, ServiceVerdict, Signature, TOP_FACTS};
 pub use volumes::{DamagedStandby, FullVolume, VolumeDisk, WaitingVolume};
 pub use workers::FaultyWorkers;

@@ -1,10 +1,7 @@
 //! The logged errors that a verdict quotes.
 
-use crate::audience::LOG_SIGNAL;
+use crate::evidence::{Evidence, EvidenceKind};
 use serde::{Deserialize, Serialize};
-
-/// The name of the signal that counts a service's logged errors.
-pub const ERROR_SIGNAL: &str = "the rate of logged errors";
 
 /// The key prefix of the errors that users ignore, before `SERVICE/ID`.
 pub const IGNORED_ERRORS: &str = "synod/keyring/incident/ignored/";
@@ -26,19 +23,22 @@ pub struct QuotedError {
     pub is_new: bool,
 }
 
-/// Returns whether a measurement only counts the lines of a service whose errors are quoted.
-pub(crate) fn is_covered(description: &str, errors: &[QuotedError]) -> bool {
-    let mentions = |signal, service| description.contains(&format!("{signal} of {service} "));
-    errors.iter().any(|e| mentions(LOG_SIGNAL, &e.service) || mentions(ERROR_SIGNAL, &e.service))
+impl QuotedError {
+    /// Returns it as a fact that can be ranked.
+    pub fn evidence(&self) -> Evidence {
+        let QuotedError { service, id, message, location, count, is_new } = self;
+        let place = if location.is_empty() { String::new() } else { format!(", in {location}") };
+        let times = if *count == 1 { "once".into() } else { format!("{count} times") };
+        let (mark, adjective) = if *is_new { (", new", "new ") } else { ("", "") };
+
+        Evidence::new(EvidenceKind::Error, service, format!("{service}: "))
+            .with_quote(message, format!("{place} ({times}{mark})"))
+            .with_label(format!("the {adjective}error {id}"))
+    }
 }
 
 impl std::fmt::Display for QuotedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.service, self.message)?;
-        if !self.location.is_empty() {
-            write!(f, ", in {}", self.location)?;
-        }
-        let times = if self.count == 1 { "once".into() } else { format!("{} times", self.count) };
-        write!(f, " ({times}{})", if self.is_new { ", new" } else { "" })
+        write!(f, "{}", self.evidence())
     }
 }

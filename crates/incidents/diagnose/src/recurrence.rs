@@ -1,6 +1,6 @@
 //! Recognises service incidents that have happened before.
 
-use crate::suffering::ServiceVerdict;
+use crate::verdict::ServiceVerdict;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

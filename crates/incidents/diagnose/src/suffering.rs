@@ -6,11 +6,13 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, IncidentContext, Warning};
-use crate::quotes::{self, QuotedError};
+use crate::evidence::{Evidence, EvidenceKind};
+use crate::quotes::QuotedError;
 use crate::recovery::{Criterion, Recovery};
-use crate::recurrence::{self, Fingerprint, KnownIncident};
+use crate::recurrence;
 use crate::services;
 use crate::signals::{Node, ServiceSummary};
+use crate::verdict::ServiceVerdict;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,12 +31,15 @@ pub struct MonitorFindings {
     /// The evidence about failing services that have no verdict. It only completes other incidents.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub inquiries: Vec<ServiceVerdict>,
-    /// Metrics that stand out without affecting clients.
-    #[serde(rename = "unusual")]
-    pub anomalies: Vec<String>,
-    /// Further anomalies, each after the service whose team may read it.
+    /// Observations that stand out without affecting clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub notices: Vec<(String, String)>,
+    pub anomalies: Vec<Evidence>,
+    /// The anomalies in a recording of release 0.4, which has only their sentences.
+    #[serde(rename = "unusual", skip_serializing_if = "Vec::is_empty")]
+    pub untyped_anomalies: Vec<String>,
+    /// The same, each after the name of a service.
+    #[serde(rename = "notices", skip_serializing_if = "Vec::is_empty")]
+    pub untyped_notices: Vec<(String, String)>,
     /// The services without an incident of which a page has lost its content.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_pages: BTreeSet<String>,
@@ -67,18 +72,40 @@ impl MonitorFindings {
         *self == MonitorFindings::default()
     }
 
+    /// Writes the sentences of all verdicts.
+    pub fn write(&mut self) {
+        self.verdicts.iter_mut().chain(&mut self.inquiries).for_each(ServiceVerdict::write);
+    }
+
+    /// Returns the anomalies of any release. Those that are only sentences get no owner.
+    pub(crate) fn all_anomalies(&self) -> impl Iterator<Item = Evidence> {
+        let notices = self.untyped_notices.iter().map(|(_, line)| line);
+        let untyped = notices.chain(&self.untyped_anomalies);
+        let ownerless = untyped.map(|line| Evidence::default().with_quote(line, ""));
+        self.anomalies.iter().cloned().chain(ownerless)
+    }
+
     /// Returns the verdicts without their evidence, which not every reader of a node's signals may see.
     pub fn outlines(&self) -> Vec<ServiceVerdict> {
-        let outline = |one: &ServiceVerdict| ServiceVerdict {
-            origin: one.origin.clone(),
-            is_probable: one.is_probable,
-            summary: one.summary.clone(),
-            impact: one.impact.clone(),
-            affected: one.affected.clone(),
-            also_harmed: one.also_harmed.clone(),
-            lost_machine: one.lost_machine.clone(),
-            since_ms: one.since_ms,
-            ..ServiceVerdict::default()
+        let outline = |verdict: &ServiceVerdict| {
+            let kept = verdict
+                .facts
+                .iter()
+                .filter(|fact| fact.kind.is_harm() || fact.kind == EvidenceKind::Rival);
+            let mut outline = ServiceVerdict {
+                origin: verdict.origin.clone(),
+                is_probable: verdict.is_probable,
+                is_refusal: verdict.is_refusal,
+                headline: verdict.headline.clone(),
+                facts: kept.cloned().map(Evidence::without_quote).collect(),
+                affected: verdict.affected.clone(),
+                also_harmed: verdict.also_harmed.clone(),
+                lost_machine: verdict.lost_machine.clone(),
+                since_ms: verdict.since_ms,
+                ..ServiceVerdict::default()
+            };
+            outline.write();
+            outline
         };
         self.verdicts.iter().take(OUTLINES_MAX).map(outline).collect()
     }
@@ -92,111 +119,15 @@ impl MonitorFindings {
         let reports =
             nodes.iter().filter_map(|node| Some((node, &node.signals.as_ref()?.verdicts)));
         if let Some((node, verdicts)) = reports.max_by_key(|(_, verdicts)| verdicts.len()) {
-            let evidence =
-                vec![format!("this is the verdict of {}, which has the evidence", node.name)];
-            let borrow =
-                |one: &ServiceVerdict| ServiceVerdict { evidence: evidence.clone(), ..one.clone() };
-            self.verdicts = verdicts.iter().map(borrow).collect();
+            let source = format!("this is the verdict of {}, which has the evidence", node.name);
+            self.verdicts.clone_from(verdicts);
+            for verdict in &mut self.verdicts {
+                verdict.evidence = vec![source.clone()];
+                if !verdict.is_untyped() {
+                    verdict.facts.push(Evidence { words: source.clone(), ..Evidence::default() });
+                }
+            }
         }
-    }
-}
-
-/// An incident that affects the clients of one or more services.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceVerdict {
-    /// The service at which it most likely began.
-    pub origin: String,
-    /// Whether the origin is well ahead of the other candidates.
-    pub is_probable: bool,
-    /// Whether requests are slow, as opposed to any other harm.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_slow: bool,
-    /// Whether the balancer refuses the requests, so that the service's logs say nothing.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_refusal: bool,
-    /// Whether it is being prepared for [`MonitorFindings::inquiries`].
-    #[serde(skip)]
-    pub is_inquiry: bool,
-    /// A machine that ran the origin or a dependency of it, and has stopped reporting; or an empty string.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub lost_machine: String,
-    /// The services whose clients are affected.
-    #[serde(rename = "suffering")]
-    pub affected: Vec<String>,
-    /// The other services that are harmed, which the texts leave out for brevity.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub also_harmed: BTreeSet<String>,
-    /// The time at which the impact was first seen; Unix time, ms.
-    pub since_ms: u64,
-    /// One sentence that names the impact and the origin.
-    pub summary: String,
-    /// The symptoms that clients see, with their baselines.
-    #[serde(rename = "harm")]
-    pub impact: String,
-    /// The observations that point to the origin.
-    pub evidence: Vec<String>,
-    /// The next candidates.
-    pub runners_up: Vec<String>,
-    /// The blind spots of the ranking.
-    pub blind_spots: Vec<String>,
-    /// The prefixes of the keys that the origin uses.
-    pub key_prefixes: Vec<String>,
-    /// The buckets that the origin uses.
-    pub buckets: Vec<String>,
-    /// Its strongest deviations, by which a recurrence is recognised.
-    pub fingerprint: Fingerprint,
-    /// An operator's note about this incident; empty if there is none.
-    pub note: String,
-    /// An earlier incident that resembles it.
-    pub precedent: Option<KnownIncident>,
-    /// The services that it names, in rank order, from which a team's part of it is built.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub suspects: Vec<Suspect>,
-    /// The errors that services have logged since it began, those of the origin first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub errors: Vec<QuotedError>,
-    /// The jobs whose changes may matter: the suspects, what they call, and the origin's application.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub related: BTreeSet<String>,
-    /// The commands that undo what has most likely caused it; empty if none is known.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub undo: String,
-}
-
-/// The observations of a verdict about one service.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Suspect {
-    pub service: String,
-    /// The symptom that its clients see, if any.
-    pub impact: Option<String>,
-    pub evidence: Vec<String>,
-}
-
-impl ServiceVerdict {
-    /// Returns whether a service is the origin or is affected.
-    pub fn involves(&self, service: &str) -> bool {
-        self.origin == service || self.affected.iter().any(|name| name == service)
-    }
-
-    pub fn harms(&self, service: &str) -> bool {
-        self.affected.iter().chain(&self.also_harmed).any(|name| name == service)
-    }
-
-    /// Makes the summary name a place where the problem may begin, without calling that probable.
-    pub fn suggest(&mut self, place: &str) {
-        let harm = self.summary.split(". ").next().unwrap_or_default();
-        self.summary = format!("{harm}. The problem may begin at {place}");
-        self.is_probable = false;
-    }
-
-    /// Returns the summary, the impact, the strongest evidence and any note in one line.
-    pub fn one_line(&self) -> String {
-        let cause = self.evidence.iter().find(|line| !self.impact.contains(line.as_str()));
-        let details = [&self.impact].into_iter().chain(cause).cloned();
-        let details: Vec<String> = details.chain(recurrence::evidence(self)).collect();
-        format!("{}: {}", self.summary, details.join("; "))
     }
 }
 
@@ -245,23 +176,17 @@ fn is_machine_fault(cause: Cause) -> bool {
 
 fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incident {
     let origin = &verdict.origin;
-    let is_told = |line: &str| quotes::is_covered(line, &verdict.errors);
-    let is_repeat =
-        |line: &str| is_told(line) || verdict.impact.split("; ").any(|harm| harm == line);
     let mut evidence = verdict.evidence.clone();
-    evidence.retain(|line| !is_repeat(line));
-    evidence.extend(verdict.runners_up.iter().map(|line| match line.split_once(": ") {
-        Some((service, figure)) if is_repeat(figure) => format!("runner-up {service}"),
-        _ => format!("runner-up {line}"),
-    }));
+    evidence.extend(verdict.runners_up.iter().map(|line| format!("runner-up {line}")));
     if !verdict.blind_spots.is_empty() {
         evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
     }
     evidence.extend(recurrence::evidence(verdict));
-    let log_hint = match verdict.errors.first() {
+    let action = match verdict.errors.first() {
         _ if !verdict.lost_machine.is_empty() => {
             format!("check the machine {}, and the network on the way to it", verdict.lost_machine)
         }
+        _ if !verdict.undo.is_empty() => verdict.undo.clone(),
         _ if verdict.is_refusal => "look for `refused_by` in the access log".to_owned(),
         _ if is_outside(origin) => {
             format!("check {origin}, which Synod does not run, and the network on the way to it")
@@ -277,10 +202,6 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
             synod_advice::logs(origin)
         ),
     };
-    let log_hint = match &verdict.undo[..] {
-        "" => log_hint,
-        undo => format!("{undo}; to learn more, {log_hint}"),
-    };
     Incident {
         cause: Cause::ClientsSuffer,
         node: origin.clone(),
@@ -294,15 +215,19 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         evidence,
         remedy: match machine_fault {
             Some(first) => {
-                format!("first fix \"{}\", which may be the cause; then {log_hint}", first.summary)
+                format!("first fix \"{}\", which may be the cause; then {action}", first.summary)
             }
-            None => log_hint,
+            None => action,
         },
         since_ms: Some(verdict.since_ms),
         context: IncidentContext {
             errors: verdict.errors.clone(),
             lost_machine: verdict.lost_machine.clone(),
             harmed: verdict.affected.iter().chain(&verdict.also_harmed).cloned().collect(),
+            subject: verdict.affected.first().cloned().unwrap_or_default(),
+            top_facts: verdict.top_facts(),
+            signature: verdict.signature(),
+            facts: verdict.facts.clone(),
             ..IncidentContext::default()
         },
     }
@@ -360,31 +285,40 @@ pub(crate) const INQUIRED: [Cause; 2] = [Cause::SiteFails, Cause::InstanceFailsR
 
 /// Adds the evidence of each inquiry to one incident of each of its services.
 pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindings) {
-    for ServiceVerdict { origin, affected, evidence, errors, .. } in &findings.inquiries {
+    for inquiry in &findings.inquiries {
+        let ServiceVerdict { origin, affected, evidence, errors, facts, .. } = inquiry;
         for service in affected {
             let index = INQUIRED.iter().find_map(|cause| {
                 incidents.iter().position(|one| one.cause == *cause && one.node == *service)
             });
             let Some(index) = index else { continue };
             let place = (origin != service).then(|| format!("the problem may begin at {origin}"));
-            let lines = evidence.iter().filter(|line| !quotes::is_covered(line, errors));
-            incidents[index].evidence.extend(place.into_iter().chain(lines.cloned()));
-            incidents[index].context.errors.clone_from(errors);
+            let incident = &mut incidents[index];
+            incident.evidence.extend(place.into_iter().chain(evidence.iter().cloned()));
+
+            incident.context.errors.clone_from(errors);
+            incident.context.facts.clone_from(facts);
+            incident.context.top_facts = inquiry.top_facts();
+            incident.context.signature = inquiry.signature();
+            if !inquiry.undo.is_empty() {
+                incident.remedy = format!("{}; to learn more, {}", inquiry.undo, incident.remedy);
+            }
         }
     }
 }
 
-/// Returns the anomalies, without the log lines of services whose errors a verdict quotes.
+/// Describes the anomalies in rank order, without the log lines of services whose errors a verdict quotes.
 pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
-    let is_told =
-        |line: &str| findings.verdicts.iter().any(|v| quotes::is_covered(line, &v.errors));
-    let with_hint = |line: &String| match line.starts_with(quotes::ERROR_SIGNAL) {
-        true => format!("{line}; `synod errors` lists them"),
-        false => line.clone(),
+    let mut facts = Vec::from_iter(findings.all_anomalies());
+    facts
+        .retain(|fact| !findings.verdicts.iter().any(|verdict| verdict.quotes_errors_behind(fact)));
+    Evidence::rank(&mut facts, None, u64::MAX);
+
+    let describe = |fact: &Evidence| match fact.kind {
+        EvidenceKind::ErrorRate => format!("{fact}; `synod errors` lists them"),
+        _ => fact.to_string(),
     };
-    let notices = findings.notices.iter().map(|(_, line)| line);
-    let lines = findings.idle.values().chain(notices).chain(&findings.anomalies);
-    lines.filter(|line| !is_told(line)).map(with_hint).collect()
+    findings.idle.values().cloned().chain(facts.iter().map(describe)).collect()
 }
 
 pub(crate) const NO_MONITOR: &str =
@@ -488,22 +422,23 @@ mod tests {
     }
 
     #[test]
-    fn quoted_errors_replace_the_counts_of_lines_and_evidence_does_not_repeat_the_harm() {
-        let counted = |service: &str| format!("{} of {service} is 2/s", quotes::ERROR_SIGNAL);
+    fn quoted_errors_replace_the_counts_of_lines() {
+        let counted = |service: &str| Evidence::new(EvidenceKind::ErrorRate, service, service);
         let error = |service: &str| QuotedError { service: service.into(), ..Default::default() };
         let mut findings = web_suffers_from_db();
         findings.anomalies = vec![counted("cache"), counted("cache-2")];
-        findings.verdicts[0] = ServiceVerdict {
-            impact: "web fails; db fails".into(),
-            evidence: vec!["db fails".into(), counted("db"), "db is busy".into()],
-            runners_up: vec!["web: web fails".into()],
-            errors: vec![QuotedError { id: "1f".into(), ..error("db") }, error("cache")],
-            ..ServiceVerdict::default()
-        };
+        findings.verdicts[0].errors =
+            vec![QuotedError { id: "1f".into(), ..error("db") }, error("cache")];
+
         let found = analyze_with(cluster(), &[], &findings);
-        assert_eq!(found.incidents[0].evidence, ["db is busy", "runner-up web"]);
         assert!(found.incidents[0].remedy.starts_with("`synod errors db --id 1f`"));
-        assert_eq!(found.anomalies, [counted("cache-2") + "; `synod errors` lists them"]);
+        assert_eq!(found.anomalies, ["cache-2; `synod errors` lists them"]);
+
+        let context = &found.incidents[0].context;
+        assert_eq!(
+            [&context.subject, &context.signature.origin, &context.signature.error],
+            ["web", "db", "1f"]
+        );
     }
 
     #[test]
@@ -520,7 +455,7 @@ mod tests {
         findings.verdicts[0].undo = "`synod job stop export`".into();
         let incidents = analyze_with(cluster(), &[db, web], &findings).incidents;
         assert_eq!(causes(&incidents), [(Cause::ClientsSuffer, "db"), (Cause::ServiceDown, "web")]);
-        assert!(incidents[0].remedy.starts_with("`synod job stop export`; "), "{incidents:?}");
+        assert_eq!(incidents[0].remedy, "`synod job stop export`");
         assert!(incidents[1].remedy.starts_with("look at db first"), "{incidents:?}");
     }
 
@@ -567,7 +502,8 @@ mod tests {
         );
         let blind = MonitorFindings { problem: Some("x".into()), ..MonitorFindings::default() };
         assert!(summary(blind).starts_with("No fault is known, but not all services"));
-        let unusual = MonitorFindings { anomalies: vec!["x".into()], ..MonitorFindings::default() };
+        let unusual =
+            MonitorFindings { anomalies: vec![Evidence::default()], ..MonitorFindings::default() };
         assert!(summary(unusual).starts_with("All is well"));
     }
 
@@ -578,7 +514,7 @@ mod tests {
         let inquiry = ServiceVerdict {
             origin: service.clone(),
             affected: vec![service.clone()],
-            evidence: vec!["a page of web (secret) fails".into()],
+            facts: vec![Evidence::quoting(EvidenceKind::Page, "a page", "web", "secret", "fails")],
             errors: vec![QuotedError { service: service.clone(), message, ..Default::default() }],
             ..ServiceVerdict::default()
         };
@@ -593,7 +529,8 @@ mod tests {
             audience.diagnose(nodes.clone(), Vec::new(), findings.clone()).incidents.remove(0)
         });
         let past = viewer.limit_past_incident(full.clone()).unwrap();
-        let quotes = [full, limited, past].map(|one| format!("{one:?}").matches("secret").count());
-        assert_eq!(quotes, [2, 0, 0]);
+        assert_eq!(full.evidence.last().unwrap(), "a page of web (secret) fails");
+        assert_eq!(full.context.errors[0].message, "secret");
+        assert!(!format!("{limited:?} {past:?}").contains("secret"), "{limited:?} {past:?}");
     }
 }

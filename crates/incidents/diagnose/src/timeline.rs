@@ -4,7 +4,7 @@
 
 use crate::diagnosis::{GRACEFUL_STOP, reporting};
 use crate::signals::{Node, Signals};
-use crate::suffering::ServiceVerdict;
+use crate::verdict::ServiceVerdict;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -290,7 +290,9 @@ mod tests {
     fn unfinished_restore_explains_its_service() {
         let (down, unloaded) = (vec!["db".into()], vec![("db".into(), "data/0".into())]);
         let jobs = JobSignals { down, unloaded, ..JobSignals::default() };
-        assert_eq!(first_incident(cluster(), jobs), unfinished_restore("db", "data/0"));
+        let mut expected = unfinished_restore("db", "data/0");
+        expected.summarize();
+        assert_eq!(first_incident(cluster(), jobs), expected);
     }
 
     #[test]

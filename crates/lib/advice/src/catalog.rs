@@ -82,6 +82,7 @@ commands! {
     route_unset_limit(route, job) = "route set {route} {job} --unset rate-limit";
     rules_check(file) = "monitor rules check {file}";
     run(service) = "run {service}";
+    scale(service, count) = "scale {service} {count}";
     secret_set(name) = "secret set {name}";
     service_list(name) = "service list {name}";
     service_register(name) = "service register {name}";

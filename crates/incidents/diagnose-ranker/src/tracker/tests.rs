@@ -1,5 +1,6 @@
 use super::*;
 use crate::signal::{Kind, Thresholds, Unit};
+use synod_diagnose::EvidenceKind;
 
 const ERRORS: usize = 0;
 const LATENCY: usize = 1;
@@ -19,12 +20,17 @@ struct Application {
 
 impl Application {
     fn new(calls: &[(&str, &str)]) -> Application {
-        let signal = |name, kind, unit, harm, ceiling| Signal {
+        let signal = |name, kind: Kind, unit, harm, ceiling| Signal {
             name,
             query: String::new(),
             owner_label: "service",
             instance_label: None,
             kind,
+            evidence: match kind {
+                Kind::Errors => EvidenceKind::Failures,
+                Kind::Latency => EvidenceKind::Slowness,
+                _ => EvidenceKind::Measurement,
+            },
             unit,
             thresholds: Thresholds { impact_threshold: harm, ceiling, ..Thresholds::NONE },
         };
@@ -54,6 +60,7 @@ impl Application {
             let values = values.iter().map(observation).collect();
             report = self.tracker.observe(self.now_ms, values, self.calls.clone());
         }
+        report.verdicts.iter_mut().for_each(ServiceVerdict::write);
         report
     }
 }
@@ -94,7 +101,7 @@ fn slow_callee_is_blamed_until_it_recovers() {
             .contains(&"the CPU use of pay (instance 0) is 0.95 cores, usually 0.03 cores".into())
     );
     assert_eq!(verdict.affected, ["shop", "cart", "pay"]);
-    assert!(verdict.runners_up[0].starts_with("cart: the latency"), "{verdict:?}");
+    assert_eq!(verdict.runners_up[0], "cart", "the harm has its latency");
     assert_eq!(app.run(2, &state(0.0, 0.03)), Report::default());
 }
 
@@ -160,7 +167,8 @@ fn slow_leak_is_unusual_until_it_is_freed() {
         report = app.run(1, &[(CPU, "web/0", leak), (CPU, "db/0", sawtooth)]);
     }
     let expected = "the CPU use of web (instance 0) has grown steadily from 1 cores to 2.2 cores in 20 minutes";
-    assert_eq!((report.verdicts, report.anomalies), (vec![], vec![expected.to_owned()]));
+    assert_eq!(report.verdicts, []);
+    assert_eq!(Vec::from_iter(report.anomalies.iter().map(Evidence::to_string)), [expected]);
     assert_eq!(app.run(1, &[(CPU, "web/0", 1.0)]), Report::default());
 }
 
@@ -185,7 +193,7 @@ fn instance_without_a_past_is_compared_with_its_siblings() {
     let values =
         [(ERRORS, "web", 0.3), (CPU, "web/0", 0.1), (CPU, "web/1", 2.0), (CPU, "web/2", 0.1)];
     let report = Application::new(&[]).run(3, &values);
-    let figure = &report.verdicts[0].evidence[1];
+    let figure = &report.verdicts[0].evidence[0];
     assert!(figure.starts_with("the CPU use of web (instance 1) is 2 cores"), "{figure}");
     assert!(figure.ends_with("a typical instance has 0.1 cores"), "{figure}");
 }

@@ -29,6 +29,7 @@ fn findings(counters: Vec<(Labels, f64)>) -> MonitorFindings {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    found.write();
     found
 }
 
@@ -55,7 +56,7 @@ fn failures_are_traced_along_the_caller_label() {
     let [verdict] = &found.verdicts[..] else { panic!("{found:?}") };
     assert_eq!(verdict.summary, "Requests to web fail. The problem may begin at db");
     assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
-    let suspects: Vec<_> = verdict.suspects.iter().map(|one| &*one.service).collect();
+    let suspects = Vec::from_iter(verdict.candidates.iter().map(String::as_str));
     assert_eq!(suspects, ["db", "web"]);
     assert_eq!(Vec::from_iter(found.criteria.iter().map(|one| &*one.0.service)), suspects);
 }
@@ -95,6 +96,7 @@ fn summaries(always: Vec<(Labels, f64)>, recent: Vec<(Labels, f64)>) -> Vec<Stri
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    found.write();
     assert_eq!(found.problem, None);
     found.verdicts.iter().map(|one| format!("{}: {}", one.summary, one.impact)).collect()
 }
@@ -134,6 +136,7 @@ fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    found.write();
     assert!(found.verdicts[0].impact.starts_with("the 4xx share of web"), "{found:?}");
 }
 
@@ -203,7 +206,8 @@ fn incident_of_a_quiet_service_does_not_outlast_its_outage_by_minutes() {
     let outage = vec![requests("web", "db", "5xx", 0.5), seconds("sum", "1", 2.0)];
     let source = Past(Counters(always), Counters(outage));
     let impacts = |at_ms| {
-        let found = run_round(&mut replay(&source, at_ms, None).unwrap(), &source, at_ms, None);
+        let mut found = run_round(&mut replay(&source, at_ms, None).unwrap(), &source, at_ms, None);
+        found.write();
         assert_eq!(found.problem, None);
         found.verdicts.into_iter().map(|verdict| verdict.impact).collect::<String>()
     };
@@ -265,6 +269,7 @@ fn one_failing_order_in_70_s_is_an_incident_only_at_night() {
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+        found.write();
         Vec::from_iter(found.verdicts.into_iter().map(|one| one.summary))
     };
     assert!(verdicts(0.05)[0].starts_with("Some requests to web fail"));
@@ -292,7 +297,8 @@ fn errors_that_a_service_has_always_logged_are_listed_without_an_incident() {
         let errors = counter(crate::service_signals::LOGGED_ERRORS, ("error", "1"), rate);
         findings(vec![errors])
     };
-    assert_eq!(found(1.0).anomalies, ["the rate of logged errors of web is 60 a minute"]);
+    let anomalies = Vec::from_iter(found(1.0).anomalies.iter().map(ToString::to_string));
+    assert_eq!(anomalies, ["the rate of logged errors of web is 60 a minute"]);
     assert!(found(1.0).verdicts.is_empty() && found(0.1).is_empty());
 }
 
@@ -320,6 +326,7 @@ fn applications_share_a_verdict_only_on_a_saturated_machine() {
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs);
+        found.write();
         found.verdicts
     };
     assert_eq!(verdicts(["shop", "shop"], ["n1", "n2"]).len(), 1);
@@ -353,6 +360,7 @@ fn applications_on_a_lost_machine_share_a_verdict() {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs.into());
+    found.write();
     assert_eq!(found.verdicts.len(), 1, "{found:?}");
     assert!(found.verdicts[0].summary.ends_with("may begin at the machine n1"), "{found:?}");
 }
@@ -367,6 +375,7 @@ fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
     let example = ErrorExample { service: "web".into(), id: "1".into(), ..Default::default() };
     let reader = Reader::new(&source, NOW_MS);
     complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
+    found.write();
     assert!(found.verdicts.is_empty() && found.inquiries[0].errors.len() == 1, "{found:?}");
 }
 
@@ -380,6 +389,7 @@ fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     measure(&mut found, &mut state, Reader::new(&source, NOW_MS), vec![stored.clone()]);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    found.write();
     assert_eq!(found.verdicts[0].impact, "the latest requests to web are still slow");
     assert_eq!(found.criteria, [(stored, Recovery::Failing)]);
 }

@@ -6,6 +6,7 @@ use crate::bursts::{Event, read_events};
 use crate::ranking::Reader;
 use crate::service_signals::SERVICE;
 use crate::wire_series::{ATTEMPTS, Pair};
+use synod_diagnose::{Evidence, EvidenceKind};
 use synod_diagnose_ranker::Unit;
 use synod_jobs::AttemptKind;
 use synod_promql::{NAME, quoted};
@@ -54,23 +55,38 @@ fn streak(failures: &[Event], successes: &[Event], now_ms: i64) -> Option<Streak
     (found.failed >= FAILURES_MIN && !is_over).then_some(found)
 }
 
-fn describe(kind: AttemptKind, [service, peer, outcome]: [&str; 3], mean_seconds: f64) -> String {
-    let attempts = match kind {
-        AttemptKind::Lookup => format!("look-ups of {peer} by {service}"),
-        AttemptKind::Connect => format!("attempts of {service} to connect to {peer}"),
-        AttemptKind::FastCgi => format!("FastCGI calls of {service} to {peer}"),
-    };
-    match outcome {
-        "slow" => format!("{attempts} took {} on average", Unit::Seconds.format(mean_seconds)),
-        "unknown" => format!("{attempts} found no such name"),
-        "failed" => format!("{attempts} failed at the name servers"),
-        "unanswered" => format!("{attempts} got no answer"),
-        "unreachable" => format!("{attempts} found no route"),
-        "stderr" => {
-            format!("{attempts} returned output on stderr, which {service} may have logged")
+/// Describes some attempts, after their `count`. The program has chosen their peer.
+fn describe(
+    count: &str,
+    kind: AttemptKind,
+    [service, peer, outcome]: [&str; 3],
+    mean_seconds: f64,
+) -> Evidence {
+    let (attempts, agent, label) = match kind {
+        AttemptKind::Lookup => {
+            ("look-ups of".to_owned(), format!(" by {service}"), "name look-ups")
         }
-        _ => format!("{attempts} were {outcome}"),
-    }
+        AttemptKind::Connect => {
+            (format!("attempts of {service} to connect to"), String::new(), "connections")
+        }
+        AttemptKind::FastCgi => {
+            (format!("FastCGI calls of {service} to"), String::new(), "FastCGI calls")
+        }
+    };
+    let result = match outcome {
+        "slow" => format!("took {} on average", Unit::Seconds.format(mean_seconds)),
+        "unknown" => "found no such name".into(),
+        "failed" => "failed at the name servers".into(),
+        "unanswered" => "got no answer".into(),
+        "unreachable" => "found no route".into(),
+        "stderr" => format!("returned output on stderr, which {service} may have logged"),
+        _ => format!("were {outcome}"),
+    };
+
+    let adjective = if outcome == "slow" { "slow" } else { "failing" };
+    Evidence::new(EvidenceKind::Obstacle, service, format!("{count} {attempts} "))
+        .with_quote(peer, format!("{agent} {result}"))
+        .with_label(format!("{adjective} {label}"))
 }
 
 fn examine(
@@ -93,7 +109,8 @@ fn examine(
     let Some(Streak { since_ms, failed, total, has_worked }) = found else { return Ok(None) };
     let times = read(seconds, outcome)?;
     let spent: f64 = times.iter().filter(|one| one.0 >= since_ms).map(|one| one.1).sum();
-    let text = describe(kind, [service, peer, outcome], spent / failed);
+    let count = format!("{failed} of the last {total}");
+    let fact = describe(&count, kind, [service, peer, outcome], spent / failed);
     // A host that has never worked may be a mistake in the settings, and a slow name server is not
     // the host's fault.
     let is_against_peer = has_worked && (kind != AttemptKind::Lookup || outcome == "unknown");
@@ -101,7 +118,7 @@ fn examine(
     let is_symptom = outcome == "stderr";
     Ok(Some(Clue {
         service: service.into(),
-        line: format!("{failed} of the last {total} {text}"),
+        fact: fact.since(since_ms as u64),
         since_ms: since_ms as u64,
         leeway_ms: LEEWAY_MS,
         seen_ms: failures.last().map_or(0, |last| last.0 as u64),

@@ -5,7 +5,7 @@ use super::{Clue, RECENT_S, STRANGER};
 use crate::ranking::Reader;
 use crate::service_signals::{CALLER, SERVICE};
 use crate::wire_series::{LOCAL_HOLDS, Pair, REMOTE_HOLDS};
-use synod_diagnose::STATEMENT_SIGNAL;
+use synod_diagnose::{Evidence, EvidenceKind};
 use synod_diagnose_ranker::Unit;
 use synod_jobs::HoldKind;
 use synod_promql::{Labels, quoted};
@@ -34,17 +34,12 @@ impl Row {
         self.labels.get(if is_local { SERVICE } else { CALLER })
     }
 
-    fn describe(&self, is_named: bool) -> String {
+    /// Describes the hold to the team of `victim`.
+    fn describe(&self, victim: &str, is_named: bool, suffix: &str) -> Evidence {
         let [service, statement, program, file] =
             [SERVICE, "statement", "program", "file"].map(|name| self.labels.get(name));
         let (owner, count, age) = (self.owner(), self.count, Unit::Seconds.format(self.age_s));
         let plural = if count > 1.0 { "s" } else { "" };
-        let subject = match self.kind {
-            _ if !is_named => STRANGER.to_owned(),
-            HoldKind::Client | HoldKind::File => format!("the program {program} inside {owner}"),
-            HoldKind::Request => owner.to_owned(),
-            _ => format!("{STATEMENT_SIGNAL} of {owner} ({statement})"),
-        };
         let state = match self.kind {
             HoldKind::Lock => format!("has kept tables of {service} locked for"),
             HoldKind::Transaction | HoldKind::Snapshot => {
@@ -57,14 +52,29 @@ impl Row {
             }
             HoldKind::File => format!("has held a lock on the file {file} for"),
         };
-        format!("{subject} {state} {age}")
+        let rest = format!("{state} {age}{suffix}");
+
+        let begin = |words: String| Evidence::new(EvidenceKind::Obstacle, victim, words);
+        let fact = match self.kind {
+            _ if !is_named => begin(format!("{STRANGER} ")).with_quote("", rest),
+            HoldKind::Client | HoldKind::File => {
+                begin("the program ".into()).with_quote(program, format!(" inside {owner} {rest}"))
+            }
+            HoldKind::Request => begin(format!("{owner} {rest}")),
+            _ => begin(format!("a statement of {owner} ("))
+                .with_quote(statement, format!(") {rest}")),
+        };
+        fact.with_label(if self.kind == HoldKind::Running { "a long statement" } else { "a lock" })
     }
 
     fn clue(&self, service: &str, suffix: &str, now_ms: u64) -> Clue {
+        let since_ms = now_ms.saturating_sub((self.age_s * 1e3) as u64);
+        let describe = |is_named| self.describe(service, is_named, suffix).since(since_ms);
+
         Clue {
             service: service.into(),
-            line: self.describe(true) + suffix,
-            since_ms: now_ms.saturating_sub((self.age_s * 1e3) as u64),
+            fact: describe(true),
+            since_ms,
             seen_ms: now_ms,
             leeway_ms: match self.kind {
                 HoldKind::Client | HoldKind::Running => LEEWAY_MS,
@@ -73,7 +83,7 @@ impl Row {
             },
             accused: None,
             is_symptom: self.kind != HoldKind::File,
-            holder: Some((self.owner().into(), self.describe(false) + suffix)),
+            holder: Some((self.owner().into(), describe(false))),
         }
     }
 }

@@ -1,0 +1,345 @@
+//! A verdict on an incident of services, and the sentences that are written from its facts.
+//!
+//! **Invariant**: no decision reads a verdict's sentences. A verdict of release 0.4 has only sentences,
+//! which are kept as they are, and belong to nobody.
+
+use crate::evidence::{Evidence, EvidenceKind};
+use crate::quotes::QuotedError;
+use crate::recurrence::{self, Fingerprint, KnownIncident};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Maximum facts that one source adds to a verdict.
+const ADDED_MAX: usize = 8;
+/// Maximum harms that a verdict describes.
+const HARMS_MAX: usize = 6;
+/// Maximum other candidates in a verdict.
+pub const RUNNERS_UP_MAX: usize = 2;
+/// The number of facts in the short form of an incident.
+pub const TOP_FACTS: usize = 3;
+
+/// An incident that affects the clients of one or more services.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceVerdict {
+    /// The service at which it most likely began.
+    pub origin: String,
+    /// Whether the origin is well ahead of the other candidates.
+    pub is_probable: bool,
+    /// Whether requests are slow, as opposed to any other harm.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_slow: bool,
+    /// Whether the balancer refuses the requests, so that the service's logs say nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_refusal: bool,
+    /// Whether it is being prepared for [`crate::MonitorFindings::inquiries`].
+    #[serde(skip)]
+    pub is_inquiry: bool,
+    /// Whether this is a team's part of a verdict whose origin is in another application.
+    #[serde(skip)]
+    pub has_foreign_origin: bool,
+    /// A machine that ran the origin or a dependency of it, and has stopped reporting; or an empty string.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub lost_machine: String,
+    /// The services whose clients are affected. The headline is about the first.
+    #[serde(rename = "suffering")]
+    pub affected: Vec<String>,
+    /// The other services that are harmed, which the texts leave out for brevity.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub also_harmed: BTreeSet<String>,
+    /// The candidates for the origin and the affected services, in rank order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub candidates: Vec<String>,
+    /// The time at which the impact was first seen; Unix time, ms.
+    pub since_ms: u64,
+    /// The harm of the first affected service, in our own words.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub headline: String,
+    /// All observations, in the order in which they were made.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub facts: Vec<Evidence>,
+    /// The prefixes of the keys that the origin uses.
+    pub key_prefixes: Vec<String>,
+    /// The buckets that the origin uses.
+    pub buckets: Vec<String>,
+    /// Its strongest deviations, by which a recurrence is recognised.
+    pub fingerprint: Fingerprint,
+    /// An operator's note about this incident; empty if there is none.
+    pub note: String,
+    /// An earlier incident that resembles it.
+    pub precedent: Option<KnownIncident>,
+    /// The errors that services have logged since it began, those of the origin first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<QuotedError>,
+    /// The jobs whose changes may matter: the candidates, what they call, and the origin's application.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub related: BTreeSet<String>,
+
+    /// The title: the harm, the origin and the cause. [`ServiceVerdict::write`] fills this and the rest.
+    pub summary: String,
+    /// The symptoms that clients see, with their baselines.
+    #[serde(rename = "harm")]
+    pub impact: String,
+    /// The facts other than errors, in rank order.
+    pub evidence: Vec<String>,
+    /// The next candidates.
+    pub runners_up: Vec<String>,
+    /// The blind spots of the ranking.
+    pub blind_spots: Vec<String>,
+    /// The action that repairs the likeliest cause; empty if none is known.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub undo: String,
+}
+
+/// What tells an incident from another of the same service. Each part is empty if it is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Signature {
+    /// The failing page, such as `GET /cart`. It needs the permission to read the job.
+    pub page: String,
+    /// The ID of the first error's group.
+    pub error: String,
+    /// The service or `HOST:PORT` at which it most likely began.
+    pub origin: String,
+}
+
+impl Signature {
+    pub fn is_empty(&self) -> bool {
+        *self == Signature::default()
+    }
+}
+
+impl ServiceVerdict {
+    /// Returns whether a service is the origin or is affected.
+    pub fn involves(&self, service: &str) -> bool {
+        self.origin == service || self.affected.iter().any(|name| name == service)
+    }
+
+    pub fn harms(&self, service: &str) -> bool {
+        self.affected.iter().chain(&self.also_harmed).any(|name| name == service)
+    }
+
+    pub fn has_fact(&self, kind: EvidenceKind) -> bool {
+        self.facts.iter().any(|fact| fact.kind == kind)
+    }
+
+    pub fn add_candidate(&mut self, service: &str) {
+        if self.candidates.iter().all(|name| name != service) {
+            self.candidates.push(service.into());
+        }
+    }
+
+    /// Adds the strongest facts of one source, except for those that it has already.
+    pub fn add(&mut self, facts: impl IntoIterator<Item = Evidence>) {
+        let mut facts = Vec::from_iter(facts);
+        facts.retain(|fact| !self.facts.contains(fact));
+
+        Evidence::rank(&mut facts, Some(&self.origin), self.since_ms);
+        self.facts.extend(facts.into_iter().take(ADDED_MAX));
+    }
+
+    /// Returns whether it has sentences, but none of the facts from which they are written.
+    pub(crate) fn is_untyped(&self) -> bool {
+        self.headline.is_empty() && self.facts.is_empty()
+    }
+
+    /// Returns whether a fact only counts the lines of a service whose errors are quoted.
+    pub(crate) fn quotes_errors_behind(&self, fact: &Evidence) -> bool {
+        matches!(fact.kind, EvidenceKind::LogRate | EvidenceKind::ErrorRate)
+            && self.errors.iter().any(|error| fact.is_owned_by(&error.service))
+    }
+
+    fn harm_lines(&self) -> Vec<String> {
+        let harms = self.facts.iter().filter(|fact| fact.kind.is_harm());
+        let mut lines = Vec::from_iter(harms.map(Evidence::to_string));
+
+        let mut seen = BTreeSet::new();
+        lines.retain(|line| seen.insert(line.clone()));
+        lines
+    }
+
+    fn ranked(&self) -> Vec<Evidence> {
+        let mut facts = self.facts.clone();
+        Evidence::rank(&mut facts, Some(&self.origin), self.since_ms);
+        facts
+    }
+
+    /// Returns the facts that say more than the harm and the earlier ones do, in rank order.
+    fn findings(&self) -> Vec<Evidence> {
+        let mut seen = BTreeSet::from_iter(self.harm_lines());
+        let mut facts = self.ranked();
+        facts.retain(|fact| {
+            let is_aside = fact.kind.is_deviation() && !fact.is_owned_by(&self.origin);
+            fact.has_sentence()
+                && fact.kind != EvidenceKind::BlindSpot
+                && !is_aside
+                && !self.quotes_errors_behind(fact)
+                && seen.insert(fact.to_string())
+        });
+        facts
+    }
+
+    /// Returns the lines for a short message, the likeliest cause first.
+    pub(crate) fn top_facts(&self) -> Vec<String> {
+        self.findings().iter().take(TOP_FACTS).map(Evidence::to_string).collect()
+    }
+
+    pub(crate) fn signature(&self) -> Signature {
+        let facts = self.ranked();
+        let harmed_page = facts.iter().find(|fact| fact.kind.is_harm() && !fact.quote.is_empty());
+        let page = harmed_page.or(facts.iter().find(|fact| fact.kind == EvidenceKind::Page));
+
+        Signature {
+            page: page.map(|fact| fact.quote.clone()).unwrap_or_default(),
+            error: self.errors.first().map(|error| error.id.clone()).unwrap_or_default(),
+            origin: self.origin.clone(),
+        }
+    }
+
+    fn title(&self, cause: Option<&Evidence>) -> String {
+        let ServiceVerdict { headline, origin, lost_machine, .. } = self;
+        if self.is_refusal {
+            return headline.clone();
+        }
+        if !lost_machine.is_empty() {
+            return format!("{headline}. The problem may begin at the machine {lost_machine}");
+        }
+
+        let is_rival =
+            |fact: &&Evidence| fact.kind == EvidenceKind::Rival && fact.subject != *origin;
+        let ending = match (self.facts.iter().find(is_rival), cause) {
+            _ if self.has_foreign_origin => ", or in another application".to_owned(),
+            (Some(rival), _) => format!(" or at {}", rival.subject),
+            (None, Some(cause)) => format!(", with {}", cause.label),
+            (None, None) => String::new(),
+        };
+        let verb = if self.is_probable { "probably begins" } else { "may begin" };
+        format!("{headline}. The problem {verb} at {origin}{ending}")
+    }
+
+    fn describe_runners_up(&self, harms: &[String]) -> Vec<String> {
+        let describe = |service: &String| {
+            let mut deviations = self.facts.iter().filter(|fact| fact.kind.is_deviation());
+            let strongest = deviations.find(|fact| fact.is_owned_by(service))?;
+
+            let is_told =
+                harms.contains(&strongest.to_string()) || self.quotes_errors_behind(strongest);
+            Some(if is_told { service.clone() } else { format!("{service}: {strongest}") })
+        };
+
+        // All services that needed a lost machine are victims.
+        let count = if self.lost_machine.is_empty() { RUNNERS_UP_MAX } else { 0 };
+        let others = self.candidates.iter().filter(|name| **name != self.origin);
+        others.take(count).filter_map(describe).collect()
+    }
+
+    /// Writes all sentences anew from the facts.
+    pub fn write(&mut self) {
+        if self.is_untyped() {
+            return;
+        }
+
+        let findings = self.findings();
+        let cause = findings.first().filter(|fact| {
+            let is_late = fact.weight(self.since_ms) < fact.weight(u64::MAX);
+            !fact.label.is_empty() && fact.is_about(&self.origin) && !is_late
+        });
+        self.summary = self.title(cause);
+
+        let others = findings.iter().filter(|fact| fact.kind != EvidenceKind::Error);
+        self.evidence = others.map(Evidence::to_string).collect();
+
+        let mut harms = self.harm_lines();
+        self.runners_up = self.describe_runners_up(&harms);
+        if harms.len() > HARMS_MAX {
+            let more = harms.split_off(HARMS_MAX).len();
+            harms.push(format!("and {more} more"));
+        }
+        self.impact = harms.join("; ");
+
+        let blind_spots = self.facts.iter().filter(|fact| {
+            fact.kind == EvidenceKind::BlindSpot
+                && (fact.subject.is_empty() || fact.subject == self.origin)
+        });
+        self.blind_spots = blind_spots.map(Evidence::to_string).collect();
+
+        let mut remedies = self.ranked().into_iter().map(|fact| fact.remedy);
+        self.undo = remedies.find(|remedy| !remedy.is_empty()).unwrap_or_default();
+    }
+
+    /// Returns the summary, the impact, the strongest evidence and any note in one line.
+    pub fn one_line(&self) -> String {
+        let details = [&self.impact].into_iter().chain(self.evidence.first()).cloned();
+        let details: Vec<String> = details.chain(recurrence::evidence(self)).collect();
+        format!("{}: {}", self.summary, details.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::EvidenceKind::*;
+    use super::*;
+
+    fn written(facts: Vec<Evidence>) -> ServiceVerdict {
+        let mut verdict = ServiceVerdict {
+            origin: "db".into(),
+            candidates: vec!["db".into(), "web".into()],
+            headline: "Requests to web fail".into(),
+            since_ms: 100_000,
+            facts,
+            ..ServiceVerdict::default()
+        };
+        verdict.write();
+        verdict
+    }
+
+    #[test]
+    fn strongest_fact_gives_the_title_and_the_action() {
+        let verdict = written(vec![
+            Evidence::new(Failures, "web", "the 5xx share of ").with_quote("GET /cart", " at web"),
+            Evidence::new(Measurement, "web", "web is busy"),
+            Evidence::new(Change, "db", "a job ran").with_label("a job").with_remedy("stop it"),
+            Evidence::new(Error, "db", "db: ").with_quote("no table", "").with_label("an error"),
+            Evidence::new(Release, "db", "db was released")
+                .with_label("a release")
+                .with_remedy("undo"),
+            Evidence::new(Context, "db", "db has a queue"),
+        ]);
+
+        assert_eq!(
+            verdict.summary,
+            "Requests to web fail. The problem may begin at db, with a release"
+        );
+        assert_eq!(verdict.undo, "undo");
+        assert_eq!(verdict.top_facts(), ["db was released", "db: no table", "a job ran"]);
+        assert_eq!(verdict.evidence, ["db was released", "a job ran", "db has a queue"]);
+        assert_eq!(verdict.runners_up, ["web: web is busy"]);
+        assert_eq!(verdict.signature().page, "GET /cart");
+    }
+
+    #[test]
+    fn what_followed_the_harm_is_not_its_cause() {
+        let refused = Evidence::new(Error, "db", "refused").with_label("an error").since(400_000);
+
+        assert!(written(vec![refused.clone()]).summary.ends_with("at db"));
+        let verdict = written(vec![refused, Evidence::new(Measurement, "db", "db is busy")]);
+        assert_eq!(verdict.top_facts(), ["db is busy", "refused"]);
+    }
+
+    #[test]
+    fn evidence_repeats_neither_the_harm_nor_the_count_of_quoted_errors() {
+        let mut verdict = written(vec![
+            Evidence::new(Failures, "web", "web fails"),
+            Evidence::new(Failures, "db", "db fails"),
+            Evidence::new(Symptom, "web", "web fails"),
+            Evidence::new(Symptom, "db", "db fails"),
+            Evidence::new(ErrorRate, "db", "db logs errors"),
+        ]);
+        assert_eq!(verdict.evidence, ["db logs errors"]);
+        assert_eq!(verdict.runners_up, ["web"]);
+
+        verdict.errors.push(QuotedError { service: "db".into(), ..QuotedError::default() });
+        verdict.write();
+        assert!(verdict.evidence.is_empty());
+    }
+}
