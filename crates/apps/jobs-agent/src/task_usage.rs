@@ -5,6 +5,7 @@ mod file_history;
 mod file_watch;
 mod holders;
 mod limits;
+mod surveys;
 mod volume_locks;
 mod wire;
 
@@ -132,6 +133,7 @@ struct Run {
     totals: Mutex<Totals>,
     /// `None` if its calls and processes are not recorded.
     watch: Option<Mutex<wire::Watch>>,
+    database: Option<Arc<surveys::Subject>>,
 }
 
 #[derive(Default, Debug)]
@@ -162,6 +164,8 @@ pub struct TaskUsage {
     lines: Mutex<LogCounter>,
     peer_finder: Mutex<PeerFinder>,
     volumes: Arc<Mutex<conditions::Volumes>>,
+    wanted: Mutex<surveys::Wanted>,
+    survey_request: tokio::sync::Notify,
 }
 
 /// Keeps a run registered until dropped.
@@ -345,6 +349,7 @@ impl TaskRunner {
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
             bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
             watch: is_recorded(job).then(Mutex::default),
+            database: surveys::Subject::of(job, name, run_dir).map(Arc::new),
             totals: Mutex::default(),
         };
         let usage = &self.shared.settings.usage;
@@ -391,6 +396,7 @@ mod tests {
             memory_limit: 0,
             bundle: None,
             watch: None,
+            database: None,
             totals: Mutex::default(),
         };
         let reported = |at_ms| -> Vec<String> {

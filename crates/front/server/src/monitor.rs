@@ -2,7 +2,7 @@
 
 use crate::node::MEMBER_TOKEN;
 use crate::settings::{Settings, split_list};
-use crate::{CliResult, alerts, series_reports};
+use crate::{CliResult, alerts};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -78,7 +78,6 @@ pub fn route(
         Arc::new((local_node.0.to_owned(), local_node.1.clone(), local_node.2.clone()));
     let metrics_monitor = monitor.clone();
     router.register_metrics(move |page| metrics_monitor.write_metrics(page));
-    series_reports::route(router, monitor);
     synod_diagnose_services::usage::route(router, monitor, viewers, &local_node.1);
     route_otlp_grpc(router, monitor);
     for path in Monitor::PATHS {

@@ -395,6 +395,9 @@ async fn start_apis(
     let diagnosis_config =
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone(), &failing);
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
+    if let Some(monitor) = monitor {
+        crate::series_reports::route(&mut router, monitor, &diagnosis_config.findings);
+    }
     let recording = synod_diagnose_collector::start(handle, fetch.clone(), &diagnosis_config);
     let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);

@@ -16,6 +16,6 @@ impl Archive for Reporter {
         let name: String = form_urlencoded::byte_serialize(service.as_bytes()).collect();
         let path = format!("{ARCHIVE_PATH}?job={name}{ACCESS_SUFFIX}");
         let sent = self.send(&path, records, TIMEOUT).await;
-        sent.map_err(|e| Failure { reason: e.reason, is_denied: e.is_denied })
+        sent.map(drop).map_err(|e| Failure { reason: e.reason, is_denied: e.is_denied })
     }
 }

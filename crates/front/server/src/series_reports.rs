@@ -1,5 +1,8 @@
 //! Sends the series of balancers and tasks to the cluster's monitors, and receives them on a node.
 //! Also sends tasks' output to the log archive.
+//!
+//! The answer to a report on tasks lists the applications whose databases are to be surveyed, one on
+//! each line. That needs no quorum, and no connection from a node to a worker.
 
 use http::StatusCode;
 use std::net::SocketAddr;
@@ -10,6 +13,7 @@ use synod_api_jobs::tickets::query_param;
 use synod_client::{Access, address_of};
 use synod_diagnose_services::LOGGED_ERRORS;
 use synod_diagnose_services::peers::{CONNECTIONS, WAITING};
+use synod_diagnose_services::ranking::FindingsFn;
 use synod_diagnose_services::wire_series;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_jobs::api::ARCHIVE_PATH;
@@ -123,7 +127,7 @@ fn busy_seconds(stat: &str) -> Option<f64> {
 }
 
 /// Registers the endpoints that accept reports.
-pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
+pub(crate) fn route(router: &mut Router, monitor: &Monitor, findings: &FindingsFn) {
     for kind in ReportKind::ALL {
         let permission: fn(&Request) -> RequiredAccess = match kind {
             ReportKind::Requests => |_| RequiredAccess::REPORT_REQUESTS,
@@ -133,8 +137,10 @@ pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
             ReportKind::Traces => |_| RequiredAccess::WRITE_SERIES,
         };
         let monitor = monitor.clone();
+        let findings = findings.clone();
         router.route(kind.path(), permission, move |request: Request, caller: Caller| {
             let monitor = monitor.clone();
+            let findings = findings.clone();
             async move {
                 // A sender's report replaces its previous one, so a worker must use its own name.
                 let worker =
@@ -143,14 +149,19 @@ pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
                     let reason = "a worker can report metrics only under its own name\n";
                     return synod_http::respond(StatusCode::FORBIDDEN, "text/plain", reason);
                 }
+
                 let (head, body) = request.into_parts();
-                match read_body(body, REPORT_BYTES_MAX).await {
-                    Ok(body) => {
-                        let request = http::Request::from_parts(head, body);
-                        monitor.handle_report(kind, request).await.map(Body::from)
-                    }
-                    Err(reason) => reason.into(),
+                let request = match read_body(body, REPORT_BYTES_MAX).await {
+                    Ok(body) => http::Request::from_parts(head, body),
+                    Err(reason) => return reason.into(),
+                };
+
+                let response = monitor.handle_report(kind, request).await;
+                if matches!(kind, ReportKind::Tasks) && response.status().is_success() {
+                    let applications = Vec::from_iter(findings().surveyed).join("\n");
+                    return synod_http::respond(StatusCode::OK, "text/plain", applications);
                 }
+                response.map(Body::from)
             }
         });
     }
@@ -184,7 +195,7 @@ impl Reporter {
             let answers = render_comments(catalog.probe_answers.borrow().iter());
             catalog.request_series() + &render_comments(catalog.access_log.digests()) + &answers
         };
-        self.run(ReportKind::Requests, format!("{host}/{address}"), render).await;
+        self.run(ReportKind::Requests, format!("{host}/{address}"), render, drop).await;
     }
 
     /// Reports and archives the tasks of `node`, which are in `dir`, for as long as the future is
@@ -192,6 +203,12 @@ impl Reporter {
     pub(crate) async fn report_tasks(self, usage: Arc<TaskUsage>, node: String, dir: PathBuf) {
         let (counted, shipper) = (usage.clone(), LogShipper::new(&dir));
         let (callers, watched) = (usage.clone(), usage.clone());
+        let surveyed = usage.clone();
+        let request_surveys = |answer: Vec<u8>| {
+            let applications = String::from_utf8_lossy(&answer);
+            surveyed.request_surveys(applications.lines().map(str::to_owned).collect());
+        };
+
         let statements = move || {
             let tasks = callers.statements(now_ms()).into_iter();
             let tasks = Vec::from_iter(tasks.map(|one| (one.job, one.instance, one.statements)));
@@ -204,9 +221,10 @@ impl Reporter {
         let lines = move || render_logs(counted.count_lines(now_ms()));
         let tasks = move || with_wire_series(tasks(), &watched);
         tokio::join!(
-            self.clone().run(ReportKind::Tasks, node.clone(), tasks),
-            self.clone().run(ReportKind::Statements, node.clone(), statements),
-            self.clone().run(ReportKind::Logs, node, lines),
+            self.clone().run(ReportKind::Tasks, node.clone(), tasks, request_surveys),
+            self.clone().run(ReportKind::Statements, node.clone(), statements, drop),
+            self.clone().run(ReportKind::Logs, node, lines, drop),
+            surveyed.run_surveys(),
             self.archive_logs(shipper)
         );
     }
@@ -222,8 +240,10 @@ impl Reporter {
             };
             let path = format!("{ARCHIVE_PATH}?job={job}");
             // Probe first, to avoid compressing if the cluster has no archive.
-            let mut sent =
-                if has_archive { Ok(()) } else { self.send(&path, &[], ARCHIVE_TIMEOUT).await };
+            let mut sent = Ok(Vec::new());
+            if !has_archive {
+                sent = self.send(&path, &[], ARCHIVE_TIMEOUT).await;
+            }
             if sent.is_ok() {
                 let prepared;
                 (prepared, shipper) = blocking(move || (shipper.prepare(&job), shipper)).await?;
@@ -254,6 +274,7 @@ impl Reporter {
         kind: ReportKind,
         sender: String,
         render: impl Fn() -> String + Clone + Send + Sync + 'static,
+        on_answer: impl Fn(Vec<u8>),
     ) {
         let sender: String = form_urlencoded::byte_serialize(sender.as_bytes()).collect();
         let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
@@ -272,7 +293,7 @@ impl Reporter {
             sequence += 1;
             let sent =
                 self.send(&format!("{path}&sequence={sequence}"), page.as_bytes(), TIMEOUT).await;
-            let Err(Failure { reason, is_denied }) = sent else {
+            let Err(Failure { reason, is_denied }) = sent.map(&on_answer) else {
                 (failures, has_warned) = (0, false);
                 continue;
             };
@@ -290,18 +311,19 @@ impl Reporter {
         }
     }
 
+    /// Returns the body of the answer.
     pub(crate) async fn send(
         &mut self,
         path: &str,
         body: &[u8],
         timeout: Duration,
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<u8>, Failure> {
         let mut failure = Failure { reason: "no endpoint is given".into(), is_denied: true };
         for _ in 0..self.endpoints.len() {
             let endpoint = &self.endpoints[self.preferred];
             let sent = self.access.post(endpoint, path, body);
             let (status, reason) = match tokio::time::timeout(timeout, sent).await {
-                Ok(Ok((200..=299, ..))) => return Ok(()),
+                Ok(Ok((200..=299, _, body))) => return Ok(body),
                 Ok(Ok((status, _, body))) => {
                     let text = String::from_utf8_lossy(&body);
                     let text: String = text.trim().chars().take(REASON_MAX).collect();
@@ -371,7 +393,8 @@ fn render_digests(usage: &TaskUsage) -> String {
     let commands = synod_api_jobs::recent_commands(now_ms()).into_iter().map(NodeDigest::Command);
     let tasks = usage.digests().into_iter().map(NodeDigest::Task);
     let conditions = usage.conditions(now_ms()).into_iter().map(NodeDigest::Conditions);
-    render_comments(commands.chain(tasks).chain(conditions))
+    render_comments(usage.database_digests(now_ms()))
+        + &render_comments(commands.chain(tasks).chain(conditions))
 }
 
 fn render_comments<T: serde::Serialize>(values: impl IntoIterator<Item = T>) -> String {

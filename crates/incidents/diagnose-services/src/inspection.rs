@@ -16,6 +16,7 @@ use synod_diagnose::{
     Evidence, EvidenceKind, Facet, MonitorFindings, ServiceVerdict, TRAFFIC_WINDOW_MS, Tally,
     TrafficDigest,
 };
+use synod_diagnose_databases::DatabaseDigest;
 use synod_diagnose_ranker::CallGraph;
 use synod_jobs::DEFAULT_APPLICATION;
 use synod_jobs::digest::NodeDigest;
@@ -36,6 +37,7 @@ pub(crate) struct Inspector {
     pub traffic: Vec<TrafficDigest>,
     interior: Interior,
     conditions: crate::conditions::Conditions,
+    databases: Vec<DatabaseDigest>,
     demand: BTreeMap<String, Demand>,
     /// Each service's notices, and the time since which it has had any.
     notices: BTreeMap<String, (u64, Vec<Evidence>)>,
@@ -88,12 +90,13 @@ impl Inspector {
         self.interior = Interior::default();
         let answers = traffic.iter().filter_map(|text| serde_json::from_str(text).ok()).collect();
         self.conditions = crate::conditions::Conditions { digests: Vec::new(), answers };
+        self.databases.clear();
         for text in monitor.digests(ReportKind::Tasks) {
             match serde_json::from_str::<NodeDigest>(&text) {
                 Ok(NodeDigest::Task(task)) => self.interior.tasks.push(task),
                 Ok(NodeDigest::Command(run)) => self.interior.commands.push(run),
                 Ok(NodeDigest::Conditions(one)) => self.conditions.digests.push(one),
-                Err(_) => {}
+                Err(_) => self.databases.extend(serde_json::from_str(&text).ok()),
             }
         }
     }
@@ -306,12 +309,23 @@ impl Inspector {
         Some(fact.with_remedy(facts.restart_advice(service)))
     }
 
-    /// Finds such a process in the ranker's origin, or else in a service that the harmed ones need.
+    fn surveyed(&self, service: &str, verdict: &ServiceVerdict, now_ms: u64) -> Vec<Evidence> {
+        crate::databases::describe(&self.databases, service, verdict.since_ms, now_ms)
+    }
+
+    /// Finds such a process, or what holds up a database, in the ranker's origin or else in a service that
+    /// the harmed ones need.
     pub fn frozen(&self, verdict: &ServiceVerdict, facts: &Facts<'_>) -> Option<Evidence> {
         let involved = [&verdict.origin].into_iter().chain(&verdict.affected);
         let below = involved.flat_map(|name| facts.graph.downstream(name));
         let mut names = [verdict.origin.as_str()].into_iter().chain(below);
-        names.find_map(|name| self.frozen_in(name, verdict, facts))
+        names.find_map(|name| {
+            // A limit that a database reports without a time may have been near for months.
+            let mut known = self.surveyed(name, verdict, facts.now_ms).into_iter();
+            let is_hold_up =
+                |fact: &Evidence| fact.kind == EvidenceKind::Obstacle && fact.since_ms.is_some();
+            self.frozen_in(name, verdict, facts).or_else(|| known.find(is_hold_up))
+        })
     }
 
     fn complete(
@@ -336,6 +350,7 @@ impl Inspector {
         let near = verdict.related.iter().filter(is_near).chain(involved.iter().copied());
         for name in BTreeSet::from_iter(near) {
             found.extend(self.frozen_in(name, verdict, facts));
+            found.extend(self.surveyed(name, verdict, facts.now_ms));
             let demand = self.demand.get(name).filter(|_| involved.contains(name));
             found.extend(demand.into_iter().flat_map(|one| one.surges(name)));
             found.extend(self.interior.consumers(name, facts.activity));

@@ -12,6 +12,7 @@ mod capacity;
 mod causes;
 mod conclusion;
 mod conditions;
+mod databases;
 mod demand;
 mod error_codes;
 mod errors;

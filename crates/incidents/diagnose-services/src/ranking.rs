@@ -52,7 +52,7 @@ pub const METRICS: &[Family] = &[
 ];
 
 /// Returns the latest findings.
-type FindingsFn = Arc<dyn Fn() -> MonitorFindings + Send + Sync>;
+pub type FindingsFn = Arc<dyn Fn() -> MonitorFindings + Send + Sync>;
 
 /// Pairs of caller and callee.
 type Calls = Vec<(String, String)>;
@@ -265,6 +265,7 @@ fn complete(
             &mut reader,
         );
         inspector.report(found, &facts, &implicated);
+        found.surveyed = crate::databases::surveyed(found, &jobs);
         for verdict in &mut found.verdicts {
             verdict.add(ties::shared_machine(verdict, &ties));
             ties::name_lost_machine(verdict, &jobs, &ties, tracker.ties());

@@ -52,6 +52,9 @@ pub struct MonitorFindings {
     /// The services of open incidents that have not been seen to recover.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unrecovered: BTreeSet<String>,
+    /// The applications whose databases are to be asked what they know.
+    #[serde(skip)]
+    pub surveyed: BTreeSet<String>,
     /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
     /// The names of the firing alerts.

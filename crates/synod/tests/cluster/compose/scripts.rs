@@ -589,6 +589,12 @@ fn verdicts_name_failed_lookups_and_connections_and_the_holders_of_locks() {
 }
 
 #[test]
+fn verdicts_quote_what_databases_know() {
+    require_program("nft", "apt-get install nftables");
+    run("incidents.surveys", &["deb/runc"], &[]);
+}
+
+#[test]
 fn statements_are_listed_and_quoted_without_their_values() {
     require_program("nft", "apt-get install nftables");
     run("incidents.statements", &["deb/runc"], &[]);

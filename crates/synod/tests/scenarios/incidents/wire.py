@@ -17,27 +17,12 @@ from urllib.parse import urlencode
 
 from scenarios.harness.base import SYNOD, get, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.judge import OUTSIDE, REFERENCE, build_images
+from scenarios.incidents.silent_site import SITE
 
 ARCHIVES = build_images("app", "postgres", "mariadb", "nginx")
 BALANCER, PASSWORD = "198.18.0.1:8080", "not-a-secret"
 PORTS = {"lookup": 7002, "refuse": 7003, "drop": 7004}
 BROKEN = threading.Event()
-SITE = """
-import http.server, os, socket, sqlite3, struct
-class Page(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        try:
-            if self.path == "/buy":
-                exec(os.environ["WORK"])
-            self.send_response(200)
-        except Exception:
-            self.send_response(500)
-        self.send_header("Content-Length", "0")
-        self.end_headers()
-    def log_message(self, *args):
-        pass
-http.server.ThreadingHTTPServer(("", 8000), Page).serve_forever()
-"""
 WORK = {name: f"socket.create_connection(('{name}.test', {port}), 4).close()" for name, port in PORTS.items()}
 WORK["sqlite"] = "sqlite3.connect('/tmp/site.db', 3).execute('BEGIN IMMEDIATE').connection.close()"
 CONNECT = f"psycopg.connect('host=db user=postgres password={PASSWORD} sslmode=disable')"

@@ -176,7 +176,8 @@ impl Database {
         self.script(job, "census")
     }
 
-    pub(super) fn script(self, job: &Job, main: &str) -> Script {
+    /// Returns a script that runs the code `main`, which can use the functions in `databases/*.sh`.
+    pub fn script(self, job: &Job, main: &str) -> Script {
         let words = job.shell_words();
         let option = |name: &str| option(&words, name);
         let (text, options) = match self {
@@ -376,10 +377,22 @@ impl Job {
         self.allows_automatic_dumps() && self.has_ports_to_itself() && !appends(&self.shell_words())
     }
 
+    /// Returns whether a script in this job reaches no other server of this kind than the job's own.
+    fn can_reach(&self, database: Database) -> bool {
+        matches!(database, Database::Postgresql | Database::Mysql) || self.has_ports_to_itself()
+    }
+
+    /// Returns the database that this job runs, with or without a volume, if a script can reach it.
+    pub fn reachable_database(&self) -> Option<Database> {
+        let in_volume = self.own_volumes().find_map(|mount| self.database_in(mount));
+        let is_server = self.starts_database() && !self.runs_only_sentinel();
+        let in_image = Database::ALL.into_iter().find(|known| is_server && known.has_image(self));
+
+        in_volume.or(in_image).filter(|database| self.can_reach(*database))
+    }
+
     /// Returns why this job's database gets no automatic dump, if it gets none.
     pub(crate) fn obstacle_to_dump(&self, database: Database) -> Option<&'static str> {
-        let is_reachable = matches!(database, Database::Postgresql | Database::Mysql)
-            || self.has_ports_to_itself();
         let lacks_login = database == Database::Mysql
             && self.lacks_root_password()
             && !["USER", "PASSWORD", "DATABASE"].iter().all(|name| self.has_mysql_setting(name));
@@ -390,7 +403,7 @@ impl Job {
             (!self.allows_automatic_dumps(), "that is turned off"),
             (self.count != 1, "its service does not have exactly one instance"),
             (self.volumes.iter().any(is_shared), "several services write to it"),
-            (!is_reachable, "its service has no network of its own"),
+            (!self.can_reach(database), "its service has no network of its own"),
             (lacks_login, "root's password is random or hashed, and no user has a database"),
         ];
         obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))

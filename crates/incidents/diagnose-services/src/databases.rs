@@ -1,0 +1,193 @@
+//! Evidence from what databases know about themselves. Their nodes ask them while their application has
+//! a verdict.
+
+use crate::causes::Jobs;
+use crate::interior::format_age;
+use std::collections::BTreeSet;
+use synod_diagnose::EvidenceKind::{Behaviour, BlindSpot, Context, Obstacle};
+use synod_diagnose::{Evidence, MonitorFindings};
+use synod_diagnose_databases::{DatabaseDigest, Engine, Finding};
+use synod_diagnose_ranker::Unit;
+
+/// Something that began this long before an incident is part of the calm times.
+const ROUTINE_MS: u64 = 900_000;
+
+/// Returns the applications whose databases are to be surveyed.
+pub(crate) fn surveyed(found: &MonitorFindings, jobs: &Jobs) -> BTreeSet<String> {
+    let verdicts = found.verdicts.iter().chain(&found.inquiries);
+    let services = verdicts.flat_map(|verdict| verdict.affected.iter().chain([&verdict.origin]));
+    services.filter_map(|name| Some(jobs.get(name)?.application.clone())).collect()
+}
+
+/// Returns what a service's instances know about an incident that began at `onset_ms`.
+pub(crate) fn describe(
+    digests: &[DatabaseDigest],
+    service: &str,
+    onset_ms: u64,
+    now_ms: u64,
+) -> Vec<Evidence> {
+    let mut found = Vec::new();
+    for digest in digests.iter().filter(|digest| digest.database == service) {
+        for finding in &digest.findings {
+            let mut evidence = describe_finding(digest, finding, now_ms);
+
+            // A lock harms nobody until someone needs it, however old it is.
+            let is_old = evidence.since_ms.is_some_and(|ms| ms + ROUTINE_MS < onset_ms);
+            if is_old && evidence.kind == Behaviour {
+                evidence.kind = Context;
+            }
+            found.push(evidence);
+        }
+    }
+    found
+}
+
+fn count(number: u32, noun: &str) -> String {
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
+}
+
+fn end_session(engine: Engine, session: u64, service: &str) -> String {
+    match (engine, session) {
+        (Engine::Postgresql, 0) => {
+            format!("in {service}, commit or roll back what `pg_prepared_xacts` lists")
+        }
+        (Engine::Postgresql, _) => {
+            format!(
+                "if its work may be undone, run `SELECT pg_terminate_backend({session})` in {service}"
+            )
+        }
+        _ => format!("if its work may be undone, run `KILL {session}` in {service}"),
+    }
+}
+
+fn describe_finding(digest: &DatabaseDigest, finding: &Finding, now_ms: u64) -> Evidence {
+    let service = digest.database.as_str();
+    let age = |since_ms: &u64| format_age(now_ms.saturating_sub(*since_ms));
+    let bytes = |count: &u64| Unit::Bytes.format(*count as f64);
+    let obstacle = |rest: &str| Evidence::new(Obstacle, service, format!("{service} {rest}"));
+
+    match finding {
+        Finding::Blocker { session, statement, is_idle, is_guess, waiters, since_ms } => {
+            let verb = if *is_guess { "probably blocks" } else { "blocks" };
+            let state = if *is_idle { "is idle" } else { "is busy" };
+            let others = count(*waiters, "other session");
+            let rest = format!("{verb} {others}; it began {} ago, and {state}", age(since_ms));
+
+            let evidence = match statement {
+                Some(text) => Evidence::quoting(Obstacle, "a session", service, text, &rest),
+                None => Evidence::new(Obstacle, service, format!("a session of {service} {rest}")),
+            };
+            let remedy = end_session(digest.engine, *session, service);
+            let remedy = if *is_guess { String::new() } else { remedy };
+            evidence.since(*since_ms).with_label("a lock").with_remedy(remedy)
+        }
+        Finding::LongStatement { statement, sessions, since_ms } => {
+            let sessions = count(*sessions, "session");
+            let rest = format!("is running in {sessions}, for up to {}", age(since_ms));
+
+            // Its victims run long too, so the time of its start decides.
+            Evidence::quoting(Behaviour, "a statement", service, statement, &rest)
+                .since(*since_ms)
+                .with_label("a long statement")
+        }
+        Finding::SlowCommand { command, calls, longest_ms, since_ms } => {
+            let calls = count(*calls, "time");
+            let rest = format!(
+                "is in the slow log {calls} within 2 min, and has held up all others for up to {longest_ms} ms"
+            );
+            Evidence::quoting(Behaviour, "a command", service, command, &rest)
+                .since(*since_ms)
+                .with_label("a slow command")
+        }
+
+        // No survey is made in calm times, so these three may always have been so.
+        Finding::FullScans { table, rows } => {
+            let rest = format!("is read without an index, at {rows} rows for each scan");
+            Evidence::quoting(Context, "a table", service, table, &rest)
+        }
+        Finding::Slot { name, bytes: kept, is_active } => {
+            let reader = if *is_active { "its reader lags" } else { "nobody reads it" };
+            let rest = format!("keeps {} of WAL on the disk, and {reader}", bytes(kept));
+            Evidence::quoting(Context, "a replication slot", service, name, &rest)
+        }
+        Finding::Queue { key, length, growth_per_minute } => {
+            let rest = match growth_per_minute {
+                Some(growth @ 1..) => format!("has {length} items, and gains {growth} a minute"),
+                _ => format!("has {length} items"),
+            };
+            Evidence::quoting(Context, "a list", service, key, &rest)
+        }
+
+        Finding::Connections { used, limit } => {
+            obstacle(&format!("has {used} of its {limit} connections in use"))
+                .with_label("too many connections")
+        }
+        Finding::RefusesConnections => obstacle("refuses connections, because it has too many")
+            .with_label("too many connections"),
+        Finding::MemoryFull { limit } => {
+            obstacle(&format!("is near its `maxmemory` of {}, and may evict no key", bytes(limit)))
+                .with_label("full memory")
+        }
+        Finding::SnapshotFails => obstacle("refuses writes, because its last snapshot has failed")
+            .with_label("a failed snapshot"),
+        Finding::BusyWithScript => obstacle("refuses commands, because a script is still running")
+            .with_label("a long script")
+            .with_remedy(format!("run `SCRIPT KILL` in {service}")),
+
+        Finding::NoAnswer => {
+            Evidence::new(Context, service, format!("{service} does not answer a survey in time"))
+        }
+        Finding::Unreadable => {
+            let words =
+                format!("not visible in {service}: its sessions, because its survey has failed");
+            Evidence::new(BlindSpot, service, words)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONSET_MS: u64 = 10_000_000;
+
+    fn evidence(engine: Engine, finding: Finding) -> Evidence {
+        let digest = DatabaseDigest { database: "db".into(), engine, findings: vec![finding] };
+        assert!(describe(std::slice::from_ref(&digest), "web", ONSET_MS, ONSET_MS).is_empty());
+
+        describe(&[digest], "db", ONSET_MS, ONSET_MS + 30_000).remove(0)
+    }
+
+    #[test]
+    fn only_a_certain_blocker_is_advised_to_be_ended() {
+        let blocker = |is_guess| Finding::Blocker {
+            session: 42,
+            statement: Some("LOCK TABLE orders".into()),
+            is_idle: true,
+            is_guess,
+            waiters: 3,
+            since_ms: ONSET_MS,
+        };
+
+        let certain = evidence(Engine::Postgresql, blocker(false));
+        let expected = "a session of db (LOCK TABLE orders) blocks 3 other sessions; it began 30 s ago, and is idle";
+        assert_eq!(certain.to_string(), expected);
+        assert!(certain.remedy.contains("pg_terminate_backend(42)"));
+        assert!(!certain.words.contains("orders"), "a statement is a quote");
+
+        assert_eq!(evidence(Engine::Mysql, blocker(true)).remedy, "");
+    }
+
+    #[test]
+    fn command_that_was_slow_in_calm_times_is_no_cause() {
+        let slow = |since_ms| Finding::SlowCommand {
+            command: "KEYS".into(),
+            calls: 2,
+            longest_ms: 900,
+            since_ms,
+        };
+
+        assert!(evidence(Engine::Redis, slow(ONSET_MS - 5_000)).kind.is_cause());
+        assert!(!evidence(Engine::Redis, slow(ONSET_MS - 3_600_000)).kind.is_cause());
+    }
+}
