@@ -19,7 +19,7 @@ import { logs_during } from "./log_lines.js";
  *   ended?: {why: string, ago_ms: number} | null}} Member
  * @typedef {{at_ms: number, kind: string, thing: string, what: string, verdict?: string}} Change
  * @typedef {{cause: string, node: string, what: string, certainty: string, harm: string, evidence: string[],
- *   remedy: string, since_ms?: number, change?: Change, changes?: Change[], errors?: QuotedError[], also?: string[]}} Incident
+ *   remedy: string, since_ms?: number, change?: Change, changes?: Change[], errors?: QuotedError[], top_facts?: string[], also?: string[]}} Incident
  * @typedef {{service: string, message: string, location: string, count: number, is_new: boolean}} QuotedError
  * @typedef {Incident & {from_ms: number, until_ms: number | null}} IncidentRecord
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
@@ -167,6 +167,16 @@ function folded(lines) {
   return lines.length ? make("span", ...lines, rest.length ? make("details", make("summary", `${rest.length} more`), ...rest) : "") : "";
 }
 
+/** Returns the lines of evidence. Those that are not among the top facts are behind a click. @param {Incident} incident */
+function evidence_lines({ evidence, top_facts = evidence }) {
+  const line = (/** @type {string} */ text) => make("div", abbreviate(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"));
+  const shown = evidence.filter((text) => top_facts.includes(text)).map(line);
+  const rest = evidence.filter((text) => !top_facts.includes(text)).map(line);
+
+  const more = rest.length ? make("details", make("summary", `${rest.length} more`), ...rest) : "";
+  return evidence.length ? make("span", ...shown, more) : "";
+}
+
 /** @param {Incident & {from_ms?: number, until_ms?: number | null}} incident */
 export function incident_item(incident) {
   const { what, certainty, change, changes = [], errors = [], also = [], until_ms, from_ms = incident.since_ms } = incident;
@@ -183,7 +193,7 @@ export function incident_item(incident) {
     definitions([
       ["Impact", abbreviate(incident.harm)],
       ["Errors", errors.length ? make("span", ...errors.map((error) => describe_error(error, link_to_logs))) : ""],
-      ["Evidence", !incident.evidence.length ? "" : make("span", ...incident.evidence.map((text) => make("div", abbreviate(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"))))],
+      ["Evidence", evidence_lines(incident)],
       ["Also seen", folded(also.map((text) => make("div", abbreviate(text))))],
       ["After", folded(without_echoes(all_changes).map((one) => make("div", `${format_time(one.at_ms)}: `, describe_change(one))))],
       [until_ms ? "Advice then" : "Action", sentence(incident.remedy)],

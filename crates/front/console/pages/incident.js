@@ -32,6 +32,8 @@ const ONSET_ERROR_MS = 20_000;
 const MARGIN_MS = 120_000;
 const CHANGES_SHOWN = 3;
 const NOTICES_SHOWN = 2;
+/** The harm and the three strongest facts. */
+const FACTS_SHOWN = 4;
 /** Starts the lines of evidence that only name a change. */
 const CHANGE = /^after: /;
 
@@ -179,7 +181,11 @@ function evidence_section(incident, scope) {
   ]);
   const list = (/** @type {string[]} */ lines) => (lines.length ? make("ul.evidence", ...lines.map((line) => make("li", abbreviate(line.replace(CHANGE, ""))))) : "");
   const changes = list(details.filter((line) => CHANGE.test(line)));
-  return section("What was seen at the worst moment", list(details.filter((line) => !CHANGE.test(line))), changes && make("details", make("summary", "Changes just before it"), changes), facts);
+
+  const seen = details.filter((line) => !CHANGE.test(line));
+  const rest = seen.slice(FACTS_SHOWN);
+  const more = rest.length ? make("details", make("summary", `${rest.length} more`), list(rest)) : "";
+  return section("What was seen at the worst moment", list(seen.slice(0, FACTS_SHOWN)), more, changes && make("details", make("summary", "Changes just before it"), changes), facts);
 }
 
 /** @param {import("./base.js").Route} route */

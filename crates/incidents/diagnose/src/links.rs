@@ -131,8 +131,9 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     evidence.extend(leadership.clone());
     let all_peers =
         |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
+    // The observation that tells one cause from the others comes first.
     let (cause, certainty, summary, remedy) = if all_peers(|peer| peer.refused && !peer.connected) {
-        evidence.push("connections to its peer port are refused".into());
+        evidence.insert(0, "connections to its peer port are refused".into());
         let remedy = format!(
             "look at the last lines of {}'s log, and start it again with its data directory; if \
              the directory is lost, replace the member (see docs/operate/members.md)",
@@ -140,15 +141,17 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         );
         (Cause::NodeDown, Certainty::Certain, "is not running", remedy)
     } else if node.starting_for_ms.is_some() && all_peers(is_silent) {
-        evidence.push("its peer port is open, but its client port is not yet".into());
+        evidence.insert(0, "its peer port is open, but its client port is not yet".into());
         let remedy = format!(
             "check {}'s log to see what it is waiting for, and leave it running",
             node.name
         );
         (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
     } else if all_peers(is_silent) && views.iter().any(|(_, peer)| is_stalled(peer)) {
-        evidence
-            .push("its machine accepts TCP connections, but the process does not respond".into());
+        evidence.insert(
+            0,
+            "its machine accepts TCP connections, but the process does not respond".into(),
+        );
         let remedy = format!("resume the process on {} (kill -CONT), or restart it", node.name);
         (Cause::NodeStandsStill, Certainty::Likely, "is unresponsive: it is paused or hung", remedy)
     } else if all_peers(is_silent) {
@@ -167,7 +170,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         return None;
     } else if let Some((_, peer)) = views.iter().find(|(_, peer)| is_busy(peer)) {
         let (process, wire) = (peer.round_trip_ms, peer.wire_ms);
-        evidence.push(format!(
+        evidence.insert(0, format!(
             "its process takes {process:.0} ms to answer heartbeats, but the network round trip \
              is {wire:.0} ms"
         ));

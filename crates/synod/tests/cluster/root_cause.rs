@@ -89,7 +89,10 @@ fn service_that_fails_from_its_first_request_is_named_as_the_origin() {
         "web is only a victim: {diagnosis}"
     );
 
-    let report = stdout(&endpoints, &["explain"]);
+    let brief = stdout(&endpoints, &["explain"]);
+    assert!(brief.contains("at db") && !brief.contains("not visible: "), "{brief}");
+
+    let report = stdout(&endpoints, &["explain", "--all"]);
     for part in ["at db", "runner-up web", "not visible: "] {
         assert!(report.contains(part), "{part:?} is missing: {report}");
     }
@@ -99,7 +102,7 @@ fn service_that_fails_from_its_first_request_is_named_as_the_origin() {
         let history = get(&endpoints, "/synod/incidents");
         blames_db(&serde_json::from_str::<Value>(&history).unwrap_or_default()).ok_or(history)
     });
-    let recorded = stdout(&endpoints, &["explain", "--at", "0s"]);
+    let recorded = stdout(&endpoints, &["explain", "--all", "--at", "0s"]);
     assert!(recorded.contains("runner-up web"), "{recorded}");
     for service in ["web", "db"] {
         stdout(&endpoints, &["job", "stop", service]);

@@ -7,7 +7,7 @@
 use crate::CliResult;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use synod_diagnose::{Cause, QuotedError, ReportedCause};
+use synod_diagnose::{Cause, Evidence, QuotedError, ReportedCause};
 
 /// A [`synod_diagnose::Diagnosis`], with the fields that a recording adds.
 #[derive(Default, Deserialize)]
@@ -68,6 +68,8 @@ pub(super) struct IncidentView {
     pub change: Option<ChangeView>,
     pub changes: Vec<ChangeView>,
     pub errors: Vec<QuotedError>,
+    pub top_facts: Vec<String>,
+    pub facts: Vec<Evidence>,
 }
 
 /// A [`synod_diagnose::Warning`].
@@ -86,6 +88,7 @@ pub(super) struct ChangeView {
     #[serde(rename = "what")]
     pub summary: Option<String>,
     pub verdict: Option<String>,
+    pub is_new: Option<bool>,
 }
 
 /// A [`synod_diagnose::Node`].

@@ -1,13 +1,14 @@
 //! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
 use super::diagnosis::{ChangeView, DiagnosisView};
+use super::explain_incident::{format_brief, format_full};
 use super::node_http::{get_body, get_hedged, rejection_message};
 use super::{ConnectArgs, OutputFormat, explain_service, incidents};
 use crate::CliResult;
 use clap::Args;
 use futures_util::future::join_all;
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_cli_base::{printable, scoped};
@@ -40,6 +41,9 @@ pub struct ExplainArgs {
     /// shown when a similar incident occurs
     #[arg(long, value_name = "TEXT", requires = "about")]
     note: Option<String>,
+    /// Show all incidents and warnings, each with all its errors, evidence and changes
+    #[arg(long, conflicts_with = "changes")]
+    all: bool,
     /// List changes instead: members, settings, restarts, deployments, certificates and more
     #[arg(long, conflicts_with = "at")]
     changes: bool,
@@ -218,7 +222,7 @@ impl ExplainArgs {
             OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),
             OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
             OutputFormat::Text => {
-                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE));
+                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, self.all));
                 print!("{}", incidents::format_recent(&recent.unwrap_or_default()));
             }
         }
@@ -254,7 +258,7 @@ impl DoctorArgs {
                 println!("{}", scoped_json(diagnosis, "remedy"));
             }
             OutputFormat::Text => {
-                print!("{}", format_diagnosis(&view, usize::MAX));
+                print!("{}", format_diagnosis(&view, true));
                 print!("{}", super::zones::format(&zones.unwrap_or_default()));
                 if let Some(note) = crate::job::network::fallback_note(&self.connect).await {
                     println!("\n{note}");
@@ -369,7 +373,8 @@ pub(super) fn labelled(label: &str, width: usize, lines: impl Iterator<Item = St
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
-pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
+pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, shows_all: bool) -> String {
+    let per_cause = if shows_all { usize::MAX } else { SHOWN_PER_CAUSE };
     let mut out = String::new();
     if let Some(time_ms) = diagnosis.at_ms {
         out += &format!("At {} UTC", format_date(time_ms));
@@ -392,23 +397,20 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
     let mut is_shown = |kind: String| {
         *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= per_cause
     };
+    let mut has_more = false;
     for incident in &diagnosis.incidents {
         let cause = incident.cause.as_ref().map_or("", ReportedCause::as_str);
         if !is_shown(format!("incidents ({})", printable(cause))) {
             continue;
         }
-        let since = incident.since_ms.map(|since| format!(", since {} UTC", format_date(since)));
-        let since = since.unwrap_or_default();
-        let (summary, certainty) = (printable(&incident.summary), printable(&incident.certainty));
-        out += &format!("\n{summary} ({certainty}{since})\n");
-        out += &format!("  harm  {}\n", printable(&incident.impact));
-        let errors = incident.errors.iter().map(|error| printable(&error.to_string()));
-        out += &labelled("error", 5, errors);
-        out += &labelled("why", 5, incident.evidence.iter().map(|reason| printable(reason)));
-        let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
-        // A line begins with its time, so the set also sorts them.
-        out += &labelled("after", 5, changes.collect::<BTreeSet<_>>().into_iter());
-        out += &format!("  do    {}\n", printable(&scoped(&incident.remedy)));
+
+        let full = format_full(incident);
+        let text = if shows_all { full.clone() } else { format_brief(incident) };
+        has_more |= text.lines().count() < full.lines().count();
+        out += &format!("\n{text}");
+    }
+    if has_more {
+        out += "\nUse `--all` to see the rest of the evidence.\n";
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
         let (summary, remedy) = (printable(&warning.summary), printable(&scoped(&warning.remedy)));
@@ -425,8 +427,7 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         out += &format!("  {}\n", printable(figure));
     }
     for (kind, count) in counts.into_iter().filter(|(_, count)| *count > per_cause) {
-        out +=
-            &format!("\nShowing {per_cause} of {count} {kind}. Use `--output json` to see all.\n");
+        out += &format!("\nShowing {per_cause} of {count} {kind}. Use `--all` to see them.\n");
     }
     for (i, (time_ms, event)) in diagnosis.events.iter().enumerate() {
         if i == 0 {
@@ -460,16 +461,15 @@ mod tests {
             vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
         incidents.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
         let diagnosis = view(serde_json::json!({"incidents": incidents}));
-        let last_report = format_diagnosis(&diagnosis, SHOWN_PER_CAUSE);
+        let last_report = format_diagnosis(&diagnosis, false);
         assert_eq!(
             (last_report.matches("a service").count(), last_report.matches("jobs wait").count()),
             (5, 1)
         );
         assert!(
-            last_report
-                .ends_with("5 of 300 incidents (service down). Use `--output json` to see all.\n")
+            last_report.ends_with("5 of 300 incidents (service down). Use `--all` to see them.\n")
         );
-        assert_eq!(format_diagnosis(&diagnosis, usize::MAX).matches("a service").count(), 300);
+        assert_eq!(format_diagnosis(&diagnosis, true).matches("a service").count(), 300);
     }
 
     #[test]
@@ -477,7 +477,7 @@ mod tests {
         let diagnosis = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
             {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]}));
         assert_eq!(
-            format_diagnosis(&diagnosis, SHOWN_PER_CAUSE),
+            format_diagnosis(&diagnosis, false),
             "n\\u{1b}[31m1 is down\n\na (likely)\n  harm  b\n  why   c\n        d\n  do    e\n"
         );
     }
@@ -523,13 +523,10 @@ mod tests {
             exit_reason: end,
             ..ClusterRecord::default()
         });
-        let report = format_diagnosis(
-            &view(diagnose_records(dir.path(), u64::MAX).unwrap()),
-            SHOWN_PER_CAUSE,
-        );
+        let report =
+            format_diagnosis(&view(diagnose_records(dir.path(), u64::MAX).unwrap()), false);
         assert!(report.contains("failed a sync") && report.contains("became leader"), "{report}");
-        let before =
-            format_diagnosis(&view(diagnose_records(dir.path(), 1_500).unwrap()), SHOWN_PER_CAUSE);
+        let before = format_diagnosis(&view(diagnose_records(dir.path(), 1_500).unwrap()), false);
         assert!(before.contains("as recorded by n1") && !before.contains("sync"), "{before}");
     }
 }

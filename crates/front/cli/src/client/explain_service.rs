@@ -65,6 +65,15 @@ fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
     })
 }
 
+/// Corrects the summary for a name that has neither measurements nor changes, and may be a mistake.
+fn admit_ignorance(report: &mut Value, service: &str) {
+    if ["incidents", "warnings", "unusual"].iter().all(|field| items(&report[*field]).is_empty()) {
+        report["summary"] = json!(format!(
+            "Nothing is known about a service named {service}. `synod ps --all` lists the services; name one as APPLICATION/SERVICE."
+        ));
+    }
+}
+
 /// Formats each list of statements as a table, whose last column is the widest.
 fn format_statements(statements: &Statements) -> Vec<String> {
     let cells = |row: &StatementUsage| {
@@ -103,6 +112,13 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
     // Reading the series needs a separate permission, and the rest of the report is useful without
     // them.
     let usage = top_service::fetch(connect, service, at_ms).await;
+
+    let is_measured =
+        usage.as_ref().is_ok_and(|usage| !usage.instances.is_empty() || !usage.calls.is_empty());
+    if !is_measured && changes.is_empty() {
+        admit_ignorance(&mut report, service);
+    }
+
     if connect.is_json() {
         report["changes"] = json!(changes);
         report["usage"] = json!(usage.as_ref().ok());
@@ -110,7 +126,7 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
         println!("{}", super::scoped_json(report, "remedy"));
         return Ok(());
     }
-    println!("{}", format_diagnosis(&DiagnosisView::parse(&report)?, usize::MAX));
+    println!("{}", format_diagnosis(&DiagnosisView::parse(&report)?, true));
     match usage {
         Ok(usage) => {
             print!("{}", top_service::render(&usage));
@@ -208,5 +224,12 @@ mod tests {
         assert_eq!(web["unusual"], json!([diagnosis["unusual"][0]]));
         assert_eq!(filter_by_service(&diagnosis, "wiki")["summary"], "wiki has an incident.");
         assert_eq!(filter_by_service(&diagnosis, "mail")["incidents"], json!([]));
+
+        for (name, start) in [("mail", "Nothing is known about"), ("wiki", "wiki has an incident")]
+        {
+            let mut report = filter_by_service(&diagnosis, name);
+            admit_ignorance(&mut report, name);
+            assert!(report["summary"].as_str().unwrap().starts_with(start), "{report}");
+        }
     }
 }

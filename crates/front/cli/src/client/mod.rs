@@ -16,6 +16,7 @@ mod elect;
 mod endpoint;
 mod etcd_locks;
 mod explain;
+mod explain_incident;
 mod explain_request;
 mod explain_service;
 mod files;

@@ -120,7 +120,7 @@ def verdicts_are_apart(directory: Path) -> None:
         if at_ms:
             texts.append(get(user, "/synod/diagnosis", at=str(at_ms)))
         texts.append(get(user, "/api/v1/alerts", nodes="all"))
-        return [*texts, synod("explain", login(user)), synod("explain", "--changes", login(user))]
+        return [*texts, synod("explain", login(user)), synod("explain", "--all", login(user)), synod("explain", "--changes", login(user))]
 
     def is_reported() -> bool:
         signals = "".join(get("root", "/synod/signals", node) for node in NODES)

@@ -136,12 +136,24 @@ pub(in crate::job) fn read_project(
     }
 }
 
-/// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here. Any other
-/// name is a full one. It asks no node, so it works without a quorum.
+/// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here or of
+/// `COMPOSE_PROJECT_NAME`. Any other name is a full one. It asks no node, so it works without a quorum.
 pub(crate) fn full_name(name: &str) -> String {
     if let Some((application, service)) = name.split_once('/') {
         return synod_jobs::qualified_name(application, service);
     }
-    let mut services = read_project(None, &[]).ok().flatten().into_iter().flat_map(|p| p.services);
-    services.find(|service| service.name == name).map_or(name.into(), |service| service.job.name)
+
+    if let Ok(Some(project)) = read_project(None, &[]) {
+        let service = project.services.into_iter().find(|service| service.name == name);
+        return service.map_or(name.into(), |service| service.job.name);
+    }
+
+    match std::env::var("COMPOSE_PROJECT_NAME") {
+        Ok(application)
+            if !application.is_empty() && !name.starts_with(&format!("{application}-")) =>
+        {
+            synod_jobs::qualified_name(&application, name)
+        }
+        _ => name.into(),
+    }
 }

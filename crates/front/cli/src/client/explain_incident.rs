@@ -1,0 +1,120 @@
+//! Formats one incident of a diagnosis, in five lines or in full. Names and reasons are untrusted, so
+//! they are escaped.
+
+use super::diagnosis::IncidentView;
+use super::explain::{format_change, format_date, labelled};
+use std::collections::BTreeSet;
+use synod_cli_base::{printable, scoped};
+use synod_diagnose::{Cause, EvidenceKind, ReportedCause, TOP_FACTS};
+
+fn block<'a>(label: &str, lines: impl IntoIterator<Item = &'a String>) -> String {
+    labelled(label, 5, lines.into_iter().map(|line| printable(line)))
+}
+
+fn title(incident: &IncidentView) -> String {
+    let since = incident.since_ms.map(|since| format!(", since {} UTC", format_date(since)));
+    let certainty = printable(&incident.certainty);
+    format!("{} ({certainty}{})\n", printable(&incident.summary), since.unwrap_or_default())
+}
+
+fn action(incident: &IncidentView) -> String {
+    block("do", [&scoped(&incident.remedy)])
+}
+
+/// Formats all errors, evidence and changes.
+pub(super) fn format_full(incident: &IncidentView) -> String {
+    let errors = Vec::from_iter(incident.errors.iter().map(ToString::to_string));
+    let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
+
+    // A line begins with its time, so the set also sorts them.
+    let changes = BTreeSet::from_iter(changes);
+
+    [
+        title(incident),
+        block("harm", [&incident.impact]),
+        block("error", &errors),
+        block("why", &incident.evidence),
+        labelled("after", 5, changes.into_iter()),
+        action(incident),
+    ]
+    .concat()
+}
+
+/// Formats the cause, the harm and the action, with three facts in all.
+pub(super) fn format_brief(incident: &IncidentView) -> String {
+    let is_ranked = incident.cause == Some(ReportedCause::Known(Cause::ClientsSuffer));
+
+    // A node of release 0.4 does not rank.
+    let mut facts = incident.top_facts.clone();
+    if facts.is_empty() {
+        let error = incident.errors.first().map(ToString::to_string);
+        facts.extend(error.into_iter().chain(incident.evidence.iter().cloned()));
+    }
+
+    // A verdict has its own fact about a release, and a first deployment precedes everything.
+    let has_release = incident.facts.iter().any(|fact| fact.kind == EvidenceKind::Release);
+    let change = incident.change.iter().filter(|change| {
+        let is_first = is_ranked && change.is_new == Some(true);
+        !has_release && !is_first
+    });
+    let change = change.filter_map(format_change).next();
+    facts.truncate(TOP_FACTS - change.iter().count());
+
+    // The title of any other incident is its cause.
+    let (cause, others) = facts.split_at(facts.len().min(usize::from(is_ranked)));
+
+    [
+        title(incident),
+        block("why", cause),
+        block("harm", [&incident.impact]),
+        block(if is_ranked { "also" } else { "why" }, others),
+        labelled("after", 5, change.into_iter()),
+        action(incident),
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn incident(fields: Value) -> IncidentView {
+        let mut json = json!({
+            "cause": "clients suffer", "what": "title", "certainty": "likely", "harm": "slow",
+            "evidence": ["a", "b", "c", "d"], "remedy": "restart",
+            "errors": [{"service": "web", "message": "KeyError", "count": 1}],
+        });
+        json.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        serde_json::from_value(json).unwrap()
+    }
+
+    #[test]
+    fn verdict_has_five_lines_and_begins_with_its_cause() {
+        let ranked = incident(json!({"top_facts": ["b", "a", "c"]}));
+        let expected =
+            "title (likely)\n  why   b\n  harm  slow\n  also  a\n        c\n  do    restart\n";
+        assert_eq!(format_brief(&ranked), expected);
+
+        let full = format_full(&ranked);
+        assert!(full.contains("  error web: KeyError") && full.contains("        d\n"), "{full}");
+    }
+
+    #[test]
+    fn verdict_of_an_older_node_begins_with_its_error() {
+        let brief = format_brief(&incident(json!({})));
+        assert!(brief.contains("  why   web: KeyError (once)\n  harm"), "{brief}");
+        assert_eq!(brief.lines().count(), 6);
+    }
+
+    #[test]
+    fn suspect_change_takes_the_place_of_the_last_fact_unless_a_fact_has_it() {
+        let change = json!({"at_ms": 0, "what": "A key was changed"});
+
+        let brief = format_brief(&incident(json!({"change": change})));
+        assert!(brief.contains("  also  a\n  after 1970"), "{brief}");
+
+        let released = incident(json!({"change": change, "facts": [{"kind": "release"}]}));
+        assert!(!format_brief(&released).contains("after"));
+    }
+}
