@@ -43,6 +43,7 @@ const FOREIGN_WORDS: &[&str] = &[
     "front/cli/src/client/users.rs",
     "front/cli/src/job/jobspec.rs",
     "front/setup/src/apply.rs",
+    "incidents/diagnose-services/src/errors.rs",
     "incidents/diagnose-services/src/noise.rs",
     "incidents/diagnose-services/src/placement.rs",
     "lib/base/src/text.rs",

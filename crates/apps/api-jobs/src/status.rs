@@ -268,8 +268,9 @@ fn release_signal(release: &UnfinishedRelease) -> synod_diagnose::UnfinishedRele
 
 fn full_volume(usage: VolumeUsage) -> Option<FullVolume> {
     let limit = usage.limit.filter(|limit| usage.bytes >= limit / 100 * FULL_PERCENT)?;
+    let is_over = usage.bytes > limit;
     let [used, limit] = [usage.bytes, limit].map(format_bytes);
-    Some(FullVolume { volume: usage.volume, services: usage.services, used, limit })
+    Some(FullVolume { volume: usage.volume, services: usage.services, used, limit, is_over })
 }
 
 fn damaged_standbys(

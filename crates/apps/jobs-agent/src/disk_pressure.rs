@@ -8,11 +8,13 @@
 //! - Nothing here deletes or changes a volume.
 //! - Only a task that has grown while a limit was reached is killed, whatever the others' size.
 
+mod directories;
 mod policy;
 
 use crate::NodeSettings;
 use crate::task_runner::{AgentContext, TaskRunner};
 use crate::volumes::{DATA_DIR, Scan};
+use directories::DirectorySizes;
 use policy::{Cause, Growth, LastScan, LimitUse, Policy, QuotaUse, Report, Usage, Verdict};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt;
@@ -178,11 +180,12 @@ pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
 }
 
 /// Returns the space that the files below a directory take. Follows no links, and stays on the
-/// directory's file system. Adds their number to `entries`.
-fn tree_bytes(root: &Path, device: u64, entries: &mut u32) -> u64 {
+/// directory's file system. Adds their number to `entries`, and their sizes to `parts`.
+fn tree_bytes(root: &Path, device: u64, entries: &mut u32, parts: &mut DirectorySizes) -> u64 {
     let (mut bytes, mut dirs, mut linked) = (0, vec![root.to_owned()], HashSet::new());
     while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let before = bytes;
+        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             *entries = entries.saturating_add(1);
             let Ok(file) = entry.metadata() else { continue };
             if file.is_dir() && file.dev() != device {
@@ -195,6 +198,7 @@ fn tree_bytes(root: &Path, device: u64, entries: &mut u32) -> u64 {
                 bytes += file.blocks() * BLOCK_BYTES;
             }
         }
+        parts.add(dir.strip_prefix(root).unwrap_or(&dir), bytes - before);
     }
     bytes
 }
@@ -204,6 +208,8 @@ fn tree_bytes(root: &Path, device: u64, entries: &mut u32) -> u64 {
 struct Scanner {
     dir: PathBuf,
     sizes: BTreeMap<PathBuf, u64>,
+    /// The directories of each volume with a limit, when it last had room or was first seen.
+    baselines: BTreeMap<VolumeKey, DirectorySizes>,
     /// The runs of the last scan.
     runs: BTreeSet<String>,
     policy: Policy,
@@ -231,25 +237,28 @@ impl Scanner {
     ) -> io::Result<(Report, Vec<Growth>, Vec<LimitUse>)> {
         let own_device = self.dir.metadata()?.dev();
         let (mut sizes, mut usage, mut entries) = (BTreeMap::new(), Usage::new(), 0);
-        // Returns the directory's growth, the part of it that is on the node's file system, and its size.
+        // Returns the directory's growth, the part of it that is on the node's file system, its size, and
+        // that of its parts.
         let mut measure = |dir: PathBuf, application: &str| {
             let device = dir.metadata().map_or(own_device, |dir| dir.dev());
-            let bytes = tree_bytes(&dir, device, &mut entries);
+            let mut parts = DirectorySizes::default();
+            let bytes = tree_bytes(&dir, device, &mut entries, &mut parts);
             *usage.entry(application.to_owned()).or_default() += bytes;
             // A directory that is seen for the first time may be an old one that was adopted.
             let before = self.sizes.get(&dir).copied().unwrap_or(bytes);
             sizes.insert(dir, bytes);
             let growth = bytes as i64 - before as i64;
-            (growth, if device == own_device { growth } else { 0 }, bytes)
+            (growth, if device == own_device { growth } else { 0 }, bytes, parts)
         };
         let (mut by_volume, mut reported, mut limits) = (BTreeMap::new(), Vec::new(), Vec::new());
         let mut mounted = Vec::new();
+        let mut baselines = std::mem::take(&mut self.baselines);
         for (id, application) in volumes {
             let dir = self.dir.join(VOLUMES_DIR).join(id.dir_name()).join(DATA_DIR);
             if dir.metadata().is_ok_and(|dir| dir.dev() != own_device) {
                 mounted.push(dir.clone());
             }
-            let (volume, (growth, on_disk, bytes)) = (id.key(), measure(dir, application));
+            let (volume, (growth, on_disk, bytes, parts)) = (id.key(), measure(dir, application));
             reported.push(VolumeSize {
                 volume: id.clone(),
                 application: application.clone(),
@@ -258,7 +267,18 @@ impl Scanner {
             let writers = runs.iter().filter(|(_, run)| run.volumes.contains_key(&volume));
             if let Some(limit) = writers.clone().filter_map(|(_, run)| run.volumes[&volume]).min() {
                 let writers = writers.map(|(name, _)| name.clone()).collect();
-                limits.push(LimitUse { volume: volume.clone(), limit, bytes, growth, writers });
+                let baseline = baselines.remove(&volume).filter(|_| bytes > limit / 4 * 3);
+                let growing = baseline.as_ref().and_then(|before| parts.grown_most_since(before));
+
+                self.baselines.insert(volume.clone(), baseline.unwrap_or(parts));
+                limits.push(LimitUse {
+                    volume: volume.clone(),
+                    limit,
+                    bytes,
+                    growth,
+                    writers,
+                    growing,
+                });
             }
             by_volume.insert(volume, (growth, on_disk));
         }
@@ -424,7 +444,33 @@ mod tests {
         fs::hard_link(dir.join("file"), dir.join("second")).unwrap();
         std::os::unix::fs::symlink(outside, dir.join("link")).unwrap();
         fs::File::create(dir.join("sparse")).unwrap().set_len(1 << 30).unwrap();
-        assert!(tree_bytes(dir, dir.metadata().unwrap().dev(), &mut 0) < 3 << 19);
+        assert!(
+            tree_bytes(dir, dir.metadata().unwrap().dev(), &mut 0, &mut Default::default())
+                < 3 << 19
+        );
+    }
+
+    #[test]
+    fn directory_that_grows_is_named_and_not_the_largest() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |path: &str, kib: usize| {
+            let file = dir.path().join(path);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, vec![1; kib << 10]).unwrap();
+        };
+        let measure = || {
+            let mut parts = DirectorySizes::default();
+            tree_bytes(dir.path(), dir.path().metadata().unwrap().dev(), &mut 0, &mut parts);
+            parts
+        };
+
+        write("pgdata/base/5/table", 900);
+        let before = measure();
+        assert_eq!(measure().grown_most_since(&before), None);
+
+        write("pgdata/base/5/table", 940);
+        write("pgdata/pg_wal/0001", 200);
+        assert_eq!(measure().grown_most_since(&before).unwrap(), "pgdata/pg_wal");
     }
 
     #[test]

@@ -42,6 +42,8 @@ const ARCHIVE_PAUSE: Duration = Duration::from_secs(20);
 /// Maximum number of (calling container, called instance) pairs in a node's report.
 const CALL_ROWS_MAX: usize = 1_000;
 
+const ABANDONED: &str = "synod_service_requests_abandoned_total";
+const ABANDONED_FAMILY: &[Family] = &[counter(ABANDONED, "Requests whose client gave up.")];
 const EXIT_CODE: &str = "synod_task_last_exit_code";
 const LOG_LINES: &str = "synod_service_log_lines_total";
 const LOG_METRICS: &[Family] = &[
@@ -383,6 +385,7 @@ fn render_comments<T: serde::Serialize>(values: impl IntoIterator<Item = T>) -> 
 /// Renders the requests that containers have sent.
 fn render_calls(samples: &[TaskSample]) -> String {
     let mut rows = Vec::new();
+    let mut abandoned = Vec::new();
     for (sample, calls) in
         samples.iter().flat_map(|entry| entry.calls.iter().map(move |calls| (entry, calls)))
     {
@@ -393,10 +396,23 @@ fn render_calls(samples: &[TaskSample]) -> String {
         if !calls.protocol.is_empty() {
             labels += &format!(",protocol={}", quoted(&calls.protocol));
         }
-        rows.push((labels, calls.tally()));
+
+        // It appears with the first 4xx status, so that both increases cover the same time.
+        let tally = calls.tally();
+        let has_client_errors = tally.classes[requests::class_of(400)] > 0;
+        if calls.protocol.is_empty() && has_client_errors && rows.len() < CALL_ROWS_MAX {
+            abandoned.push((labels.clone(), calls.abandoned));
+        }
+        rows.push((labels, tally));
     }
     rows.truncate(CALL_ROWS_MAX);
-    requests::render(&rows)
+
+    let mut page = MetricsPage::new(Format::Text);
+    if !abandoned.is_empty() {
+        page.describe(ABANDONED_FAMILY);
+        page.samples(ABANDONED, abandoned);
+    }
+    requests::render(&rows) + &page.into_text()
 }
 
 /// Renders samples in the Prometheus text format. The receiver adds the label `node`.

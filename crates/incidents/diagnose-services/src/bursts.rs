@@ -1,5 +1,6 @@
 //! Finds the harm that no share or mean shows: failures that are few, but new and persistent.
 
+use crate::calm::{GAP_MS_MAX, HISTORY_MS};
 use crate::conclusion::{Harm, HarmKind};
 use crate::ranking::{Reader, select};
 use crate::service_signals::{ERROR_SIGNAL, LOGGED_ERRORS, REQUESTS, SERVICE};
@@ -10,10 +11,6 @@ use synod_diagnose_ranker::CallGraph;
 use synod_jobs::logs::ErrorExample;
 use synod_promql::{NAME, Sample, SeriesSource};
 
-/// The past that is examined, ms.
-const HISTORY_MS: i64 = 3_600_000;
-/// A longer gap in a counter means that it has begun again at zero, ms.
-const GAP_MS_MAX: i64 = 60_000;
 /// A service must have been observed for this long before a burst of errors, which is new otherwise
 /// only because the service is, ms.
 const OBSERVED_MS_MIN: i64 = 60_000;

@@ -1,5 +1,6 @@
 //! Selects the logged errors that a verdict quotes: those that began or surged with the incident.
 
+use crate::calm::{GAP_MS_MAX, HISTORY_MS, LEAD_MS, SURGE_FACTOR, USUAL_MS};
 use crate::service_signals::{LOG_LINES, LOGGED_ERRORS, SERVICE};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,20 +9,9 @@ use synod_diagnose_ranker::surprise;
 use synod_jobs::logs::ErrorExample;
 use synod_promql::{Matcher, NAME, Sample, SeriesSource};
 
-/// The ranker notices harm up to this long after it has begun, ms.
-const LEAD_MS: i64 = 60_000;
 /// An error that is not new, and has stopped this long before the harm was noticed, belongs to an
 /// earlier fault, ms.
 const STOPPED_MS: i64 = 20_000;
-/// The period before an incident in which an error must be absent to be new, and the most of an
-/// incident that is examined, ms.
-const HISTORY_MS: i64 = 3_600_000;
-/// The part of the history from which an error's usual rate is taken, ms.
-const USUAL_MS: i64 = 600_000;
-/// An error that is not new is quoted if its rate has grown by this factor.
-const SURGE_FACTOR: f64 = 3.0;
-/// A longer gap in a counter means that its group has expired, and has begun again at zero, ms.
-const GAP_MS_MAX: i64 = 60_000;
 /// Maximum errors quoted of one service, and in one verdict.
 const SERVICE_QUOTES_MAX: usize = 2;
 const QUOTES_MAX: usize = 6;
@@ -39,6 +29,14 @@ pub(crate) fn repeats_status(text: &str) -> bool {
     let has_status = words().any(|word| matches!(word, "500" | "502" | "503" | "504"))
         || text.contains("Internal Server Error");
     has_request && has_status || text.contains("Internal Server Error: /")
+}
+
+/// Returns whether PostgreSQL logs a login that `pg_isready` makes without `-U` or `-d`. An application
+/// whose login fails logs an error of its own, which does not begin like this.
+pub(crate) fn is_health_check(message: &str) -> bool {
+    let text = message.strip_prefix("FATAL:").unwrap_or_default().trim();
+    (text.starts_with("role \"") || text.starts_with("database \""))
+        && text.ends_with("\" does not exist")
 }
 
 fn is_warning(template: &str) -> bool {

@@ -2,12 +2,13 @@
 //! rank them, and reports their usage.
 //!
 //! Each source of evidence has a file, and returns `synod_diagnose::Evidence`. `placement.rs` chooses the
-//! origin, and `capacity.rs` recognises a hang or an overload.
+//! origin, and `capacity.rs` recognises a hang or an overload. `calm.rs` defines what counts as usual.
 //!
 //! **Must not know**: the node's settings, how a task runs.
 
 mod activity;
 mod bursts;
+mod calm;
 mod capacity;
 mod causes;
 mod conclusion;
@@ -25,6 +26,8 @@ pub mod peers;
 mod placement;
 mod program_signals;
 pub mod ranking;
+#[cfg(test)]
+mod recorded;
 mod recovery;
 mod refusals;
 mod release_traffic;

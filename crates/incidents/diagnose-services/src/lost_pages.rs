@@ -88,9 +88,15 @@ impl LostPages {
                 continue;
             }
             // A wildcard takes in the paths that a scanner tries.
-            let requests = if page.contains('*') { tally.blank } else { without_content(tally) };
-            let is_followed =
-                self.contains(page) || had_content(&usual) && self.pages.len() < PAGES_MAX;
+            let requests = if page.contains('*') {
+                tally.blank + tally.looped
+            } else {
+                without_content(tally)
+            };
+            // A page that leads only to itself is broken, whatever it was before.
+            let is_endless = tally.looped > 0.0 && tally.looped >= tally.redirected;
+            let is_followed = self.contains(page)
+                || (had_content(&usual) || is_endless) && self.pages.len() < PAGES_MAX;
             if requests == 0.0 || !is_followed {
                 continue;
             }
@@ -100,7 +106,7 @@ impl LostPages {
                 Answer::Blank
             } else if tally.refused >= tally.redirected {
                 Answer::Refusal
-            } else if tally.redirected >= loop_min || loss.answer == Answer::Loop {
+            } else if is_endless || tally.redirected >= loop_min || loss.answer == Answer::Loop {
                 Answer::Loop
             } else {
                 Answer::Redirect
@@ -181,6 +187,21 @@ mod tests {
                 (false, false)
             );
         }
+    }
+
+    #[test]
+    fn redirect_to_itself_is_an_incident_without_a_past_and_without_clients_that_follow_it() {
+        let harms = |looped: f64| {
+            let tally = Tally { redirected: 3.0, looped, ..Tally::default() };
+            let now = Groups::from([((Facet::Page, FRONT_PAGE.to_owned()), tally)]);
+
+            let mut lost = LostPages::default();
+            (0..LASTING_ROUNDS).for_each(|_| lost.observe(&now, &mut Groups::new(), 0.0));
+            lost.harm_age_ms().is_some()
+        };
+
+        assert!(harms(3.0));
+        assert!(!harms(0.0));
     }
 
     #[test]

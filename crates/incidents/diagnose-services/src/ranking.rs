@@ -8,7 +8,7 @@ use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
 use crate::refusals::Refusals;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
-use crate::{bursts, conclusion, noise, program_signals, recovery, resumption, ties};
+use crate::{bursts, conclusion, errors, noise, program_signals, recovery, resumption, ties};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -228,11 +228,14 @@ fn complete(
     let State { tracker, activity, bursts, connections, resumed, inspector, .. } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
     let graph = CallGraph::new(calls.iter().map(|(from, to)| (&from[..], &to[..])));
+    let is_heeded = |(is_ignored, error): &&(bool, ErrorExample)| {
+        !is_ignored && !errors::is_health_check(&error.message)
+    };
     let muted =
-        examples.iter().filter(|(ignored, one)| *ignored || noise::is_refusal(&one.message));
-    let muted = Vec::from_iter(muted.map(|(_, one)| one.clone()));
-    let heeded = examples.iter().filter(|(ignored, _)| !ignored);
-    let examples = Vec::from_iter(heeded.map(|(_, one)| one.clone()));
+        examples.iter().filter(|pair| !is_heeded(pair) || noise::is_refusal(&pair.1.message));
+    let muted = Vec::from_iter(muted.map(|(_, error)| error.clone()));
+    let examples =
+        Vec::from_iter(examples.iter().filter(is_heeded).map(|(_, error)| error.clone()));
     let mut harms = bursts::find(&mut reader, &graph, (&examples, &muted), resumed, bursts);
     harms.extend(crate::wire::harms(&mut reader));
     resumed.retain(|_, _| now_ms < state.started_ms + RESUMPTION_MS);

@@ -1,10 +1,11 @@
 //! The statements that containers send to databases: a service's slowest and most frequent ones,
 //! and those that have changed with an incident.
 
+use crate::calm::{GAP_MS_MAX, HISTORY_MS, LEAD_MS, SURGE_FACTOR, USUAL_MS};
 use crate::service_signals::{CALLER, SERVICE};
 use std::collections::{BTreeMap, BTreeSet};
 pub use synod_api_records::usage::{StatementUsage, Statements};
-use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, ONSET_ERROR_MS, ServiceVerdict};
 use synod_diagnose_ranker::surprise;
 use synod_metrics::requests::REQUESTS;
 use synod_promql::{Matcher, NAME, Sample, Series, SeriesSource};
@@ -17,19 +18,9 @@ pub const STATEMENT_ERRORS: &str = "synod_service_statement_errors_total";
 /// The window of a service's lists, ms, and their length.
 const WINDOW_MS: i64 = 300_000;
 const LISTED_MAX: usize = 5;
-/// A longer gap in a counter means that it has begun again at zero, ms.
-const GAP_MS_MAX: i64 = 60_000;
-/// The ranker notices harm up to this long after it has begun, and usually within the second, ms.
-const LEAD_MS: i64 = 60_000;
-const USUAL_LEAD_MS: i64 = 20_000;
 /// The latest part of an incident that is compared with the time before it, ms.
 const CURRENT_MS: i64 = 60_000;
-/// The period before an incident in which a statement or an error must be absent to be new, ms.
-const HISTORY_MS: i64 = 3_600_000;
-/// The part of the history from which the usual values are taken, ms.
-const USUAL_MS: i64 = 600_000;
-/// A value has changed if it has grown by this factor, and by at least the amount below.
-const SURGE_FACTOR: f64 = 3.0;
+/// A value has changed only if it has also grown by these amounts.
 const SLOWER_SECS_MIN: f64 = 0.01;
 const MORE_PER_REQUEST_MIN: f64 = 1.0;
 const MORE_PER_SECOND_MIN: f64 = 10.0;
@@ -261,7 +252,7 @@ pub(crate) fn quote(
 ) -> Result<(), String> {
     let since_ms = verdict.since_ms as i64;
     let onset_ms = (since_ms - LEAD_MS).max(now_ms - HISTORY_MS);
-    let current = ((since_ms - USUAL_LEAD_MS).max(now_ms - CURRENT_MS), now_ms);
+    let current = ((since_ms - ONSET_ERROR_MS as i64).max(now_ms - CURRENT_MS), now_ms);
     let periods = [(onset_ms - HISTORY_MS, onset_ms), (onset_ms - USUAL_MS, onset_ms), current];
     let reader = Periods { source, periods };
     let mut all = reader.statements(SERVICE, &verdict.origin)?;
@@ -287,7 +278,7 @@ pub(crate) fn quote(
 
     // Known statements that have become slow behind a new one are its victims, however much time they take.
     let came_first = |comparison: &&Comparison<'_>| {
-        let latest_ms = since_ms + synod_diagnose::ONSET_ERROR_MS as i64;
+        let latest_ms = since_ms + ONSET_ERROR_MS as i64;
         comparison.may_block() && comparison.current.first_ms.is_some_and(|ms| ms <= latest_ms)
     };
     let blocked = BTreeSet::from_iter(comparisons.iter().filter(came_first).map(|new| &new.key[1]));

@@ -80,7 +80,8 @@ impl Audience {
             let owner = fact.owner.as_ref().filter(|owner| self.owns(owner, calls))?;
             let is_known = |name: &String| {
                 name.is_empty()
-                    || self.owns(name, calls)
+                    || suffering::is_outside(name)
+                    || self.own_jobs.contains(name)
                     || calls.iter().any(|(from, to)| from == owner && to == name)
             };
             if !fact.peers.iter().chain([&fact.subject]).all(is_known) {
@@ -218,6 +219,7 @@ impl Audience {
         let mut incidents = suffering::merge(incidents, &findings);
         incidents.extend(sites::route_incidents(&leader, &incidents));
         suffering::add_inquiries(&mut incidents, &findings);
+        crate::volumes::explain_limits(&mut incidents, jobs::leader_jobs(&leader));
         crate::operations::explain(&mut incidents, &leader);
         incidents.iter_mut().for_each(Incident::summarize);
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();

@@ -1,7 +1,7 @@
 //! Derives incidents and warnings from signals.
 
 use crate::cause::Cause;
-use crate::evidence::Evidence;
+use crate::evidence::{Evidence, EvidenceKind};
 use crate::quotes::QuotedError;
 use crate::recovery::{Criterion, Recovery};
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
@@ -155,6 +155,13 @@ impl Incident {
 }
 
 impl IncidentContext {
+    /// Returns whether there is a suspect change, and no fact says how to undo a release.
+    pub fn lacks_advice_on_change(&self) -> bool {
+        let advises =
+            |fact: &Evidence| fact.kind == EvidenceKind::Release && !fact.remedy.is_empty();
+        self.change.is_some() && !self.facts.iter().any(advises)
+    }
+
     /// Returns the suspect change followed by the others, each once.
     pub fn all_changes(&self) -> impl Iterator<Item = &ChangeEvent> {
         let others = self.changes.iter().filter(|other| Some(*other) != self.change.as_ref());
@@ -261,6 +268,7 @@ pub fn analyze_with(
     let mut incidents = suffering::merge(incidents, findings);
     incidents.extend(sites::route_incidents(&nodes, &incidents));
     suffering::add_inquiries(&mut incidents, findings);
+    crate::volumes::explain_limits(&mut incidents, jobs::leader_jobs(&nodes));
     crate::operations::explain(&mut incidents, &nodes);
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);

@@ -46,6 +46,8 @@ pub struct Tally {
     pub failed: f64,
     pub refused: f64,
     pub redirected: f64,
+    /// The redirects that lead to the very page that was requested.
+    pub looped: f64,
     pub slow: f64,
     pub ms: f64,
     /// Those with the status 200, and the size of their bodies.
@@ -68,6 +70,7 @@ impl Tally {
             failed: with(self.failed, other.failed),
             refused: with(self.refused, other.refused),
             redirected: with(self.redirected, other.redirected),
+            looped: with(self.looped, other.looped),
             slow: with(self.slow, other.slow),
             ms: with(self.ms, other.ms),
             served: with(self.served, other.served),
@@ -124,6 +127,9 @@ impl Visit {
             return None;
         }
 
+        let before_loop = agent.trim_end().strip_suffix(" redirect=self");
+        let agent = before_loop.unwrap_or(agent);
+
         let number = |name: &str| fields.get(name)?.parse::<f64>().ok();
         let (status, ms, bytes) = (number("status")? as u16, number("ms")?, number("bytes")?);
         let ms = if status == 101 || status == 200 && ms > STREAM_MS { 0.0 } else { ms };
@@ -135,6 +141,7 @@ impl Visit {
             // 499 means that the client has left.
             refused: f64::from(is_forwarded && (400..499).contains(&status)),
             redirected: f64::from(is_forwarded && matches!(status, 301..=303 | 307 | 308)),
+            looped: f64::from(before_loop.is_some()),
             slow: f64::from(ms >= SLOW_MS && bytes < DOWNLOAD_BYTES && status < 500),
             ms,
             served: f64::from(status == 200),

@@ -14,6 +14,9 @@ const FINISH_RESTORE: &str = "wait if the restore is still running. If `synod in
     all machines of the new cluster are up, and run `synod backup recover --volumes` with the \
     restore's --from, --key-file and --backup";
 
+const SPARE_FILES: &str =
+    "Let the program remove its own data: a database does not survive the loss of its files";
+
 /// A volume that services wait for, because its node is down.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -42,6 +45,8 @@ pub struct FullVolume {
     pub services: Vec<String>,
     pub used: String,
     pub limit: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_over: bool,
 }
 
 /// A volume whose standby on `node` differs from what was sent to it.
@@ -80,7 +85,7 @@ impl VolumeDisk {
             certainty: Certainty::Certain,
             impact: "services cannot write to their volumes when it is full".into(),
             evidence: vec![format!("{free} of {size} are free")],
-            remedy: format!("delete data, or enlarge the disk. {}", move_advice()),
+            remedy: format!("enlarge the disk. {}", move_advice()),
             since_ms: None,
             context: Default::default(),
         }
@@ -224,6 +229,51 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
     incident
 }
 
+/// Joins the incidents of a service that is down while its volume is over the limit. The node has killed
+/// it, so what else was seen is an effect.
+pub(crate) fn explain_limits(incidents: &mut Vec<Incident>, jobs: Option<&JobSignals>) {
+    let Some(jobs) = jobs else { return };
+    let over = jobs.full_volumes.iter().filter(|volume| volume.is_over);
+
+    for FullVolume { volume, services, used, limit, .. } in over {
+        for service in services {
+            let is_down = |incident: &Incident| {
+                incident.cause == Cause::ServiceDown && incident.node == *service
+            };
+            if !incidents.iter().any(is_down) {
+                continue;
+            }
+
+            let is_effect = |incident: &mut Incident| {
+                matches!(
+                    incident.cause,
+                    Cause::ClientsSuffer | Cause::InstanceFailsRequests | Cause::SiteFails
+                ) && incident.node == *service
+            };
+            let effects = Vec::from_iter(incidents.extract_if(.., is_effect));
+            let Some(down) = incidents.iter_mut().find(|incident| is_down(incident)) else {
+                continue;
+            };
+
+            let harmed = [&*down].into_iter().chain(&effects).flat_map(Incident::harmed);
+            let harmed = BTreeSet::from_iter(harmed.map(str::to_owned));
+
+            // The node's reason for the kill names the directory that has grown.
+            let reasons = jobs.crashing.iter().filter(|(job, _)| job == service);
+            let size = format!("{volume} takes {used}, and its limit is {limit}");
+
+            down.summary = format!(
+                "The service {service} is down, because its volume {volume} has reached its size limit"
+            );
+            down.evidence = reasons.map(|(_, reason)| reason.clone()).chain([size]).collect();
+            down.remedy =
+                format!("give {volume} a larger size, and deploy it again. {SPARE_FILES}");
+            down.context.errors.clear();
+            down.context.harmed = harmed.into_iter().collect();
+        }
+    }
+}
+
 pub(crate) fn unfinished_restore(service: &str, volume: &str) -> Incident {
     Incident {
         cause: Cause::ServiceDown,
@@ -257,10 +307,10 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
         Warning { summary, remedy: remedy(jobs, node, None) }
     });
     let full =
-        jobs.full_volumes.iter().map(|FullVolume { volume, services, used, limit }| Warning {
+        jobs.full_volumes.iter().map(|FullVolume { volume, services, used, limit, .. }| Warning {
             summary: format!("Volume {volume} takes {used}, and its limit is {limit}"),
             remedy: format!(
-                "delete data, or deploy a larger size: above the limit, writing more kills {}",
+                "deploy a larger size: above the limit, writing more kills {}. {SPARE_FILES}",
                 services.join(", ")
             ),
         });
@@ -293,6 +343,40 @@ mod tests {
         let mut expected = unfinished_restore("db", "data/0");
         expected.summarize();
         assert_eq!(first_incident(cluster(), jobs), expected);
+    }
+
+    #[test]
+    fn volume_over_its_limit_is_one_incident_that_names_the_directory() {
+        let diagnose = |is_over| {
+            let volume = FullVolume {
+                volume: "data/0".into(),
+                services: vec!["db".into()],
+                is_over,
+                ..Default::default()
+            };
+            let mut nodes = cluster();
+            nodes[0].signals.as_mut().unwrap().jobs = JobSignals {
+                down: vec!["db".into()],
+                crashing: vec![("db".into(), "it has grown most in pg_wal".into())],
+                full_volumes: vec![volume],
+                ..JobSignals::default()
+            };
+            let verdict = crate::ServiceVerdict {
+                origin: "db".into(),
+                affected: vec!["web".into()],
+                ..Default::default()
+            };
+            let findings = crate::MonitorFindings { verdicts: vec![verdict], ..Default::default() };
+            crate::analyze_with(nodes, &[], &findings).incidents
+        };
+
+        let [incident] = &diagnose(true)[..] else { panic!("{:?}", diagnose(true)) };
+        assert!(incident.summary.ends_with("its volume data/0 has reached its size limit"));
+        assert!(incident.context.top_facts[0].ends_with("pg_wal"));
+        assert!(incident.remedy.starts_with("give data/0 a larger size"));
+        assert_eq!(incident.harmed(), ["db", "web"]);
+
+        assert_eq!(diagnose(false).len(), 2, "a volume that is only nearly full kills nothing");
     }
 
     #[test]

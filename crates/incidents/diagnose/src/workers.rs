@@ -40,7 +40,7 @@ pub(crate) fn incidents(nodes: &[Node], known: &[Incident]) -> Vec<Incident> {
         let is_unexplained = |node: &Node| {
             let up_s = node.signals.as_ref().map_or(0, |signals| signals.up_ms / 1_000);
             up_s.min(*for_s) >= MEMBER_GRACE_S
-                && !known.iter().any(|incident| involves_member(incident, name))
+                && !known.iter().any(|incident| involves_member(incident, name, nodes))
         };
         if member(name).is_none() && jobs.original_nodes.contains(name) {
             incidents.push(original_worker_incident(name));
@@ -64,8 +64,12 @@ pub(crate) fn incidents(nodes: &[Node], known: &[Incident]) -> Vec<Incident> {
 }
 
 /// Returns whether the incident is about this member or one of its links.
-fn involves_member(incident: &Incident, member: &str) -> bool {
-    format!("-{}-", incident.node).contains(&format!("-{member}-"))
+fn involves_member(incident: &Incident, member: &str, nodes: &[Node]) -> bool {
+    let links = nodes
+        .iter()
+        .flat_map(|peer| [format!("{member}-{}", peer.name), format!("{}-{member}", peer.name)]);
+    let mut places = links.chain([member.to_owned()]);
+    !incident.cause.is_about_service() && places.any(|place| place == incident.node)
 }
 
 fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
@@ -160,6 +164,16 @@ mod tests {
     }
 
     #[test]
+    fn member_is_not_confused_with_one_whose_name_begins_alike() {
+        let nodes =
+            ["web", "web-2", "db"].map(|name| Node { name: name.into(), ..Node::default() });
+        let involves = |place| involves_member(&lost_worker_incident(place, 0, 1), "web", &nodes);
+
+        assert!(involves("web") && involves("db-web") && involves("web-web-2"));
+        assert!(!involves("web-2") && !involves("db-web-2"));
+    }
+
+    #[test]
     fn lost_and_full_workers_are_named_with_a_remedy() {
         let diagnosis = analyze(vec![leader(faulty(&["w1"], 300), faulty(&["w2"], 0))], &[]);
         let found: Vec<_> =
@@ -184,7 +198,9 @@ mod tests {
     #[test]
     fn healthy_member_without_its_agent_is_reported_after_a_grace_period() {
         let count = |for_s, known: &[Incident]| {
-            incidents(&[leader(faulty(&["n1"], for_s), FaultyWorkers::default())], known).len()
+            let peer = Node { name: "n2".into(), ..Node::default() };
+            incidents(&[leader(faulty(&["n1"], for_s), FaultyWorkers::default()), peer], known)
+                .len()
         };
         assert_eq!([count(5, &[]), count(MEMBER_GRACE_S, &[])], [0, 1]);
         assert_eq!(

@@ -244,7 +244,7 @@ impl Observation {
             if let Some(record) = running {
                 finding.page = format!("jobs/{service}");
                 self.add_job(&mut finding, record);
-                if cause == Cause::SiteFails && incident.context.change.is_some() {
+                if cause == Cause::SiteFails && incident.context.lacks_advice_on_change() {
                     self.suggest_rollback(&mut finding, record);
                 }
             }

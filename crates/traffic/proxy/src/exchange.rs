@@ -79,8 +79,13 @@ pub(crate) async fn exchange(
             record.set_path(request.method.as_str(), request.path());
             let mut result = destination.forward(&mut request, body, trace, &mut record).await;
             if let Ok((response, body)) = &mut result
-                && let Some(entry) = entry.take()
+                && let Some(mut entry) = entry.take()
             {
+                if response.status.is_redirection()
+                    && let Some(location) = response.fields.text(Name::Location)
+                {
+                    entry.note_redirect(location);
+                }
                 entry.answer(response.status, &trace.attempts, body);
             }
             if result.as_ref().is_err_and(|error| error.refused_by.is_some()) {

@@ -68,6 +68,8 @@ pub(super) struct LimitUse {
     /// The change since the last measurement.
     pub growth: i64,
     pub writers: Vec<String>,
+    /// The directory that has grown most since the volume had room.
+    pub growing: Option<String>,
 }
 
 /// Why a run is killed.
@@ -136,14 +138,16 @@ impl Policy {
     pub fn judge_limits(&mut self, volumes: &[LimitUse]) -> Vec<Verdict> {
         let mut before = std::mem::take(&mut self.over_limit);
         let mut verdicts = Vec::new();
-        for LimitUse { volume, limit, bytes, growth, writers } in
+        for LimitUse { volume, limit, bytes, growth, writers, growing } in
             volumes.iter().filter(|v| v.bytes > v.limit)
         {
             let mut ledger = before.remove(volume).unwrap_or_default();
             if ledger.record([("", *growth)], limit / ALLOWANCE_DIVISOR).is_some() {
                 let [used, max] = [*bytes, *limit].map(format_bytes);
+                let place = growing.as_ref().map(|dir| format!(", and has grown most in {dir:?}"));
+                let place = place.unwrap_or_default();
                 let reason = format!(
-                    "volume {} exceeds its size limit: it takes {used} of {max}",
+                    "volume {} exceeds its size limit: it takes {used} of {max}{place}",
                     volume_label(volume)
                 );
                 let cause = Cause::Limit(volume.clone(), *limit);
@@ -265,6 +269,7 @@ mod tests {
                 bytes: mib << 20,
                 growth: growth * MIB,
                 writers,
+                growing: None,
             };
             policy.judge_limits(&[used]).len()
         };

@@ -20,6 +20,8 @@ const CALLS_FILE: &str = "calls.json";
 const STATEMENTS_FILE: &str = "statements.json";
 const ATTEMPTS_FILE: &str = "attempts.json";
 const HOLDS_FILE: &str = "holds.json";
+/// The status of a call whose client has closed the connection.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// The maximum number of instances for which a container's calls are counted.
 const ROWS_MAX: usize = 100;
 /// How long an instance is listed after the last call.
@@ -39,6 +41,9 @@ pub struct Calls {
     /// The database protocol of the calls, or an empty string.
     #[serde(default)]
     pub protocol: String,
+    /// The calls that the container gave up on. They are also among those with a 4xx status.
+    #[serde(default)]
+    pub abandoned: u64,
     classes: [u64; CLASSES.len()],
     buckets: [u64; BOUNDS_US.len() + 1],
     sum_us: u64,
@@ -128,8 +133,8 @@ fn row<'a, K: Ord + Clone, V: Default>(
 
 #[derive(Default)]
 struct Counts {
-    /// By instance and database protocol.
-    requests: Rows<Callee, BTreeMap<&'static str, Tally>>,
+    /// By instance and database protocol, with the number of abandoned calls.
+    requests: Rows<Callee, BTreeMap<&'static str, (Tally, u64)>>,
     /// By job.
     statements: Rows<String, StatementTable>,
     attempts: AttemptTable,
@@ -189,7 +194,12 @@ impl CallLog {
                 Outcome::Timed { status, latency_us } => one.record(status, latency_us),
                 Outcome::Untimed => one.record_opaque(),
             }
-            let Tally { classes, buckets, sum_us } = tallies.entry(protocol).or_default();
+            let (Tally { classes, buckets, sum_us }, abandoned) =
+                tallies.entry(protocol).or_default();
+            if matches!(call.outcome, Outcome::Timed { status: CLIENT_CLOSED_REQUEST, .. }) {
+                *abandoned = abandoned.saturating_add(weight);
+            }
+
             let totals = classes.iter_mut().chain(buckets).chain([sum_us]);
             let added = one.classes.into_iter().chain(one.buckets).chain([one.sum_us]);
             for (total, added) in totals.zip(added) {
@@ -237,10 +247,18 @@ impl Counts {
         let (mut calls, mut statements) = (Vec::new(), Vec::new());
         for (callee, (tallies, _)) in &self.requests {
             let (service, instance) = &**callee;
-            for (protocol, &Tally { classes, buckets, sum_us }) in tallies {
+            for (protocol, &(Tally { classes, buckets, sum_us }, abandoned)) in tallies {
                 let [service, instance, protocol] =
                     [&service[..], instance, protocol].map(String::from);
-                calls.push(Calls { service, instance, protocol, classes, buckets, sum_us });
+                calls.push(Calls {
+                    service,
+                    instance,
+                    protocol,
+                    abandoned,
+                    classes,
+                    buckets,
+                    sum_us,
+                });
             }
         }
         for (service, (table, _)) in &mut self.statements {
@@ -329,6 +347,21 @@ mod tests {
         drop(meter);
         log.save(dir.path(), &mut Saved::default());
         Calls::load(dir.path())[0].tally().classes
+    }
+
+    #[test]
+    fn call_that_the_container_gives_up_on_is_counted_as_abandoned() {
+        let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
+        let mut meter = Meter::new(&log, Arc::new(("api".to_owned(), "0@n1".to_owned())));
+        meter.observe(Side::Client, b"GET /a HTTP/1.1\r\n\r\n", 0);
+        meter.observe(Side::Server, b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", 0);
+        meter.observe(Side::Client, b"GET /b HTTP/1.1\r\n\r\n", 0);
+        meter.closer = Side::Client;
+        drop(meter);
+
+        log.save(dir.path(), &mut Saved::default());
+        let calls = &Calls::load(dir.path())[0];
+        assert_eq!((calls.tally().classes[3], calls.abandoned), (2, 1));
     }
 
     #[test]

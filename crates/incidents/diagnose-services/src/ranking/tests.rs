@@ -380,6 +380,30 @@ fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
 }
 
 #[test]
+fn health_check_without_a_user_is_no_failing_work() {
+    let verdicts = |message: &str| {
+        let threads = counter("synod_task_threads", ("task", "0"), 1.0);
+        let errors = counter(crate::service_signals::LOGGED_ERRORS, ("error", "1"), 0.2);
+        let source = Recent(Counters(vec![threads]), Counters(vec![errors]));
+        let example = ErrorExample {
+            service: "web".into(),
+            id: "1".into(),
+            message: message.into(),
+            ..Default::default()
+        };
+
+        let mut state = replay(&source, NOW_MS, None).unwrap();
+        let mut found = run_round(&mut state, &source, NOW_MS, None);
+        let reader = Reader::new(&source, NOW_MS);
+        complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
+        found.verdicts.len()
+    };
+
+    assert_eq!(verdicts(r#"FATAL: role "root" does not exist"#), 0);
+    assert_eq!(verdicts(r#"OperationalError: FATAL: role "root" does not exist"#), 1);
+}
+
+#[test]
 fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
     let seconds = counter("synod_service_request_seconds_sum", ("task", "0"), 9.0);
     let source = Counters(vec![requests("", "web", "2xx", 1.0), seconds]);

@@ -47,7 +47,7 @@ def refused(reason: str, *command: str, **options: Any) -> None:
 
 def explained(text: str) -> str:
     def probe() -> str:
-        said = synod("explain", check=False)
+        said = synod("explain", "--all", check=False)
         assert text in said, said
         return said
 
@@ -177,6 +177,7 @@ def transfer() -> None:
     synod("job", "exec", "shop-web", "--", "sh", "-c", f"head -c {8 << 20} /dev/urandom >/data/more", input="", check=False)
     wait_for("the kill", lambda: "exceeds its size limit" in synod("job", "status", "shop-web", check=False))
     wait_for("the incident", lambda: "All is well" not in explained("shop-web"))
+    assert "delete data" not in explained("and has grown most in")
     deploy({"web": box(IDLE, "data:/data"), "side": box(IDLE, "data:/data")}, data={"x-synod": {"size": "1g"}})
     assert shell("web", "cat /data/file") == "one"
 

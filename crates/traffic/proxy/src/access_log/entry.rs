@@ -12,6 +12,7 @@ use crate::trace::{Attempt, CLIENT_CLOSED_REQUEST};
 use http::header::USER_AGENT;
 use http::{Method, StatusCode};
 use http_body::Body;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -32,6 +33,9 @@ pub(crate) struct AccessEntry {
     /// The bytes of the response's body so far.
     pub bytes: u64,
     pub refused_by: Option<Setting>,
+    /// For a `GET` without a query, its scheme, and where its host and its path are in `text`.
+    url: Option<(&'static str, Range<usize>, Range<usize>)>,
+    redirects_to_itself: bool,
 }
 
 fn push_number(text: &mut Vec<u8>, label: &str, number: u64) {
@@ -88,13 +92,23 @@ impl AccessEntry {
         push_number(&mut text, " ", revision.unsigned_abs());
         push_word(&mut text, " client=", origin.as_deref().unwrap_or(&client.name));
         push_word(&mut text, " method=", request.method.as_str());
-        push_word(&mut text, " host=", host_of(request));
+        text.extend_from_slice(b" host=");
+        let host_start = text.len();
+        push_word(&mut text, "", host_of(request));
+        let host = host_start..text.len();
         // A query may hold a token, and so may a parameter such as `;jsessionid=`.
         let path =
             request.target.as_bytes().split(|byte| matches!(byte, b'?' | b';' | b'#')).next();
         text.extend_from_slice(b" path=");
+        let path_start = text.len();
         push_escaped(&mut text, path.unwrap_or_default(), PATH_BYTES_MAX, b'!');
         let start = text.len();
+        let is_whole = text[path_start..] == *request.target.as_bytes();
+        let url = (is_whole && request.method == Method::GET).then_some((
+            client.scheme,
+            host,
+            path_start..start,
+        ));
         push_word(&mut text, " id=", id);
         // Only this field may have spaces.
         text.extend_from_slice(b" agent=");
@@ -102,7 +116,17 @@ impl AccessEntry {
         push_escaped(&mut text, agent, VALUE_BYTES_MAX, b' ');
         let (ends, is_head) = ([service.len(), start, text.len()], request.method == Method::HEAD);
         let (catalog, started) = (catalog.clone(), Instant::now());
-        Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0, refused_by: None })
+        Some(AccessEntry {
+            catalog,
+            text,
+            ends,
+            started,
+            is_head,
+            bytes: 0,
+            refused_by: None,
+            url,
+            redirects_to_itself: false,
+        })
     }
 
     /// Begins the line of a request that the balancer answers before it has found a service.
@@ -120,6 +144,16 @@ impl AccessEntry {
     fn set_outcome(&mut self, status: u16, instance: &str) {
         push_number(&mut self.text, " status=", status.into());
         push_word(&mut self.text, " instance=", instance);
+    }
+
+    /// Notes whether a redirect leads to the very page that was requested.
+    pub fn note_redirect(&mut self, location: &str) {
+        let Some((scheme, host, path)) = self.url.clone() else { return };
+        let absolute = [scheme.as_bytes(), b"://", &self.text[host]].concat();
+
+        let location = location.as_bytes();
+        self.redirects_to_itself =
+            location.strip_prefix(&absolute[..]).unwrap_or(location) == &self.text[path];
     }
 
     /// Records the response. A streamed body keeps the entry, and counts its bytes.
@@ -149,6 +183,9 @@ impl Drop for AccessEntry {
         let middle = text.len();
         if let Some(setting) = self.refused_by {
             push_word(text, " refused_by=", setting.name());
+        }
+        if self.redirects_to_itself {
+            text.extend_from_slice(b" redirect=self");
         }
         text.push(b'\n');
 

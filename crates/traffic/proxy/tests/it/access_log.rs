@@ -1,6 +1,6 @@
 //! The lines of the access log.
 
-use crate::backends::{Web, get, proxy, set_routes, wire};
+use crate::backends::{Reply, Web, get, proxy, set_routes, wire};
 use serde_json::json;
 use synod_proxy::Settings;
 
@@ -39,5 +39,32 @@ async fn balancers_own_answers_are_logged_unless_the_log_is_off() {
         let log = String::from_utf8(catalog.access_log.records(service)).unwrap();
         assert!(log.lines().count() == 1 && log.contains(outcome), "{log}");
         assert_eq!(log.ends_with(" refused_by=allow\n"), service == "web", "{log}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_redirect_to_the_very_page_counts_as_a_loop() {
+    for (target, location, is_loop) in [
+        ("/cart", "/cart", true),
+        ("/cart", "http://shop/cart", true),
+        ("/cart", "https://shop/cart", false),
+        ("/cart", "/cart/", false),
+        ("/cart?a=1", "/cart", false),
+    ] {
+        let response =
+            format!("HTTP/1.1 302 Found\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
+        let web = Web::start("a", move |_| Reply::Raw(response.clone())).await;
+        let (proxy, catalog) = proxy(Settings::default(), vec![web.instance("web")]).await;
+        set_routes(&catalog, &[("shop", "web", json!({}))]);
+
+        get(proxy.address(), "shop", target).await;
+
+        let digests = catalog.access_log.digests();
+        let (.., all) = &digests[0].rows[0];
+        assert_eq!(
+            (all.redirected, all.looped),
+            (1.0, f64::from(is_loop)),
+            "{target} to {location}"
+        );
     }
 }
