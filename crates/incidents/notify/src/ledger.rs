@@ -1,9 +1,10 @@
 //! The records of what receivers have been told: ledgers in the cluster, and notes on the nodes'
 //! disks for the time without a quorum.
 
+use crate::signature::KnownSignatures;
 use crate::{Failure, Finding, Message};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum bytes of a title in the ledger.
 const TITLE_BYTES_MAX: usize = 200;
@@ -25,6 +26,13 @@ pub(crate) struct Reported {
     pub awaits_operation: bool,
     /// Whether its resolution is due, and so may have been delivered.
     pub is_ending: bool,
+    /// `None` in the ledgers of version 0.4, which do not say what their messages were about.
+    pub signatures: Option<KnownSignatures>,
+    /// The number of updates about another signature.
+    pub revisions: u32,
+    /// The keys of the harms that its story has named.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub parts: BTreeSet<String>,
 }
 
 impl Reported {
@@ -39,6 +47,9 @@ impl Reported {
             lacks_cause: finding.lacks_cause,
             awaits_operation: finding.awaits_operation,
             is_ending: false,
+            signatures: Some(KnownSignatures::of(finding.signature)),
+            revisions: 0,
+            parts: BTreeSet::new(),
         }
     }
 
@@ -46,6 +57,14 @@ impl Reported {
     pub fn update(&mut self, finding: &Finding) {
         self.lacks_cause &= finding.lacks_cause;
         self.awaits_operation = finding.awaits_operation;
+        self.signatures.get_or_insert_default().merge(&KnownSignatures::of(finding.signature));
+    }
+
+    /// Takes in what is no news about a finding's signature, and says what is.
+    pub fn compare(&mut self, finding: &Finding) -> Option<&'static str> {
+        let known = self.signatures.get_or_insert_with(|| KnownSignatures::of(finding.signature));
+        known.locate(finding.signature);
+        known.news(finding.signature)
     }
 
     pub fn finding(&self, key: &str) -> Finding {
@@ -105,6 +124,9 @@ impl Ledger {
                 let reported = self.reported.entry(note.key.clone());
                 let reported = reported.or_insert(note.reported.clone());
                 reported.lacks_cause &= note.reported.lacks_cause;
+                if let Some(told) = &note.reported.signatures {
+                    reported.signatures.get_or_insert_default().merge(told);
+                }
                 reported.is_ending = false;
                 new.push((note.key.clone(), reported.clone()));
             }

@@ -1,5 +1,5 @@
 //! Incidents (`incident`), the life of logged errors (`errors.rs`), and their notifications for chats, pagers and mail: what to send and when
-//! (`outbox.rs`, `silence.rs`), who sends without a quorum (`stand_in.rs`), in which format
+//! (`outbox.rs`, `silence.rs`), what is news (`signature.rs`), which findings share a message (`story.rs`), who sends without a quorum (`stand_in.rs`), in which format
 //! (`payload.rs`, `mail.rs`), and what a receiver's response means (`response.rs`).
 //!
 //! **Invariants**
@@ -21,23 +21,26 @@ mod payload;
 mod receiver;
 mod response;
 mod secrets;
+mod signature;
 mod silence;
 mod stand_in;
+mod story;
 mod text;
 
 pub use errors::{ErrorRecord, ErrorSighting, ErrorState};
 pub use heartbeat::Heartbeat;
 pub use incident::{
-    Ending, Endings, IncidentRecord, OpenIncident, PastIncident, RETENTION_DAYS, Symptom, Tracker,
-    expired,
+    Ending, Endings, IncidentRecord, Intervention, OpenIncident, PastIncident, RETENTION_DAYS,
+    Symptom, Tracker, expired,
 };
 pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};
-pub use message::{Finding, Message, MessageKind, NEW_ERROR, format_duration};
+pub use message::{Finding, Message, MessageKind, NEW_ERROR, Presence, format_duration};
 pub use outbox::Outbox;
 pub use payload::{Post, format_time};
 pub use receiver::{Format, Receiver, validate_name};
 pub use response::Failure;
 pub use secrets::{Secrets, is_secret_variable, mask, mask_line, without_cut_word};
+pub use signature::Signature;
 pub use silence::{Matchers, Silence};
 pub use stand_in::{Mandate, NodeReport, Peer, PeerState, StandIn};

@@ -110,21 +110,22 @@ impl Receiver {
         let (body, link) = message.body_and_link(BODY_BYTES_MAX, self.console(console));
         let title = message.title();
         let kind = match message.kind {
-            MessageKind::Firing | MessageKind::Test => "firing",
-            // Readers drop a mail whose ID they know, and another update may follow these two.
-            MessageKind::Update if message.finding.awaits_operation => "waiting",
-            MessageKind::Update if message.finding.lacks_cause => "unexplained",
-            MessageKind::Update => "update",
-            MessageKind::Resolved => "resolved",
+            MessageKind::Firing | MessageKind::Test => "firing".to_owned(),
+            // Readers drop a mail whose ID they know, and an incident may have several updates.
+            MessageKind::Update => {
+                format!("update{:08x}", synod_base::hash64(&[body.as_bytes()]) as u32)
+            }
+            MessageKind::Resolved => "resolved".to_owned(),
         };
         let domain = server.from.rsplit('@').next().unwrap_or_default();
-        let id = |kind| format!("<{}.{}.{kind}@{domain}>", self.id_of(message), message.since_ms);
+        let id =
+            |kind: &str| format!("<{}.{}.{kind}@{domain}>", self.id_of(message), message.since_ms);
         let parts = [&*title, &body, &link].into_iter().filter(|part| !part.is_empty());
         Mail {
             // A reader would decode `=?utf-8?q?...?=` to any text, with line breaks too.
             subject: format!("[Synod] {}", title.replace("=?", "= ?").replace('\t', " ")),
             body: parts.collect::<Vec<_>>().join("\n\n") + "\n",
-            id: id(kind),
+            id: id(&kind),
             in_reply_to: (kind != "firing").then(|| id("firing")),
         }
     }
@@ -162,6 +163,17 @@ mod tests {
         let parsed = server("smtp://a%40b:p%2F:w@relay", "").unwrap();
         assert_eq!(parsed.credentials, Some(("a@b".into(), "p/:w".into())));
         assert_eq!(parsed.to, ["c+d@e", "f@g"]);
+    }
+
+    #[test]
+    fn each_update_has_an_id_of_its_own() {
+        let server = server("smtp://relay", "").unwrap();
+        let [first, second] = ["KeyError", "TypeError"].map(|error| {
+            let finding = Finding { details: vec![error.into()], ..Finding::default() };
+            let update = Message { kind: MessageKind::Update, finding, since_ms: 1, until_ms: 2 };
+            Receiver::at("").mail(&server, &update, None)
+        });
+        assert!(first.id != second.id && first.in_reply_to == second.in_reply_to);
     }
 
     #[test]

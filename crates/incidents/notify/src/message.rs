@@ -1,17 +1,30 @@
 //! Findings, and the messages about them.
 
-use crate::Ending;
 use crate::text::{head, plain, tail, whole_remedy};
+use crate::{Ending, Signature};
 use serde::{Deserialize, Serialize};
 
 /// The limit on a title, bytes.
 const TITLE_BYTES_MAX: usize = 200;
+/// The ranked details that a message shows: the harm, and three facts.
+const RANKED_LINES_MAX: usize = 4;
 
 /// The cause of a finding about a new exception, which must wake nobody.
 pub const NEW_ERROR: &str = "new error";
 /// The cause of the findings that compare a service with its past, and the time after which that past
 /// includes the harm.
 const COMPARISON: (&str, u64) = ("clients suffer", 24 * 3_600_000);
+
+/// Whether a harm is going on at this moment. Only one that is raises an alarm.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Presence {
+    #[default]
+    Present,
+    /// Its symptoms pause, cannot be read, or only linger in the windows of measurements.
+    Uncertain,
+    /// Its symptoms have ceased, and its incident awaits a recovery.
+    Absent,
+}
 
 /// Something that is wrong now, or that has happened recently.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -29,11 +42,22 @@ pub struct Finding {
     pub origin: String,
     /// The machine concerned, if any.
     pub machine: String,
+    #[serde(skip_serializing_if = "Signature::is_empty")]
+    pub signature: Signature,
+    /// The key of the harm that explains it, such as `node/n2`, or an empty string. A receiver that
+    /// hears of both gets one story.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub part_of: String,
     /// One line that says what is wrong.
     pub title: String,
     pub details: Vec<String>,
-    /// The last lines of the program's stderr.
+    /// Whether the most telling details come first, so that a message leaves the rest to the record.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_ranked: bool,
+    /// The last lines that the program has printed, and whether they are from stdout and not stderr.
     pub output: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_stdout: bool,
     pub remedy: String,
     /// The console's page about it, such as `jobs/shop-web`.
     pub page: String,
@@ -47,6 +71,11 @@ pub struct Finding {
     /// Whether a silence holds back its message.
     #[serde(skip)]
     pub is_silenced: bool,
+    #[serde(skip)]
+    pub presence: Presence,
+    /// The lines that precede the details in one message, such as what is new.
+    #[serde(skip)]
+    pub notes: Vec<String>,
     /// The keys of the other harms of its incident.
     #[serde(skip)]
     pub companions: Vec<String>,
@@ -61,6 +90,12 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Adds a fact that its message must show, after the first detail.
+    pub fn add_fact(&mut self, fact: String) {
+        let index = if self.is_ranked { self.details.len().min(1) } else { self.details.len() };
+        self.details.insert(index, fact);
+    }
+
     /// Returns whether it may have ended only because its measurements have become the usual ones.
     pub fn may_have_lapsed(&self, lasted_ms: u64) -> bool {
         self.cause == COMPARISON.0 && lasted_ms >= COMPARISON.1
@@ -70,7 +105,7 @@ impl Finding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MessageKind {
     Firing,
-    /// The cause of a finding whose first message lacked it, or the remedy after a wait in vain.
+    /// News about a finding that continues: its cause, another fault, or its consequences.
     Update,
     Resolved,
     Test,
@@ -170,7 +205,10 @@ impl Message {
     /// Returns the details, the output and the remedy in about `budget` bytes. The end of the output
     /// is kept, because that is where a program prints its error.
     fn body(&self, budget: usize) -> String {
-        let Finding { details, output, remedy, .. } = &self.finding;
+        let Finding { notes, details, is_ranked, output, is_stdout, remedy, .. } = &self.finding;
+        let shown = if *is_ranked { details.len().min(RANKED_LINES_MAX) } else { details.len() };
+        let details = [&notes[..], &details[..shown]].concat();
+
         let output = plain(output);
         let remedy = whole_remedy(&plain(remedy), budget - budget / 8);
         let share = budget.saturating_sub(remedy.len()).min(budget / 2);
@@ -179,7 +217,8 @@ impl Message {
         let mut parts = vec![details];
         if !output.is_empty() {
             let room = budget.saturating_sub(parts[0].len() + remedy.len());
-            parts.push(format!("stderr (last lines):\n{}", tail(&output, room)));
+            let stream = if *is_stdout { "stdout" } else { "stderr" };
+            parts.push(format!("{stream} (last lines):\n{}", tail(&output, room)));
         }
         parts.push(remedy);
         parts.retain(|part| !part.is_empty());

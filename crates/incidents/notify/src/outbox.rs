@@ -1,15 +1,19 @@
 //! Decides what one receiver is told, and when.
 //!
 //! **Invariants**
-//! - An incident makes one message, at most one update with its cause, and one resolution, in that order.
-//! - A message that advises waiting for an operation gets one more update if the harm outlasts that.
+//! - An incident makes one message, then updates, and then one resolution.
+//! - Only news makes an update: the first cause, a signature that has lasted, a wait in vain for an
+//!   operation, or further parts of a story. Updates about signatures become ever rarer.
+//! - An alarm is raised only about a harm that is present. If that ends before the alarm is delivered,
+//!   the alarm says so.
 //! - The [`Ledger`] lists a message before it is sent, and its delivery after the receiver has
 //!   answered. A successor that starts from it repeats at most the message that was in flight, and
 //!   loses none that was due.
 
 use crate::incident::RESOLVE_AFTER_MS;
 use crate::ledger::Reported;
-use crate::{Ending, Endings, Failure, Finding, Ledger, Message, MessageKind, Notes};
+use crate::story::Story;
+use crate::{Ending, Endings, Failure, Finding, Ledger, Message, MessageKind, Notes, Presence};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
@@ -22,8 +26,9 @@ const RETRY_AFTER_MAX_MS: u64 = 3_600_000;
 /// Maximum queued messages, and maximum open findings. Other findings wait for room.
 const QUEUE_MAX: usize = 200;
 const OPEN_MAX: usize = 500;
-/// How long symptoms may take to fade after an operation that has succeeded.
-const AFTERMATH_MS: u64 = 60_000;
+/// How long a harm must differ from its messages, or outlast an operation, for that to be news.
+const NEWS_AFTER_MS: u64 = 60_000;
+const ENDED: &str = "This is over. The message could not be delivered earlier.";
 const OUTLASTED: &str =
     "Waiting has not helped. `synod backup operations` shows what became of the move or restore.";
 const UNOBSERVED: &str =
@@ -32,11 +37,14 @@ const UNOBSERVED: &str =
 /// A finding whose message is due, queued or delivered.
 struct Open {
     reported: Reported,
+    story: Story,
     seen_ms: u64,
     /// The last time at which an operation may have explained it.
     awaited_ms: u64,
-    /// Whether it needs a message while it continues: an earlier sender has not delivered one, or may
-    /// have delivered its resolution.
+    /// Since when its signature has differed from those in its messages.
+    changed_ms: Option<u64>,
+    /// Whether it needs a message while it continues: none is queued, an earlier sender has not
+    /// delivered one, or may have delivered its resolution.
     is_owed: bool,
     /// Whether it is among the findings of this round.
     is_current: bool,
@@ -45,18 +53,104 @@ struct Open {
     not_before_ms: u64,
 }
 
+/// A message, and what the ledger says once that is delivered.
+struct Queued {
+    message: Message,
+    reported: Reported,
+    /// The events that it tells as parts of its story, by their keys.
+    events: Vec<(String, Reported)>,
+}
+
+fn or_now(ms: u64, now_ms: u64) -> u64 {
+    if ms == 0 { now_ms } else { ms }
+}
+
 impl Open {
     fn new(reported: Reported, is_owed: bool, now_ms: u64) -> Open {
         let is_hasty = is_planted("incidents: a successor resolves what it has not seen");
         let not_before_ms = if is_hasty { 0 } else { now_ms + RESOLVE_AFTER_MS };
         Open {
+            story: Story::resume(&reported.parts, now_ms),
             reported,
             seen_ms: now_ms,
             awaited_ms: now_ms,
+            changed_ms: None,
             is_owed,
             is_current: false,
             not_before_ms,
         }
+    }
+
+    fn queue(&self, kind: MessageKind, finding: Finding) -> Queued {
+        let since_ms = self.reported.since_ms;
+        let message = Message { kind, finding, since_ms, until_ms: self.seen_ms };
+
+        let mut reported = self.reported.clone();
+        reported.parts = self.story.told();
+        Queued { message, reported, events: Vec::new() }
+    }
+
+    fn first_message(&mut self, mut finding: Finding, now_ms: u64) -> Queued {
+        let since_ms = match self.reported.is_ending {
+            true => or_now(finding.since_ms, now_ms),
+            false => self.reported.since_ms,
+        };
+        self.reported = Reported::new(&finding, since_ms);
+        self.is_owed = false;
+
+        finding.notes.extend(self.story.tell_first());
+        self.queue(MessageKind::Firing, finding)
+    }
+
+    /// Says what is new about a finding's signature, once that is worth an update.
+    fn signature_news(&mut self, finding: &Finding) -> Option<&'static str> {
+        let news = self.reported.compare(finding);
+        let changed_ms = self.changed_ms.take().unwrap_or(self.seen_ms);
+        self.changed_ms = news.map(|_| changed_ms);
+
+        // The pauses double, so that a fault whose errors all differ cannot flood the chat.
+        let age_min_ms = NEWS_AFTER_MS << self.reported.revisions.min(u32::BITS);
+        let due_ms = (changed_ms + NEWS_AFTER_MS).max(self.reported.since_ms + age_min_ms);
+        news.filter(|_| self.seen_ms >= due_ms && !is_planted("episodes: a harm has one fault"))
+    }
+
+    /// Returns the update about the finding itself, if one is due.
+    fn update(&mut self, mut finding: Finding, now_ms: u64) -> Option<Queued> {
+        let has_outlasted = self.reported.awaits_operation
+            && self.seen_ms.min(now_ms) >= self.awaited_ms + NEWS_AFTER_MS;
+        let is_explained = self.reported.lacks_cause && !finding.lacks_cause;
+        let news = self.signature_news(&finding);
+        if !has_outlasted && !is_explained && news.is_none() {
+            return None;
+        }
+
+        self.reported.update(&finding);
+        self.reported.revisions += u32::from(news.is_some());
+        self.changed_ms = None;
+
+        let note = if has_outlasted { Some(OUTLASTED) } else { news };
+        finding.notes.splice(..0, note.map(str::to_owned));
+        // A receiver of alerts knows the first message by its labels.
+        finding.cause.clone_from(&self.reported.cause);
+        Some(self.queue(MessageKind::Update, finding))
+    }
+
+    /// Returns the update about further parts of its story, if one is due.
+    fn story_update(&mut self, head: &Finding, now_ms: u64) -> Option<Queued> {
+        let chapter = self.story.tell_more(now_ms)?;
+
+        let remedies = Vec::from_iter(chapter.events.iter().map(|event| event.remedy.as_str()));
+        let finding = Finding {
+            cause: self.reported.cause.clone(),
+            notes: chapter.lines,
+            details: Vec::new(),
+            remedy: if remedies.is_empty() { head.remedy.clone() } else { remedies.join("\n") },
+            ..head.clone()
+        };
+
+        let report = |event: &Finding| (event.key.clone(), Reported::new(event, event.since_ms));
+        let events = chapter.events.iter().map(report).collect();
+        Some(Queued { events, ..self.queue(MessageKind::Update, finding) })
     }
 }
 
@@ -66,14 +160,10 @@ pub struct Outbox {
     /// The keys of the findings that a silence holds back.
     silenced: BTreeSet<String>,
     open: BTreeMap<String, Open>,
-    queue: VecDeque<Message>,
+    queue: VecDeque<Queued>,
     /// The number of consecutive failures.
     failures: u32,
     not_before_ms: u64,
-}
-
-fn firing(finding: Finding, since_ms: u64, until_ms: u64) -> Message {
-    Message { kind: MessageKind::Firing, finding, since_ms, until_ms }
 }
 
 impl Outbox {
@@ -103,7 +193,7 @@ impl Outbox {
     /// are resolved and not repeated. Each note counts once.
     pub fn absorb(&mut self, notes: &Notes, receiver: i64, now_ms: u64) {
         for (key, reported) in self.ledger.absorb(notes, receiver) {
-            self.queue.retain(|queued| queued.finding.key != key);
+            self.queue.retain(|queued| queued.message.finding.key != key);
             self.open.insert(key, Open::new(reported, false, now_ms));
         }
         self.list_unsent();
@@ -112,59 +202,115 @@ impl Outbox {
     /// Takes the open incidents, and queues the messages that are due. Returns the number of messages
     /// that a silence begins to hold back.
     pub fn observe(&mut self, findings: &[Finding], now_ms: u64) -> u64 {
-        let (was_silenced, mut silenced) = (std::mem::take(&mut self.silenced), 0);
+        let was_silenced = std::mem::take(&mut self.silenced);
+
+        let mut stories = BTreeMap::new();
+        for (head, open) in &mut self.open {
+            stories.extend(open.story.begin_round().map(|part| (part.clone(), head.clone())));
+        }
+
+        // The heads of stories come first, and the messages last, because they name the parts.
+        let mut own = Vec::new();
+        let mut parts = Vec::new();
         for finding in findings {
-            let or_now = |ms| if ms == 0 { now_ms } else { ms };
-            let (since_ms, seen_ms) = (or_now(finding.since_ms), or_now(finding.seen_ms));
-            // Another sender may have named the incident after another of its harms.
-            let mut keys = [&finding.key].into_iter().chain(&finding.companions);
-            let key = keys.find(|key| self.open.contains_key(*key)).unwrap_or(&finding.key);
-            let has_room = self.queue.len() < QUEUE_MAX;
-            if !self.open.contains_key(key) {
-                if finding.is_silenced {
-                    silenced += u64::from(!was_silenced.contains(key));
-                    self.silenced.insert(key.clone());
-                }
-                let must_wait = finding.is_silenced && !finding.is_event;
-                if must_wait || !has_room || self.open.len() >= OPEN_MAX {
-                    continue;
-                }
-                let reported = Reported::new(finding, since_ms);
-                if finding.is_silenced {
-                    // An event does not outlast its silence, although it stays a finding for a while.
-                    self.ledger.reported.insert(key.clone(), reported.clone());
-                }
-                self.open.insert(key.clone(), Open::new(reported, !finding.is_silenced, now_ms));
-            }
-            let Some(open) = self.open.get_mut(key) else { continue };
-            (open.seen_ms, open.is_current, open.not_before_ms) = (seen_ms, true, 0);
-            if finding.awaits_operation {
-                open.awaited_ms = now_ms;
-            }
-
-            let has_outlasted = open.reported.awaits_operation
-                && seen_ms.min(now_ms) >= open.awaited_ms + AFTERMATH_MS;
-            let is_explained = open.reported.lacks_cause && !finding.lacks_cause;
-            let since_ms = if open.reported.is_ending { since_ms } else { open.reported.since_ms };
-            let mut finding = finding.clone();
-            finding.key.clone_from(key);
-            if has_room && std::mem::take(&mut open.is_owed) {
-                open.reported = Reported::new(&finding, since_ms);
-                self.queue.push_back(firing(finding, since_ms, seen_ms));
-            } else if has_room && (is_explained || has_outlasted) && !finding.is_silenced {
-                open.reported.update(&finding);
-                if has_outlasted {
-                    finding.details.insert(0, OUTLASTED.into());
-                }
-
-                // A receiver of alerts knows the first message by its labels.
-                finding.cause.clone_from(&open.reported.cause);
-                let kind = MessageKind::Update;
-                self.queue.push_back(Message { kind, finding, since_ms, until_ms: seen_ms });
+            let head = stories.get(&finding.key).unwrap_or(&finding.part_of);
+            if head.is_empty() || is_planted("episodes: every harm has its message") {
+                self.admit(finding, now_ms);
+                own.push(finding);
+            } else {
+                parts.push((finding, head));
             }
         }
+        for (finding, head) in parts {
+            if !self.join_story(finding, head, findings, now_ms) {
+                self.admit(finding, now_ms);
+                own.push(finding);
+            }
+        }
+        own.iter().for_each(|finding| self.advance(finding, now_ms));
+
         self.list_unsent();
-        silenced
+        self.silenced.difference(&was_silenced).count() as u64
+    }
+
+    /// Returns the key of a finding's messages. Another sender may have named the incident after
+    /// another of its harms.
+    fn open_key<'a>(&self, finding: &'a Finding) -> Option<&'a String> {
+        let mut keys = [&finding.key].into_iter().chain(&finding.companions);
+        keys.find(|key| self.open.contains_key(*key))
+    }
+
+    /// Returns whether the story with this key tells a finding, which then needs no message of its own.
+    fn join_story(&mut self, finding: &Finding, key: &str, all: &[Finding], now_ms: u64) -> bool {
+        let is_apart = finding.is_silenced || self.open_key(finding).is_some();
+        let Some(open) = self.open.get_mut(key) else { return false };
+
+        if is_apart {
+            open.story.remove(&finding.key);
+            return false;
+        }
+        open.story.take(finding, all.iter().find(|head| head.key == key), now_ms)
+    }
+
+    /// Makes a finding's first message due, unless it has one or must wait.
+    fn admit(&mut self, finding: &Finding, now_ms: u64) {
+        if self.open_key(finding).is_some() {
+            return;
+        }
+        if finding.is_silenced {
+            self.silenced.insert(finding.key.clone());
+        }
+
+        let must_wait = finding.is_silenced && !finding.is_event;
+        if must_wait || finding.presence != Presence::Present || self.open.len() >= OPEN_MAX {
+            return;
+        }
+
+        let reported = Reported::new(finding, or_now(finding.since_ms, now_ms));
+        if finding.is_silenced {
+            // An event does not outlast its silence, although it stays a finding for a while.
+            self.ledger.reported.insert(finding.key.clone(), reported.clone());
+        }
+        self.open.insert(finding.key.clone(), Open::new(reported, !finding.is_silenced, now_ms));
+    }
+
+    /// Queues the next message about a finding, if one is due.
+    fn advance(&mut self, finding: &Finding, now_ms: u64) {
+        let Some(key) = self.open_key(finding) else { return };
+        let Some(open) = self.open.get_mut(key) else { return };
+
+        open.seen_ms = or_now(finding.seen_ms, now_ms);
+        open.is_current = true;
+        open.not_before_ms = 0;
+        if finding.awaits_operation {
+            open.awaited_ms = now_ms;
+        }
+        if finding.presence == Presence::Absent {
+            open.changed_ms = None;
+        }
+        if finding.presence != Presence::Present || self.queue.len() >= QUEUE_MAX {
+            return;
+        }
+
+        // A successor must not take the page or the origin that is current then for the first one.
+        if let Some(stored) = self.ledger.reported.get_mut(key) {
+            stored.compare(finding);
+        }
+
+        let finding = Finding { key: key.clone(), ..finding.clone() };
+        let next = if open.is_owed {
+            Some(open.first_message(finding, now_ms))
+        } else if finding.is_silenced {
+            None
+        } else {
+            open.story_update(&finding, now_ms).or_else(|| open.update(finding, now_ms))
+        };
+        let Some(next) = next else { return };
+
+        for (key, reported) in &next.events {
+            self.open.insert(key.clone(), Open::new(reported.clone(), false, now_ms));
+        }
+        self.queue.push_back(next);
     }
 
     /// Queues the resolutions of the incidents that the last [`Outbox::observe`] lacked. `continues`
@@ -176,30 +322,33 @@ impl Outbox {
         now_ms: u64,
     ) {
         self.open.retain(|key, open| {
-            let Open { reported, seen_ms, is_owed, is_current, not_before_ms, .. } = open;
-            if std::mem::take(is_current) {
+            open.story.drop_ended(|part| continues(part, ""));
+            if std::mem::take(&mut open.is_current) {
                 return true;
             }
-            if continues(key, &reported.cause) {
-                *not_before_ms = now_ms + RESOLVE_AFTER_MS;
+            if continues(key, &open.reported.cause) {
+                open.not_before_ms = now_ms + RESOLVE_AFTER_MS;
             }
-            if now_ms < *not_before_ms || self.queue.len() >= QUEUE_MAX {
+            let must_wait = now_ms < open.not_before_ms || open.story.continues();
+            if must_wait || self.queue.len() >= QUEUE_MAX {
                 return true;
             }
-            let (finding, since_ms) = (reported.finding(key), reported.since_ms);
-            if *is_owed && !reported.is_ending {
-                let details = vec!["It ended while another node took over the sending.".into()];
-                let finding = Finding { details, ..finding.clone() };
-                self.queue.push_back(firing(finding, since_ms, *seen_ms));
+
+            let mut finding = open.reported.finding(key);
+            if open.is_owed && !open.reported.is_ending {
+                self.queue.push_back(open.queue(MessageKind::Firing, finding.clone()));
             }
-            if !reported.is_event {
-                let kind = MessageKind::Resolved;
-                let mut finding = Finding { ending: endings.get(key, since_ms), ..finding };
-                if finding.ending == Some(Ending::Unobserved) {
-                    finding.details.push(UNOBSERVED.into());
-                }
-                self.queue.push_back(Message { kind, finding, since_ms, until_ms: *seen_ms });
+            if open.reported.is_event {
+                return false;
             }
+
+            finding.ending = endings.get(key, open.reported.since_ms);
+            finding.notes = open.story.tell_last();
+            if finding.ending == Some(Ending::Unobserved) {
+                finding.details.push(UNOBSERVED.into());
+            }
+            mark_ended(&mut self.queue, key);
+            self.queue.push_back(open.queue(MessageKind::Resolved, finding));
             false
         });
         self.ledger.reported.retain(|key, one| !one.is_event || self.open.contains_key(key));
@@ -208,28 +357,33 @@ impl Outbox {
 
     #[cfg(test)]
     pub(crate) fn queued(&self) -> impl Iterator<Item = &Message> {
-        self.queue.iter()
+        self.queue.iter().map(|queued| &queued.message)
     }
 
     fn list_unsent(&mut self) {
-        for message in self.queue.iter().filter(|one| one.kind == MessageKind::Resolved) {
-            self.ledger
-                .reported
-                .entry(message.finding.key.clone())
-                .and_modify(|one| one.is_ending = true);
+        self.ledger.unsent.clear();
+        for Queued { message, reported, .. } in &self.queue {
+            let key = message.finding.key.clone();
+            match message.kind {
+                MessageKind::Firing => {
+                    self.ledger.unsent.insert(key, reported.clone());
+                }
+                MessageKind::Resolved => {
+                    self.ledger.reported.entry(key).and_modify(|stored| stored.is_ending = true);
+                }
+                MessageKind::Update | MessageKind::Test => {}
+            }
         }
-        let queued = self.queue.iter().filter(|message| message.kind == MessageKind::Firing);
-        let queued =
-            queued.map(|one| (one.finding.key.clone(), Reported::new(&one.finding, one.since_ms)));
+
         let owed = self.open.iter().filter(|(_, open)| open.is_owed);
-        let owed = owed.map(|(key, open)| (key.clone(), open.reported.clone()));
-        self.ledger.unsent = queued.chain(owed).collect();
+        self.ledger.unsent.extend(owed.map(|(key, open)| (key.clone(), open.reported.clone())));
     }
 
     /// Returns the message to send now, if any. Store the ledger first, and pass the result to
     /// [`Outbox::record`].
     pub fn due(&self, now_ms: u64) -> Option<&Message> {
-        self.queue.front().filter(|_| now_ms >= self.not_before_ms)
+        let next = self.queue.front().filter(|_| now_ms >= self.not_before_ms)?;
+        Some(&next.message)
     }
 
     /// Records the result of sending the message that was due.
@@ -243,21 +397,26 @@ impl Outbox {
             return;
         }
         (self.failures, self.not_before_ms) = (0, now_ms + PACE_MS);
-        let Some(Message { kind, finding, since_ms, .. }) = self.queue.pop_front() else { return };
-        match kind {
-            MessageKind::Firing => {
-                self.ledger.reported.insert(finding.key.clone(), Reported::new(&finding, since_ms));
-            }
-            MessageKind::Update => {
-                if let Some(reported) = self.ledger.reported.get_mut(&finding.key) {
-                    reported.update(&finding);
-                }
-            }
-            MessageKind::Resolved | MessageKind::Test => {
-                self.ledger.reported.remove(&finding.key);
-            }
+
+        let Some(Queued { message, reported, events }) = self.queue.pop_front() else { return };
+        if message.is_alarm() {
+            self.ledger.reported.insert(message.finding.key, reported);
+            self.ledger.reported.extend(events);
+        } else {
+            self.ledger.reported.remove(&message.finding.key);
         }
         self.list_unsent();
+    }
+}
+
+/// Makes the alarms about a harm that are still queued say that it has ended.
+fn mark_ended(queue: &mut VecDeque<Queued>, key: &str) {
+    let latest = queue.iter_mut().rev().map(|queued| &mut queued.message);
+    let own = latest.filter(|message| message.finding.key == key);
+    for alarm in own.take_while(|message| message.is_alarm()) {
+        if !is_planted("episodes: a late alarm looks current") {
+            alarm.finding.notes.insert(0, ENDED.into());
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 //! - A harm that continues has an incident of its own, or accompanies one whose own harm continues.
 //! - An incident with criteria has recovered only once they were met. Otherwise it is closed as unobserved.
 //! - An incident belongs to one application, or to none.
+//! - A record keeps the cause that it had before someone intervened.
 
 mod ending;
 mod record;
@@ -14,9 +15,11 @@ mod tracker;
 
 pub use ending::{Ending, Endings};
 pub use record::{IncidentRecord, PastIncident, RETENTION_DAYS, expired};
-pub(crate) use tracker::RESOLVE_AFTER_MS;
-pub use tracker::{OpenIncident, Symptom, Tracker};
+pub(crate) use tracker::{AFTERMATH_MS, RESOLVE_AFTER_MS};
+pub use tracker::{Intervention, OpenIncident, Symptom, Tracker};
 
+#[cfg(test)]
+mod episodes;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

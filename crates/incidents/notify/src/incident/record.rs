@@ -32,6 +32,9 @@ pub struct IncidentRecord {
     /// Its start and its end; Unix time, ms.
     pub since_ms: u64,
     pub until_ms: Option<u64>,
+    /// When it became an incident; Unix time, ms. It is 0 in the records of version 0.4.
+    #[serde(default)]
+    pub opened_ms: u64,
     /// Whether it stays open only because the source of its symptoms cannot be read.
     #[serde(default)]
     pub is_unknown: bool,
@@ -42,7 +45,7 @@ pub struct IncidentRecord {
     pub quiet_since_ms: Option<u64>,
     /// `None` while it is open, and in the records of earlier releases.
     pub ending: Option<Ending>,
-    /// Its worst state, with the latest guess at the origin.
+    /// Its worst state before anyone intervened, with the latest guess at the origin until then.
     pub worst: Finding,
     /// The same, as its application's team may see it.
     pub team_view: Option<Finding>,

@@ -1,6 +1,8 @@
 //! Simulates overlapping faults, changing guesses, blind sources, failing writes, a failing chat and
 //! lost leaders, second by second, and compares the records and the chat with the truth.
 
+mod overlap;
+
 use super::tests::symptom;
 use super::*;
 use crate::{Failure, Ledger, MessageKind, Outbox};

@@ -2,7 +2,7 @@
 
 use super::record::Criteria;
 use super::{Ending, Endings, IncidentRecord};
-use crate::Finding;
+use crate::{Finding, Presence};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
@@ -12,9 +12,9 @@ pub(crate) const RESOLVE_AFTER_MS: u64 = 30_000;
 const CLOSE_AFTER_MS: u64 = 600_000;
 /// How long an incident takes new companions. One fault shows in some services later than in others.
 const JOIN_MS: u64 = 120_000;
-/// How long after a harm's end it parts from the others of its incident. The windows of measurements
-/// make the harms of one fault end up to this far apart.
-const PART_AFTER_MS: u64 = 120_000;
+/// How long symptoms may outlast their cause, because measurements have windows. What remains after
+/// that is another problem.
+pub(crate) const AFTERMATH_MS: u64 = 120_000;
 /// A harm that began at most this long before an outage was noticed is that outage.
 const OUTAGE_LAG_MS: u64 = 60_000;
 /// The most time that one round counts for, so that neither a pause nor a step of the clock ends a harm.
@@ -27,6 +27,15 @@ const HARMS_MAX: usize = 100;
 /// Maximum ended incidents that wait to be stored, and maximum records in one write.
 const UNSAVED_MAX: usize = 500;
 const WRITE_MAX: usize = 20;
+
+/// A restart, a release, a rollback or a scaling, which causes symptoms of its own.
+#[derive(Clone, Debug)]
+pub struct Intervention {
+    /// Unix time, ms.
+    pub at_ms: u64,
+    /// A sentence without a full stop, such as `shop-web was restarted`.
+    pub summary: String,
+}
 
 /// One sign of the harm that its finding's key names.
 #[derive(Clone, Debug, Default)]
@@ -44,11 +53,48 @@ pub struct Symptom {
     pub criteria: Criteria,
     /// Whether its service crashes or cannot be reached. What fails because of that needs no criteria.
     pub is_outage: bool,
+    /// Whether the latest requests succeed, so that it may only linger in the windows of measurements.
+    pub is_fading: bool,
+    /// The latest one in its application.
+    pub intervention: Option<Intervention>,
 }
 
 impl Symptom {
     fn links(&self) -> impl Iterator<Item = &String> {
         [&self.finding.key, &self.link].into_iter().filter(|key| !key.is_empty())
+    }
+
+    /// Returns it with a warning that an intervention may have caused its evidence.
+    fn after(&self, intervention: &Intervention) -> Symptom {
+        let note = format!(
+            "It continues after {}, which may explain the following.",
+            intervention.summary
+        );
+
+        let mut symptom = self.clone();
+        for finding in symptom.team_view.iter_mut().chain([&mut symptom.finding]) {
+            finding.notes.push(note.clone());
+        }
+        symptom
+    }
+}
+
+impl IncidentRecord {
+    fn revise_cause(&mut self, Symptom { finding, team_view, weight, .. }: &Symptom) {
+        let is_worse = (!finding.lacks_cause, *weight) > (!self.worst.lacks_cause, self.weight);
+        if is_worse || finding.application != self.worst.application {
+            self.worst = finding.bounded();
+            self.team_view = team_view.as_ref().map(Finding::bounded);
+            self.weight = *weight;
+        }
+
+        // The last symptoms to fade are often those of a victim, and know no origin.
+        let views = self.team_view.iter_mut().zip(team_view);
+        for (stored, current) in views.chain([(&mut self.worst, finding)]) {
+            if !current.origin.is_empty() {
+                stored.origin.clone_from(&current.origin);
+            }
+        }
     }
 }
 
@@ -85,15 +131,26 @@ struct Sighting {
     /// The time for which it was present in all, and for which it has been absent since.
     present_ms: u64,
     absent_ms: u64,
+    /// The time for which all its symptoms have been fading, if they are.
+    fading_ms: Option<u64>,
     is_seen: bool,
     is_unknown: bool,
+}
+
+impl Sighting {
+    /// Symptoms that never finish fading are those of a harm that is too rare for the latest requests.
+    fn is_present(&self) -> bool {
+        let is_fading = self.fading_ms.is_some_and(|ms| ms < AFTERMATH_MS);
+        self.is_seen && (!is_fading || is_planted("episodes: fading symptoms raise an alarm"))
+    }
 }
 
 struct Tracked {
     record: IncidentRecord,
     stored: Option<IncidentRecord>,
-    /// The speaker of the last round that had one.
+    /// The speaker of the last round that had one, unless an intervention had just disturbed it.
     latest: Option<Symptom>,
+    is_confirmed: bool,
     /// The keys by which new harms may join. They are those of its first message, because a later
     /// guess must not hide a new harm behind an old message.
     links: BTreeSet<String>,
@@ -107,7 +164,16 @@ struct Tracked {
 impl Tracked {
     fn new(record: IncidentRecord, links: BTreeSet<String>) -> Tracked {
         let ending = record.criteria.is_empty().then_some(Ending::Recovered);
-        Tracked { record, stored: None, latest: None, links, ending, age_ms: 0, revision_due_ms: 0 }
+        Tracked {
+            record,
+            stored: None,
+            latest: None,
+            is_confirmed: false,
+            links,
+            ending,
+            age_ms: 0,
+            revision_due_ms: 0,
+        }
     }
 
     fn takes(&self, symptom: &Symptom) -> bool {
@@ -117,7 +183,12 @@ impl Tracked {
             && symptom.links().any(|key| self.links.contains(key))
     }
 
-    fn revise(&mut self, symptoms: &[Symptom], sightings: &BTreeMap<String, Sighting>) {
+    fn revise(
+        &mut self,
+        symptoms: &[Symptom],
+        sightings: &BTreeMap<String, Sighting>,
+        now_ms: u64,
+    ) {
         let record = &mut self.record;
         let own = || record.harms.keys().filter_map(|key| sightings.get(key));
         record.is_unknown = own().any(|one| one.is_unknown) && !own().any(|one| one.is_seen);
@@ -142,20 +213,20 @@ impl Tracked {
                 && (lacks_owner || one.finding.application == record.worst.application)
         };
         let Some(symptom) = speaker(symptoms.iter().filter(is_own)) else { return };
-        let Symptom { finding, team_view, weight, .. } = symptom;
-        let is_worse = (!finding.lacks_cause, *weight) > (!record.worst.lacks_cause, record.weight);
-        if is_worse || finding.application != record.worst.application {
-            (record.worst, record.weight) = (finding.bounded(), *weight);
-            record.team_view = team_view.as_ref().map(Finding::bounded);
-        }
-        // The last symptoms to fade are often those of a victim, and know no origin.
-        let views = record.team_view.iter_mut().zip(team_view);
-        for (stored, current) in views.chain([(&mut record.worst, finding)]) {
-            if !current.origin.is_empty() {
-                stored.origin.clone_from(&current.origin);
+        self.is_confirmed = true;
+
+        let opened_ms = record.opened_ms.max(record.since_ms);
+        let intervention = symptom.intervention.as_ref().filter(|change| {
+            change.at_ms >= opened_ms && !is_planted("episodes: the repair is the cause")
+        });
+        match intervention {
+            None => {
+                record.revise_cause(symptom);
+                self.latest = Some(symptom.clone());
             }
+            Some(change) if now_ms < change.at_ms + AFTERMATH_MS => {}
+            Some(change) => self.latest = Some(symptom.after(change)),
         }
-        self.latest = Some(symptom.clone());
     }
 
     /// Parts from the companions that have ended, and returns the incident's end if it is over.
@@ -170,14 +241,14 @@ impl Tracked {
         // The companions then get an incident of their own, whose message names them.
         let own = sightings.get(harm)?;
         if may_end
-            && own.absent_ms >= PART_AFTER_MS
+            && own.absent_ms >= AFTERMATH_MS
             && !all().any(|one| one.is_unknown)
             && !is_planted("incidents: companions outlast their harm")
         {
             return Some(own.seen_ms);
         }
         let has_ended = |key: &String, _: &mut BTreeSet<String>| {
-            key != harm && sightings.get(key).is_none_or(|one| one.absent_ms >= PART_AFTER_MS)
+            key != harm && sightings.get(key).is_none_or(|one| one.absent_ms >= AFTERMATH_MS)
         };
         former_harms.extend(harms.extract_if(.., has_ended).map(|(key, _)| key));
         None
@@ -273,6 +344,15 @@ impl Tracker {
         let mut taken: BTreeSet<String> =
             self.open.iter().flat_map(|one| one.record.harms.keys().cloned()).collect();
         self.sightings.retain(|key, one| one.absent_ms < RESOLVE_AFTER_MS || taken.contains(key));
+
+        // A story needs its head as soon as one of its parts is due.
+        let is_due = |symptom: &&Symptom| {
+            let key = &symptom.finding.key;
+            !taken.contains(key) && self.sightings[key].present_ms >= symptom.delay_ms
+        };
+        let due = symptoms.iter().filter(is_due);
+        let heads = BTreeSet::from_iter(due.map(|symptom| &symptom.finding.part_of));
+
         for symptom in symptoms {
             let key = &symptom.finding.key;
             if taken.contains(key) {
@@ -281,13 +361,13 @@ impl Tracker {
             if let Some(incident) = self.open.iter_mut().find(|one| one.takes(symptom)) {
                 incident.record.harms.insert(key.clone(), BTreeSet::new());
                 taken.insert(key.clone());
-            } else if self.sightings[key].present_ms >= symptom.delay_ms
+            } else if (self.sightings[key].present_ms >= symptom.delay_ms || heads.contains(key))
                 && self.open.len() < OPEN_MAX
             {
                 self.begin(symptom, symptoms, &mut taken, now_ms);
             }
         }
-        self.open.iter_mut().for_each(|one| one.revise(symptoms, &self.sightings));
+        self.open.iter_mut().for_each(|one| one.revise(symptoms, &self.sightings, now_ms));
     }
 
     fn sight(
@@ -298,7 +378,8 @@ impl Tracker {
         now_ms: u64,
     ) {
         let mut seen = BTreeSet::new();
-        for Symptom { finding, criteria, is_outage, .. } in symptoms {
+        let mut acute = BTreeSet::new();
+        for Symptom { finding, criteria, is_outage, is_fading, .. } in symptoms {
             let onset_ms = if finding.since_ms > 0 { finding.since_ms.min(now_ms) } else { now_ms };
             // The diagnosis can take two faults in a row for one, and date the second from the first.
             let recurs = !finding.is_event && self.endings.get(&finding.key, onset_ms).is_some();
@@ -307,7 +388,7 @@ impl Tracker {
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
             if *is_outage {
-                sighting.explained_until_ms = now_ms + PART_AFTER_MS;
+                sighting.explained_until_ms = now_ms + AFTERMATH_MS;
                 if sighting.onset_ms.is_some_and(|onset_ms| now_ms < onset_ms + OUTAGE_LAG_MS) {
                     sighting.criteria.clear();
                 }
@@ -317,6 +398,9 @@ impl Tracker {
                 }
             }
             seen.insert(&finding.key);
+            if !is_fading {
+                acute.insert(&finding.key);
+            }
         }
         for (key, one) in &mut self.sightings {
             let was_seen = std::mem::replace(&mut one.is_seen, seen.contains(key));
@@ -326,6 +410,8 @@ impl Tracker {
             if one.is_seen {
                 one.seen_ms = now_ms;
                 one.present_ms += if was_seen { step_ms } else { 0 };
+                let fading_ms = one.fading_ms.map_or(0, |ms| ms + step_ms);
+                one.fading_ms = (!acute.contains(key)).then_some(fading_ms);
             } else if is_planted("incidents: a gap restarts the delay") {
                 one.present_ms = 0;
             }
@@ -374,6 +460,7 @@ impl Tracker {
             former_harms: BTreeSet::new(),
             since_ms: starts.filter(|ms| ms + JOIN_MS >= own_ms).fold(own_ms, u64::min),
             until_ms: None,
+            opened_ms: now_ms,
             is_unknown: false,
             criteria: BTreeMap::new(),
             quiet_since_ms: None,
@@ -388,8 +475,16 @@ impl Tracker {
 
     /// Returns the open incidents, oldest first. The key of each finding is the incident's harm.
     pub fn open(&self) -> Vec<OpenIncident> {
-        let describe = |Tracked { record, latest, .. }: &Tracked| {
+        let describe = |Tracked { record, latest, is_confirmed, .. }: &Tracked| {
             let own = || record.harms.keys().filter_map(|key| self.sightings.get(key));
+            let presence = if record.worst.is_event || own().any(Sighting::is_present) {
+                Presence::Present
+            } else if record.quiet_since_ms.is_some() {
+                Presence::Absent
+            } else {
+                Presence::Uncertain
+            };
+
             let complete = |finding: &Finding| Finding {
                 key: record.harm.clone(),
                 page: format!("incidents/{}", record.id),
@@ -402,6 +497,7 @@ impl Tracker {
                 // An event that recurs is news to a receiver that was added meanwhile.
                 since_ms: record.since_ms.max(if finding.is_event { finding.since_ms } else { 0 }),
                 seen_ms: own().map(|one| one.seen_ms).max().unwrap_or(record.since_ms),
+                presence,
                 ..finding.clone()
             };
             let (finding, team_view) = match latest {
@@ -412,7 +508,7 @@ impl Tracker {
                 finding: complete(finding),
                 team_view: team_view.as_ref().map(complete),
                 is_seen: own().any(|one| one.is_seen),
-                is_confirmed: latest.is_some(),
+                is_confirmed: *is_confirmed,
             }
         };
         self.open.iter().map(describe).collect()

@@ -1,0 +1,82 @@
+//! Tells the faults of one service apart, so that a second one does not hide behind the first.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The page, the error and the origin of a fault, as far as they are known. They are hashed, because
+/// a page's path may hold a secret.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct Signature {
+    page: Option<u32>,
+    error: Option<u32>,
+    origin: Option<u32>,
+}
+
+impl Signature {
+    /// An empty string stands for a part that is not known.
+    pub fn new(page: &str, error: &str, origin: &str) -> Signature {
+        let hash = |text: &str| {
+            let hash = synod_base::hash64(&[text.as_bytes()]) as u32;
+            (!text.is_empty()).then_some(hash)
+        };
+        Signature { page: hash(page), error: hash(error), origin: hash(origin) }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Signature::default()
+    }
+}
+
+/// The parts of signatures that a receiver has heard of during one incident. Each is news only once,
+/// so a guess that goes back and forth makes no further message.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub(crate) struct KnownSignatures {
+    pages: BTreeSet<u32>,
+    errors: BTreeSet<u32>,
+    origins: BTreeSet<u32>,
+}
+
+impl KnownSignatures {
+    pub fn of(signature: Signature) -> KnownSignatures {
+        KnownSignatures {
+            pages: signature.page.into_iter().collect(),
+            errors: signature.error.into_iter().collect(),
+            origins: signature.origin.into_iter().collect(),
+        }
+    }
+
+    pub fn merge(&mut self, other: &KnownSignatures) {
+        self.pages.extend(&other.pages);
+        self.errors.extend(&other.errors);
+        self.origins.extend(&other.origins);
+    }
+
+    /// Takes in the first page and the first origin, which only locate the fault that was reported.
+    pub fn locate(&mut self, signature: Signature) {
+        if self.pages.is_empty() {
+            self.pages.extend(signature.page);
+        }
+        if self.origins.is_empty() {
+            self.origins.extend(signature.origin);
+        }
+    }
+
+    /// Says what is new about a signature, if anything.
+    pub fn news(&self, signature: Signature) -> Option<&'static str> {
+        let lacks = |known: &BTreeSet<u32>, part: Option<u32>| {
+            part.is_some_and(|hash| !known.contains(&hash))
+        };
+
+        if lacks(&self.pages, signature.page) {
+            Some("Another page is affected.")
+        } else if lacks(&self.errors, signature.error) {
+            Some("It now fails in another way.")
+        } else if lacks(&self.origins, signature.origin) {
+            Some("It now seems to begin elsewhere.")
+        } else {
+            None
+        }
+    }
+}
