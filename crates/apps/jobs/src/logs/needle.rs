@@ -68,6 +68,8 @@ mod tests {
             "E0102 15:04:05.000000 1 a.go:1] no",
             "thread 'main' panicked at a.rs:1:1:",
             "a.rb:1:in 'b': no",
+            "\tat Shop.Cart.Load()",
+            "    (shop 0.1.0) lib/cart.ex:12: Cart.get/1",
         ] {
             let is_found = |text: &str| needle.find(text.as_bytes(), 0).is_some();
             assert!(is_found(line) && is_found(&record(line)), "{line}");

@@ -150,6 +150,13 @@ fn parse_text(line: &str) -> Option<&str> {
     has_error_word(line).then_some(line)
 }
 
+/// Returns a line from its first word that is no part of a date or a time.
+pub(super) fn without_timestamp(line: &str) -> &str {
+    let is_time = |word: &&str| word.chars().all(|c| !c.is_alphabetic() || "TZ".contains(c));
+    let bytes: usize = line.split_inclusive(' ').take_while(is_time).map(str::len).sum();
+    if bytes < line.len() { &line[bytes..] } else { line }
+}
+
 fn has_error_word(line: &str) -> bool {
     let words = || line.split_whitespace().map(|word| word.trim_end_matches([':', ',', '.', '!']));
     let is_error = |(before, word): (&str, &str)| {

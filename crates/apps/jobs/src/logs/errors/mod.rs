@@ -1,5 +1,6 @@
 //! Finds the errors in a stream of log lines. A stack trace of Python, Java, Go, Node.js, Ruby, PHP
-//! or Rust is one error, whose message is its exception and its deepest cause.
+//! or Rust is one error, whose message is its exception and its deepest cause. In any language, frames
+//! make the line before them an error.
 //!
 //! **Invariant**: an error's ID depends only on its text, so that all nodes and commands agree on
 //! it. Numbers and quoted values are left out, so that it survives a release.
@@ -17,7 +18,7 @@ pub const STACK_TRACE: &str = "(stack trace)";
 
 /// A pattern that some line of every error matches, as text and inside a JSON string. It leaves out
 /// "stderr", which the archive has in every record.
-pub(super) const ERROR_HINT: &str = r#"(?i-u)error|(?:^|[^d])err|fatal|failed|exception|panic|crit|severe|alert|emerg|traceback|ftl|segmentation|(?-i:[\[m][EFC])[\]\x1b\\]|\.rb:|(?-i:[EF])[0-9]{4} |(?:level|severity|levelname|lvl)\\?" *: *(?:[5-9][0-9]|[0-9]{3})"#;
+pub(super) const ERROR_HINT: &str = r#"(?i-u)error|(?:^|[^d])err|fatal|failed|exception|panic|crit|severe|alert|emerg|traceback|ftl|segmentation|(?-i:[\[m][EFC])[\]\x1b\\]|\.rb:|\.[a-z]{1,5}:[0-9]|(?:  |\t|\\t)at |(?-i:[EF])[0-9]{4} |(?:level|severity|levelname|lvl)\\?" *: *(?:[5-9][0-9]|[0-9]{3})"#;
 
 const MESSAGE_BYTES_MAX: usize = 300;
 /// The part of a message that its deepest cause may take.
@@ -210,6 +211,16 @@ impl OpenError {
         Some(open)
     }
 
+    /// Opens an error for a line that only the frame after it shows to be one.
+    fn before_frame(line: &str, frame: &str) -> OpenError {
+        let message = line::without_timestamp(line).trim_end_matches(':');
+
+        let mut open = OpenError::new(message, Expects::Frames);
+        open.keep(line);
+        open.note_frame(frame);
+        open
+    }
+
     fn note_frame(&mut self, line: &str) {
         // Python prints the innermost frame last, and the other languages first.
         let is_innermost = match self.expects {
@@ -289,7 +300,10 @@ impl OpenError {
 /// Returns whether a line looks like one from the middle of a stack trace. An error does not go on
 /// over three other lines in a row.
 pub fn is_inner_line(line: &str) -> bool {
-    let line = without_colours(line);
+    is_inner(&without_colours(line))
+}
+
+fn is_inner(line: &str) -> bool {
     line.is_empty() || line.starts_with([' ', '\t', '#']) || line.contains(".rb:")
 }
 
@@ -314,13 +328,20 @@ pub struct ParsedLine {
 #[derive(Default, Debug)]
 pub struct ErrorParser {
     open: Option<OpenError>,
+    /// The last line, if it is no error so far and could begin one.
+    previous: Option<String>,
 }
 
 impl ErrorParser {
     /// Takes the next line.
     pub fn push(&mut self, line: &str) -> ParsedLine {
         let line = without_colours(line);
-        let is_continuation = self.open.as_mut().is_some_and(|open| open.extend(&line));
+        let mut is_continuation = self.open.as_mut().is_some_and(|open| open.extend(&line));
+        if let Some(previous) = self.previous.take().filter(|_| frame::is_frame(&line)) {
+            self.open = Some(OpenError::before_frame(&previous, &line));
+            is_continuation = true;
+        }
+
         let mut ended = None;
         if !is_continuation {
             ended = self.finish();
@@ -334,12 +355,17 @@ impl ErrorParser {
                 OpenError::start(&line)
             };
         }
-        self.open.iter_mut().for_each(|open| open.keep(&line));
+
+        match &mut self.open {
+            Some(open) => open.keep(&line),
+            None => self.previous = Some(line).filter(|line| !is_inner(line)),
+        }
         ParsedLine { ended, is_continuation }
     }
 
     /// Ends the open error, because the stream has paused or ended, or lines will be skipped.
     pub fn finish(&mut self) -> Option<LoggedError> {
+        self.previous = None;
         self.open.take()?.close()
     }
 }

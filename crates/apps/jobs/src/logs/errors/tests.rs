@@ -114,6 +114,53 @@ fn stack_trace_is_one_error_also_with_colours_and_crlf() {
 }
 
 #[test]
+fn frames_make_the_line_before_them_an_error() {
+    for (trace, message, location) in [
+        (
+            "2027-01-02 08:00:00 - Net::ReadTimeout - no answer:\n\
+             \t/usr/lib/ruby/3.1.0/net/protocol.rb:219:in `rbuf_fill'\n\t/app/pay.rb:7:in `charge'\n",
+            "Net::ReadTimeout - no answer",
+            "app/pay.rb:7",
+        ),
+        (
+            "WARN: Timeout: too slow\n/app/job.rb:3:in 'perform'\n",
+            "WARN: Timeout: too slow",
+            "app/job.rb:3",
+        ),
+        (
+            "kotlin.Oops: no cart\n\tat com.shop.Cart.load(Cart.kt:12)\n",
+            "kotlin.Oops: no cart",
+            "Cart.kt:12",
+        ),
+        ("Timeout: too slow\n    at /app/src/pay.js:8:21\n", "Timeout: too slow", "src/pay.js:8"),
+        (
+            "** (exit) no process\n    (shop 0.1.0) lib/cart.ex:12: Cart.get/1\n",
+            "(exit) no process",
+            "",
+        ),
+        ("No cart\n   at Shop.Cart.Load() in /src/Cart.cs:line 3\n", "No cart", ""),
+    ] {
+        let errors = parse(&format!("starting\n{trace}GET / 200\n"));
+        let found: Vec<_> = errors.iter().map(|e| (&*e.message, &*e.location, &*e.text)).collect();
+        assert_eq!(found, [(message, location, trace)]);
+    }
+}
+
+#[test]
+fn indented_lines_that_are_no_frames_make_no_error() {
+    for log in [
+        "Listening on:\n  http://shop.example.com:8080/\n",
+        "Peers:\n  db.local:5432\n",
+        "The job runs\n  at 12:00 daily (UTC)\n",
+        "main.work(0x1)\n\t/src/shop/main.go:4 +0x1a\n",
+        "\"main\" waits\n   java.lang.Thread.State: WAITING\n\tat a.B.c(B.java:1)\n",
+        "/app/a.rb:1:in 'b'\n/app/a.rb:2:in 'c'\n",
+    ] {
+        assert_eq!(parse(log), [], "{log}");
+    }
+}
+
+#[test]
 fn line_is_an_error_by_its_level_or_else_by_its_words() {
     for (line, message) in [
         (r#"{"level":"error","msg":"cannot pay","error":"EOF"}"#, Some("cannot pay: EOF")),
