@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState};
+use synod_jobs::logs::{OutputStream, has_error};
 use synod_jobs::model::scheduling::shutdown;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::{decode, encode};
@@ -26,9 +27,11 @@ use synod_jobs::{
     TaskRecord, TaskState, now_ms,
 };
 use synod_jobs_network::NodeNetwork;
-use synod_jobs_output::WORK_DIR;
+use synod_jobs_output::{WORK_DIR, files};
 use tokio::sync::{mpsc, watch};
 
+/// The size of the stdout tail kept in a service's record, bytes.
+const STDOUT_BYTES_MAX: u64 = 1 << 10;
 /// Delay before retrying a failed read or write.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time a stopping node keeps trying to record its tasks' outcomes.
@@ -265,9 +268,19 @@ impl TaskRunner {
         };
         let restart_policy = RestartPolicy::of(job, self.task);
         let node = run_info.node.clone();
-        let (end, record) =
+        let (end, mut record) =
             run_outcome::task_record(run, stop_reason, previous, restart_policy, run_info);
         JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
+
+        // The stdout of a batch job is its result, and not a log.
+        if let Some(backoff) = &mut record.backoff
+            && job.is_service
+            && backoff.token == self.token
+            && !has_error(&backoff.stderr)
+        {
+            let stdout = files::tail(&self.dir(), OutputStream::Stdout, STDOUT_BYTES_MAX);
+            backoff.stdout = stdout.unwrap_or_default();
+        }
         record
     }
 

@@ -297,9 +297,41 @@ pub fn read(dir: &Path, stream: OutputStream, from: u64) -> io::Result<(u64, Vec
     Ok((offset, Vec::new()))
 }
 
+/// Returns the last `bytes_max` bytes of a stream, without a word that they cut, which may be a secret.
+pub fn tail(dir: &Path, stream: OutputStream, bytes_max: u64) -> io::Result<String> {
+    let end = length(dir, stream)?;
+    let start = end.saturating_sub(bytes_max);
+
+    let mut bytes = Vec::new();
+    let mut from = start;
+    while from < end {
+        let (offset, part) = read(dir, stream, from)?;
+        if part.is_empty() {
+            break;
+        }
+        from = offset + part.len() as u64;
+        bytes.extend(part);
+    }
+
+    let text = String::from_utf8_lossy(&bytes);
+    let is_cut = (bytes.len() as u64) < end;
+    Ok(if is_cut { synod_jobs::masking::without_cut_word(&text) } else { &text }.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tail_spans_files_and_has_no_cut_word() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = OutputWriter::with_file_size(dir.path(), OutputStream::Stdout, 20);
+        writer.write(b"key sesame is bad, exiting\n", 0).unwrap();
+
+        let last = |bytes_max| tail(dir.path(), OutputStream::Stdout, bytes_max).unwrap();
+        assert_eq!(last(100), "key sesame is bad, exiting\n");
+        assert!(last(20).ends_with(" is bad, exiting\n") && !last(20).contains("ame"));
+    }
 
     #[test]
     fn all_output_is_evictable_except_the_active_file() {

@@ -180,7 +180,8 @@ pub fn mask_prose(value: &mut Value, known: &[&Secrets]) {
 }
 
 fn mask_field(value: &mut Value, field: &str, known: &[&Secrets]) {
-    let is_quote = matches!(field, "message" | "reason" | "stderr" | "why" | "error" | "unwell");
+    let is_quote =
+        matches!(field, "message" | "reason" | "stderr" | "stdout" | "why" | "error" | "unwell");
     match value {
         _ if matches!(field, "cause" | "kind" | "blind_to") => {}
         Value::String(text) if is_quote || text.contains(char::is_whitespace) => {

@@ -1,4 +1,5 @@
-//! Task output as lines with times: searching it, grouping it by template, and finding its errors.
+//! Task output as lines with times: searching it, grouping it by template, and finding its errors
+//! and its last words.
 //!
 //! A line is identified by its run, stream and offset. It may be read from its node and from the
 //! archive, and be archived twice, so readers remove duplicates by that identity.
@@ -6,6 +7,7 @@
 mod entries;
 mod errors;
 mod filter;
+mod last_words;
 mod needle;
 mod templates;
 mod values;
@@ -13,6 +15,7 @@ mod values;
 pub use entries::{ErrorGroup, LogEntry, entries, entries_by_time, group_errors};
 pub use errors::{ErrorExample, ErrorParser, LoggedError, ParsedLine, STACK_TRACE, is_inner_line};
 pub use filter::{LINES_MAX, LogFilter, LogLine, LogPage, Matches, Position};
+pub use last_words::{has_error, without_requests};
 pub use needle::Needle;
 pub use templates::Templates;
 

@@ -99,7 +99,7 @@ fn format_incident(incident: &IncidentInfo) -> String {
     add("harmed", vec![&services.join(", ")]);
     add("origin", vec![origin]);
     add("worst", details.iter().map(String::as_str).collect());
-    add("stderr", output.lines().collect());
+    add("output", output.lines().collect());
     add("do", vec![&scoped(remedy)]);
     let middle_ms = since_ms.midpoint(incident.until_ms.unwrap_or_else(now_ms));
     if !service.is_empty() && now_ms().saturating_sub(middle_ms) < RECORDED_MS {

@@ -31,6 +31,9 @@ pub struct RestartBackoff {
     /// The tail of the last run's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
+    /// The tail of its stdout, if its stderr has no error. Some programs, such as Redis, log only there.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub stdout: String,
     /// The first run in this streak of exits. Later runs often fail only as a result of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_failure: Option<Box<FailedRun>>,
