@@ -197,7 +197,7 @@ pub(crate) fn find(
         match sparse::read(
             reader.source,
             (&service, &Vec::from_iter(muted)),
-            known_ms.is_some(),
+            known_ms,
             period(&service),
         ) {
             Ok(Some((since_ms, description))) => {

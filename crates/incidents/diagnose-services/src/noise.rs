@@ -6,7 +6,7 @@ use synod_diagnose_ranker::Signal;
 
 /// How web servers and frameworks log, as an error, a request that they have rightly refused. A message
 /// must have all phrases of an entry.
-const REFUSALS: [&[&str]; 23] = [
+const REFUSALS: [&[&str]; 24] = [
     // nginx
     &["open() ", "(2: No such file or directory)", "[error]"],
     &["is not found (2: No such file or directory)"],
@@ -34,6 +34,7 @@ const REFUSALS: [&[&str]; 23] = [
     &["NotFoundHttpException"],
     &["Invalid HTTP_HOST header"],
     &["Failed authentication attempt"],
+    &["user's password is invalid"],
 ];
 /// A scanner also finds pages that crash. It gets at least this many 4xx responses in a minute, and this
 /// many for each 5xx.
@@ -80,5 +81,11 @@ mod tests {
         let setting =
             r#"[emerg] 1#1: open() "/etc/nginx/mime.types" failed (2: No such file or directory)"#;
         assert_eq!([page, socket, setting].map(is_refusal), [true, false, false]);
+    }
+
+    #[test]
+    fn wrong_password_of_a_visitor_is_a_refusal_and_that_of_the_service_is_not() {
+        assert!(is_refusal("[E] UserSignIn: user's password is invalid [uid: 1, name: ann]"));
+        assert!(!is_refusal(r#"[E] pq: password authentication failed for user "gitea""#));
     }
 }

@@ -13,6 +13,7 @@ use crate::service_signals::{
     ABANDONED_SIGNAL, CALLER, CLIENT_ERROR_SIGNAL, LATENCY_SIGNAL, LOG_LINES, LOGGED_ERRORS,
     REQUESTS, SERVICE,
 };
+use crate::sparse::QUIET_FACTOR;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use synod_diagnose::{Aspect, Criterion, MonitorFindings, Recovery, ServiceVerdict, Tally};
@@ -131,6 +132,23 @@ fn judge_requests(criterion: &Criterion, timeline: &Timeline, now_ms: i64) -> Re
     }
 }
 
+/// Returns whether a new harm has already passed: more requests have gone well in a row than ever did
+/// while it lasted.
+fn has_passed(criterion: &Criterion, timeline: &Timeline) -> bool {
+    let (good_max, _) = limits(criterion.aspect, criterion.usual);
+
+    let mut run = None;
+    let mut longest_run: f64 = 0.0;
+    for (_, tally) in timeline.range(criterion.since_ms as i64 - LAG_MS..) {
+        if level(criterion.aspect, tally) > good_max {
+            longest_run = longest_run.max(run.replace(0.0).unwrap_or(0.0));
+        } else if let Some(run) = &mut run {
+            *run += tally.requests - tally.failed - tally.refused;
+        }
+    }
+    run.is_some_and(|run| run >= REQUESTS_MIN.max(QUIET_FACTOR as f64 * longest_run))
+}
+
 /// Returns the occurrences of a criterion's error, or `None` if they cannot be read.
 fn read_errors(reader: &mut Reader<'_>, criterion: &Criterion, to_ms: i64) -> Option<Vec<Event>> {
     let (service, error) = (criterion.service.as_str(), criterion.part.as_str());
@@ -245,8 +263,9 @@ pub(crate) fn outline(
     found
 }
 
-/// Narrows a criterion to the page that has suffered most, and adds its usual value.
-fn refine(reader: &mut Reader<'_>, rough: Criterion) -> Criterion {
+/// Narrows a criterion to the page that has suffered most, and adds its usual value. If some pages have
+/// `recovered`, it is another one that suffers now.
+fn refine(reader: &mut Reader<'_>, rough: Criterion, recovered: &[&str]) -> Criterion {
     let (aspect, began_ms) = (rough.aspect, rough.since_ms as i64 - LAG_MS);
     if aspect == Aspect::Work {
         let errors = read_errors(reader, &rough, began_ms).unwrap_or_default();
@@ -265,15 +284,45 @@ fn refine(reader: &mut Reader<'_>, rough: Criterion) -> Criterion {
         // A page without a past may be slow or refuse by design, but it should not fail.
         (counted(aspect, &sum) > 0.0 || aspect == Aspect::Failures).then(|| level(aspect, &sum))
     };
-    let pages = during.iter().filter(|(page, _)| !page.is_empty());
+
+    let from_ms = if recovered.is_empty() { began_ms } else { reader.at_ms as i64 - LATEST_MS };
+    let pages =
+        during.iter().filter(|(page, _)| !page.is_empty() && !recovered.contains(&&page[..]));
     let harmed = pages.filter_map(|(page, timeline)| {
-        let sum = timeline.range(began_ms..).map(|one| one.1).fold(Tally::default(), add);
+        let sum = timeline.range(from_ms..).map(|one| one.1).fold(Tally::default(), add);
         let usual = usual(page)?;
         let excess = level(aspect, &sum) - limits(aspect, Some(usual)).0.max(usual);
         (excess > 0.0).then_some((page, excess * counted(aspect, &sum).max(1.0)))
     });
     let part = harmed.max_by(|a, b| a.1.total_cmp(&b.1)).map_or("", |one| one.0.as_str());
     Criterion { usual: usual(part), part: part.into(), ..rough }
+}
+
+/// Returns the criterion that a harm adds to the `known` ones of its service and aspect, if any.
+fn derive(
+    reader: &mut Reader<'_>,
+    rough: Criterion,
+    known: &[&(Criterion, Recovery)],
+) -> Option<(Criterion, Recovery)> {
+    if !rough.aspect.is_about_requests() {
+        return known.is_empty().then(|| (refine(reader, rough, &[]), Recovery::Failing));
+    }
+
+    // One page stands for a fault. Another that fails after its recovery has a fault of its own.
+    if known.iter().any(|(_, state)| *state != Recovery::Observed) {
+        return None;
+    }
+    let recovered = Vec::from_iter(known.iter().map(|(criterion, _)| criterion.part.as_str()));
+    let criterion = refine(reader, rough, &recovered);
+    if criterion.part.is_empty() && !known.is_empty() {
+        return None;
+    }
+
+    let mut timelines = read(reader, &criterion.service, reader.at_ms as i64);
+    let timeline = timelines.remove(&criterion.part).unwrap_or_default();
+    let state =
+        if has_passed(&criterion, &timeline) { Recovery::Observed } else { Recovery::Failing };
+    Some((criterion, state))
 }
 
 /// Adds the criteria that no record has yet, for the services that the findings call harmed.
@@ -285,15 +334,20 @@ pub(crate) fn propose(reader: &mut Reader<'_>, found: &mut MonitorFindings, roug
         }
     }
     let count_max = found.criteria.len() + DERIVED_MAX;
-    for one in rough {
+    for harm in rough {
         let mut verdicts = found.verdicts.iter().chain(&found.inquiries);
-        let mut known = found.criteria.iter().map(|(known, _)| known);
-        if verdicts.any(|verdict| verdict.harms(&one.service))
-            && !known.any(|known| known.service == one.service && known.aspect == one.aspect)
-            && found.criteria.len() < count_max
+        if !verdicts.any(|verdict| verdict.harms(&harm.service))
+            || found.criteria.len() >= count_max
         {
-            found.criteria.push((refine(reader, one), Recovery::Failing));
+            continue;
         }
+
+        let is_alike = |(known, _): &&(Criterion, Recovery)| {
+            known.service == harm.service && known.aspect == harm.aspect
+        };
+        let known = Vec::from_iter(found.criteria.iter().filter(is_alike));
+        let derived = derive(reader, harm, &known);
+        found.criteria.extend(derived);
     }
 }
 
@@ -343,7 +397,7 @@ mod tests {
     /// Stores a criterion after two of the `minutes`, and judges it at their end, as a new process would.
     fn after(aspect: Aspect, minutes: &str) -> Recovery {
         let shop = Shop(format!(".....{minutes}"));
-        let criterion = refine(&mut Reader::new(&shop, 7 * MINUTE_MS), rough(aspect, ""));
+        let criterion = refine(&mut Reader::new(&shop, 7 * MINUTE_MS), rough(aspect, ""), &[]);
         let record = serde_json::json!({ "criteria": { "job/web": { "one": criterion } } });
         let stored = decode(record.to_string().as_bytes());
         let mut reader = Reader::new(&shop, shop.0.len() as u64 * MINUTE_MS);
@@ -361,6 +415,36 @@ mod tests {
         }
         assert_eq!(after(Aspect::Latency, "ssxxx"), Unknown);
         assert_eq!([Aspect::Work, Aspect::Uptime].map(|one| after(one, "  ")), [Unknown; 2]);
+    }
+
+    #[test]
+    fn new_harm_has_passed_only_after_more_successes_than_it_ever_allowed() {
+        for (minutes, expected) in [
+            ("xx", Failing),
+            ("xx..", Failing),
+            ("xx...", Observed),
+            ("x..x.....", Failing),
+            ("x..x......", Observed),
+        ] {
+            let shop = Shop(format!(".....{minutes}"));
+            let mut reader = Reader::new(&shop, shop.0.len() as u64 * MINUTE_MS);
+            let (_, state) = derive(&mut reader, rough(Aspect::Failures, ""), &[]).unwrap();
+            assert_eq!(state, expected, "{minutes}");
+        }
+    }
+
+    #[test]
+    fn page_that_fails_after_the_first_has_recovered_gets_a_criterion() {
+        let next_page = |minutes: &str, first_state| {
+            let shop = Shop(format!(".....{minutes}"));
+            let mut reader = Reader::new(&shop, shop.0.len() as u64 * MINUTE_MS);
+            let first = (rough(Aspect::Failures, "GET /order"), first_state);
+            derive(&mut reader, rough(Aspect::Failures, ""), &[&first]).map(|(next, _)| next.part)
+        };
+
+        assert_eq!(next_page("..xx", Observed).as_deref(), Some("GET /cart"));
+        assert_eq!(next_page("..xx", Failing), None);
+        assert_eq!(next_page("xx  ", Observed), None, "it failed only with the first");
     }
 
     /// Logs a line every 5 s, and an error in those of these seconds that its function selects.
@@ -386,7 +470,7 @@ mod tests {
         let recovery_s = |fails: fn(i64) -> bool| {
             let worker = Worker(fails);
             let first = Criterion { since_ms: 1_200_000, ..rough(Aspect::Work, "e") };
-            let criterion = refine(&mut Reader::new(&worker, 1_240_000), first);
+            let criterion = refine(&mut Reader::new(&worker, 1_240_000), first, &[]);
             let mut seconds = (1_240..2_000_u64).step_by(10);
             seconds.find(|s| works(&mut Reader::new(&worker, s * 1_000), &criterion))
         };

@@ -21,6 +21,13 @@ pub enum Aspect {
     Uptime,
 }
 
+impl Aspect {
+    /// Returns whether it is measured by the statuses or the times of requests.
+    pub fn is_about_requests(self) -> bool {
+        matches!(self, Aspect::Failures | Aspect::Refusals | Aspect::Latency)
+    }
+}
+
 /// Something that has failed, and must be seen to work.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Criterion {
@@ -35,7 +42,7 @@ pub struct Criterion {
 }
 
 impl Criterion {
-    /// Returns the name that tells it from the other criteria of its service.
+    /// Returns the name under which a record keeps a service's first criterion of this aspect.
     pub fn name(&self) -> String {
         format!("{:?}", self.aspect).to_lowercase()
     }
