@@ -330,7 +330,7 @@ mod tests {
 
         let last = |bytes_max| tail(dir.path(), OutputStream::Stdout, bytes_max).unwrap();
         assert_eq!(last(100), "key sesame is bad, exiting\n");
-        assert!(last(20).ends_with(" is bad, exiting\n") && !last(20).contains("ame"));
+        assert_eq!(last(20), "is bad, exiting\n");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::findings::{CRASH_LOOP, Observation};
 use crate::harms::MEASURED;
-use synod_diagnose::{Cause, Recovery};
+use synod_diagnose::{Cause, Criterion, Recovery};
 use synod_jobs::{TaskState, volume_label};
 use synod_notify::{Ending, IncidentRecord};
 
@@ -10,6 +10,9 @@ use synod_notify::{Ending, IncidentRecord};
 const CHECKED: [Cause; 3] = [Cause::ServiceDown, Cause::BadVersion, Cause::CheckFlaps];
 /// The causes that can leave a machine's instances broken after the disk has room again.
 const FULL_DISK: [Cause; 3] = [Cause::DiskNearlyFull, Cause::VolumeDiskFull, Cause::WorkerDiskFull];
+/// The causes whose symptoms come and go under a constant load, and how long they must stay away.
+const LOAD: [Cause; 2] = [Cause::Overload, Cause::ShortOfCpu];
+const CALM_MS: u64 = 480_000;
 
 impl Observation {
     /// Returns how an incident ends if its symptoms stay away, or `None` while that is not known.
@@ -38,8 +41,11 @@ impl Observation {
         };
 
         let is_full_disk = FULL_DISK.into_iter().any(|cause| cause.as_str() == kind);
+        let is_load = LOAD.into_iter().any(|cause| cause.as_str() == kind);
+        let is_calm = incident.quiet_since_ms.is_some_and(|ms| self.now_ms >= ms + CALM_MS);
         match kind {
             _ if !exists => Some(Ending::Removed),
+            _ if is_load && !is_calm => None,
             _ if is_full_disk && self.failing_instances().any(|(_, node)| node == name) => None,
             "job" | "missing" if self.failing_instances().any(|(job, _)| job == name) => None,
             "job" | "missing" => self.service_ending(incident, name),
@@ -95,11 +101,17 @@ impl Observation {
             });
         };
         let measured = &diagnosis?.criteria;
-        let is_met = |name: &String| {
-            measured.iter().any(|(one, state)| {
-                one.service == service && one.name() == *name && *state == Recovery::Observed
+        let is_met = |stored: &serde_json::Value| {
+            let Ok(stored) = serde_json::from_value::<Criterion>(stored.clone()) else {
+                return false;
+            };
+            measured.iter().any(|(criterion, state)| {
+                criterion.service == service
+                    && criterion.aspect == stored.aspect
+                    && criterion.part == stored.part
+                    && *state == Recovery::Observed
             })
         };
-        criteria.keys().all(is_met).then_some(Ending::Recovered)
+        criteria.values().all(is_met).then_some(Ending::Recovered)
     }
 }

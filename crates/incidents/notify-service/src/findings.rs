@@ -8,8 +8,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
-use synod_jobs::logs::ErrorExample;
-use synod_jobs::model::history::changed_settings;
+use synod_jobs::logs::{ErrorExample, has_error, without_requests};
+use synod_jobs::model::history::{Entry, changed_settings};
 use synod_jobs::model::releases::verdict::WorseRelease;
 use synod_jobs::model::releases::{Action, RunState};
 use synod_jobs::{
@@ -18,7 +18,7 @@ use synod_jobs::{
 };
 use synod_jobs_placement::format_bytes;
 use synod_jobs_secrets::KnownSecrets;
-use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Silence, Symptom};
+use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Signature, Silence, Symptom};
 
 pub(crate) const CRASH_LOOP: &str = "crash loop";
 /// The number of consecutive exits that make a crash loop, as in a rollout.
@@ -80,6 +80,8 @@ pub(crate) struct Observation {
     pub failing_receivers: Vec<String>,
     pub silences: Vec<Silence>,
     pub worse_releases: Vec<WorseRelease>,
+    /// The latest restarts, releases and the like of each application with an open incident, newest first.
+    pub interventions: Arc<BTreeMap<String, Vec<Entry>>>,
     /// The errors to announce.
     pub new_errors: Vec<(ErrorExample, ErrorRecord)>,
     pub now_ms: u64,
@@ -117,6 +119,30 @@ impl Exit<'_> {
 
     pub fn describe(&self) -> String {
         format!("instance {} on {}: {}", self.instance, self.run.node, self.run.end)
+    }
+
+    pub fn is_oom_kill(&self) -> bool {
+        matches!(self.run.end, RunEnd::OutOfMemory { .. })
+    }
+
+    /// Gives a finding the output that may say why the program has exited.
+    pub fn quote(&self, finding: &mut Finding) {
+        // The kill came without warning, so the last lines are about other things.
+        if self.is_oom_kill() {
+            return;
+        }
+
+        let stderr = without_requests(&self.backoff.stderr);
+        let stdout = without_requests(&self.backoff.stdout);
+        // A terminal has one stream, which is recorded as both.
+        if has_error(&stderr) || stderr.trim_end().ends_with(stdout.trim()) {
+            finding.output = stderr;
+        } else if has_error(&stdout) || stderr.trim().is_empty() {
+            finding.output = stdout;
+            finding.is_stdout = true;
+        } else {
+            finding.output = format!("{}\n\nstdout (last lines):\n{stdout}", stderr.trim_end());
+        }
     }
 }
 
@@ -182,11 +208,11 @@ impl Observation {
         let mut symptoms = Vec::new();
         for record in self.running_jobs() {
             if record.job.is_service {
-                let crashes = self.crashes(record).map(|one| symptom(one, JOB_DELAY_MS));
-                symptoms.extend(crashes.map(|one| Symptom {
+                symptoms.extend(self.crashes(record).map(|finding| Symptom {
                     weight: OUTAGE_WEIGHT,
                     is_outage: true,
-                    ..one
+                    intervention: self.intervention(&finding).filter(|_| !finding.is_event),
+                    ..symptom(finding, JOB_DELAY_MS)
                 }));
                 // The next deployment ends this finding, and may follow at once.
                 symptoms.extend(self.rollback(record).map(|one| symptom(one, 0)));
@@ -197,9 +223,9 @@ impl Observation {
         }
         symptoms.extend(self.full_volumes().into_iter().map(|one| symptom(one, JOB_DELAY_MS)));
         symptoms.extend(self.release_verdicts());
-        symptoms.extend(self.old_standbys());
         symptoms.extend(self.past_failovers());
-        symptoms.extend(self.blocked_failovers());
+        let of_standbys = self.old_standbys().into_iter().chain(self.blocked_failovers());
+        symptoms.extend(of_standbys.map(|symptom| self.in_machine_story(symptom)));
         let certificates = self.certificates.iter().filter_map(|one| self.certificate(one));
         let receivers = self.failing_receivers.iter().map(|name| Finding {
             key: format!("receiver/{name}"),
@@ -218,7 +244,7 @@ impl Observation {
             let finding = self.with_operation(self.missing_instances(record)?);
             Some(Symptom { link, ..symptom(finding, MISSING_DELAY_MS) })
         });
-        let missing = missing.collect();
+        let missing = missing.map(|symptom| self.in_machine_story(symptom)).collect();
         [self.masked(symptoms), self.live_symptoms(), self.masked(missing)].concat()
     }
 
@@ -287,7 +313,7 @@ impl Observation {
             record.rollout.failed.as_ref().is_some_and(|one| one.version >= version);
         if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && !is_rolled_back {
             let minutes = age_ms.div_ceil(60_000);
-            finding.details.push(describe_version(record, minutes));
+            finding.add_fact(describe_version(record, minutes));
             finding.remedy += &format!("; {} undoes the change", self.rollback_command(record));
             finding.remedy += &self.jobs.migration_warning_of(record);
         }
@@ -336,22 +362,22 @@ impl Observation {
             let mut finding = Finding {
                 details: vec![format!("{} ({} times in a row)", exit.describe(), exit.crashes())],
                 machine: exit.run.node.clone(),
-                output: exit.backoff.stderr.clone(),
+                signature: Signature::new("", CRASH_LOOP, &record.job.name),
                 ..about(&record.job, CRASH_LOOP, "keeps crashing")
             };
+            exit.quote(&mut finding);
             self.suggest_rollback(&mut finding, record);
             return Some(self.with_operation(finding));
         }
         let since_ms = self.now_ms.saturating_sub(OOM_WINDOW_MS);
         let recent = || self.exits(record).filter(|exit| exit.run.at_ms >= since_ms);
         // The kills of a crash loop that has ended were reported with it.
-        let exit = recent().find(|exit| matches!(exit.run.end, RunEnd::OutOfMemory { .. }));
+        let exit = recent().find(Exit::is_oom_kill);
         let exit = exit.filter(|_| !recent().any(|exit| is_loop(&exit)))?;
         Some(Finding {
             key: format!("oom/{}", record.job.name),
             details: vec![exit.describe()],
             machine: exit.run.node.clone(),
-            output: exit.backoff.stderr.clone(),
             is_event: true,
             since_ms: exit.run.at_ms,
             ..about(&record.job, "out of memory", "ran out of memory, and was restarted")
@@ -419,7 +445,7 @@ impl Observation {
         Some(Finding {
             key: format!("release/{}/{}", job.name, failed.version),
             details: vec![failed.describe(&job.name)],
-            output: failed.stderr.clone(),
+            output: without_requests(&failed.stderr),
             since_ms: *submitted_ms,
             is_event: true,
             ..about(job, "failed release", &predicate)
@@ -435,7 +461,7 @@ impl Observation {
             TaskState::Ended { node, end, stderr, .. } if !end.is_success() => Some(Finding {
                 details: vec![format!("{} on {node}: {end}", last.name)],
                 machine: node.clone(),
-                output: stderr.clone(),
+                output: without_requests(stderr),
                 ..about(job, "failed schedule", "failed in its last scheduled run")
             }),
             _ => None,

@@ -1,16 +1,19 @@
 //! Turns the diagnosis into one symptom for each harm, whichever service it blames. It does no I/O.
 
 use crate::findings::{OUTAGE_WEIGHT, Observation, target};
-use std::collections::BTreeSet;
-use synod_diagnose::{Cause, Diagnosis, Incident, is_outside};
+use crate::stories::{cluster_key, cluster_story, involves};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_diagnose::{Cause, Diagnosis, Incident, Recovery, is_outside};
 use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
 use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
-use synod_notify::{Finding, Symptom};
+use synod_notify::{Finding, Signature, Symptom};
 
 /// How long an incident must last, so that restarting a node wakes nobody.
 const INCIDENT_DELAY_MS: u64 = 30_000;
 /// Maximum changes in a message, each of another object.
 const CHANGES_MAX: usize = 2;
+/// The error in the signature of a machine for whose volumes a service waits.
+const LOST_VOLUMES: &str = "lost volumes";
 /// The causes whose symptoms also cease when the service's work does. The others are states that Synod
 /// checks itself, so their absence is an observation.
 pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
@@ -27,33 +30,67 @@ pub(crate) fn change_line(summary: &str, settings: &[String]) -> String {
     }
 }
 
+/// Returns all that is known about an incident: the likeliest cause, the harm, the next facts, and the rest.
+fn details(incident: &Incident) -> Vec<String> {
+    let Incident { cause, impact, evidence, context, .. } = incident;
+
+    let mut named = BTreeSet::new();
+    let changes = context.all_changes().filter(|change| named.insert(&change.object));
+    let changes = Vec::from_iter(
+        changes.take(CHANGES_MAX).map(|change| change_line(&change.summary, &change.settings)),
+    );
+
+    let mut lines = context.top_facts.clone();
+    // A verdict has ranked the changes among its facts. A rule knows of none.
+    if *cause != Cause::ClientsSuffer {
+        let index = lines.len().min(2);
+        lines.splice(index..index, changes.first().cloned());
+    }
+    lines.extend(context.errors.iter().map(ToString::to_string));
+    lines.extend(changes);
+    lines.extend(evidence.iter().cloned());
+
+    let harm_index = if cause.is_about_service() { lines.len().min(1) } else { 0 };
+    lines.insert(harm_index, impact.clone());
+
+    let mut seen = BTreeSet::new();
+    lines.retain(|line| !line.is_empty() && seen.insert(line.clone()));
+    lines
+}
+
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
-    let Incident { cause, summary, impact, evidence, remedy, context, since_ms, .. } = incident;
-    let mut named = BTreeSet::new();
-    let changes = context.all_changes().filter(move |change| named.insert(change.object.clone()));
-    let changes =
-        changes.take(CHANGES_MAX).map(|change| change_line(&change.summary, &change.settings));
-    // A chat cuts a long message, which must keep the first error and the changes.
-    let mut errors = context.errors.iter().map(ToString::to_string);
-    let first = errors.next().into_iter().chain(Some(impact.clone()).filter(|one| !one.is_empty()));
     Finding {
-        cause: cause.to_string(),
-        title: summary.clone(),
-        details: first.chain(changes).chain(errors).chain(evidence.iter().cloned()).collect(),
-        remedy: remedy.clone(),
+        cause: incident.cause.to_string(),
+        title: incident.summary.clone(),
+        details: details(incident),
+        is_ranked: true,
+        remedy: incident.remedy.clone(),
         page: "incidents".into(),
-        since_ms: since_ms.unwrap_or(0),
+        since_ms: incident.since_ms.unwrap_or(0),
         ..Finding::default()
     }
 }
 
-/// Returns whether an incident's first sentence is about this service.
+/// Returns whether an incident's summary is about this service.
 fn is_subject(incident: &Incident, service: &str) -> bool {
-    let sentence = incident.summary.split(". ").next().unwrap_or_default();
-    match incident.cause {
-        Cause::ClientsSuffer => sentence.split(' ').any(|word| word == service),
-        _ => incident.node == service,
+    match incident.context.subject.as_str() {
+        "" => incident.harmed() == [service],
+        subject => subject == service,
+    }
+}
+
+/// Returns the part of an incident's signature that tells one service's faults apart.
+fn signature(incident: &Incident, service: &str) -> Signature {
+    let synod_diagnose::Signature { page, error, origin } = &incident.context.signature;
+
+    if !incident.context.lost_machine.is_empty() {
+        // All its victims fail in many ways, which say nothing new.
+        Signature::default()
+    } else if is_subject(incident, service) {
+        Signature::new(page, error, origin)
+    } else {
+        Signature::new("", "", origin)
     }
 }
 
@@ -66,6 +103,7 @@ fn describe_for(incident: &Incident, service: &str) -> Finding {
         } else {
             incident.node.clone()
         },
+        signature: signature(incident, service),
         lacks_cause: incident.context.errors.is_empty(),
         ..describe(incident)
     };
@@ -79,20 +117,18 @@ fn describe_for(incident: &Incident, service: &str) -> Finding {
 
 fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom> {
     let Incident { cause, node, .. } = incident;
-    let key = match cause {
-        // A stand-in reports the first cell's quorum.
-        Cause::NoQuorum | Cause::NoLeader if node.is_empty() => return None,
-        // One outage of a node goes through several of these.
-        Cause::NodeDown
-        | Cause::LeaderDown
-        | Cause::NodeEnded
-        | Cause::NodeStartsSlowly
-        | Cause::NodeStandsStill
-        | Cause::NodeCutOff
-        | Cause::WorkerLost => format!("node/{node}"),
-        _ => format!("{cause}/{node}"),
+    // A stand-in reports the first cell's quorum.
+    if matches!(cause, Cause::NoQuorum | Cause::NoLeader) && node.is_empty() {
+        return None;
+    }
+
+    let finding = Finding {
+        key: cluster_key(incident),
+        part_of: cluster_story(diagnosis, incident).unwrap_or_default(),
+        machine: node.clone(),
+        ..describe(incident)
     };
-    let finding = Finding { key, machine: node.clone(), ..describe(incident) };
+
     // The message about all balancers stands for each.
     let is_total = |one: &Incident| one.cause == Cause::BalancerDown && one.node.is_empty();
     let is_part = *cause == Cause::BalancerDown && diagnosis.incidents.iter().any(is_total);
@@ -107,6 +143,31 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
         weight: 1,
         ..Symptom::default()
     })
+}
+
+/// Gives the message about a lost machine the advice for its volumes, because the services that wait
+/// for those get no message of their own.
+fn add_volume_advice(symptoms: &mut [Symptom]) {
+    let mut advice = BTreeMap::new();
+    for Symptom { finding, .. } in symptoms.iter() {
+        if finding.cause == Cause::ServiceDown.as_str() && !finding.machine.is_empty() {
+            advice.entry(finding.part_of.clone()).or_insert_with(|| finding.remedy.clone());
+        }
+    }
+
+    // The diagnosis gives this advice itself for a member that is down.
+    let lacks_advice = |finding: &Finding| {
+        [Cause::WorkerLost, Cause::LinkCut].iter().any(|cause| finding.cause == cause.as_str())
+    };
+    for Symptom { finding, .. } in symptoms {
+        let Some(remedy) = advice.get(&finding.key) else { continue };
+
+        // If the first message came before that advice, an update brings it.
+        finding.signature = Signature::new("", LOST_VOLUMES, "");
+        if lacks_advice(finding) {
+            finding.remedy += &format!(". For its volumes: {remedy}");
+        }
+    }
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
@@ -140,6 +201,8 @@ impl Observation {
             let own = harmed.into_iter().filter_map(|name| self.service_symptom(incident, name));
             symptoms.extend(own.map(|symptom| Symptom { weight, ..symptom }));
         }
+
+        add_volume_advice(&mut symptoms);
         symptoms
     }
 
@@ -150,8 +213,7 @@ impl Observation {
         // A node that does not answer reports neither its disk nor its links.
         let is_silent = key.split_once('/').is_some_and(|(kind, place)| {
             let mut silent = diagnosis.nodes.iter().filter(|node| node.signals.is_none());
-            parse(kind).is_some()
-                && silent.any(|node| format!("-{place}-").contains(&format!("-{}-", node.name)))
+            parse(kind).is_some() && silent.any(|node| involves(diagnosis, place, &node.name))
         });
         is_silent || parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause))
     }
@@ -199,9 +261,11 @@ impl Observation {
     fn add_job(&self, finding: &mut Finding, record: &JobRecord) {
         let name = &record.job.name;
         if let Some(exit) = self.exits(record).find(|exit| exit.task.healthy_ms.is_none()) {
-            finding.details.push(exit.describe());
-            finding.output.clone_from(&exit.backoff.stderr);
+            finding.add_fact(exit.describe());
+            exit.quote(finding);
+            finding.lacks_cause &= !exit.is_oom_kill();
         }
+
         // A silence for a machine's maintenance covers the services that wait for it.
         let mut volumes = self.jobs.volumes.iter().map(|(key, stored)| (key, &stored.record.node));
         let lost = volumes.find(|(key, machine)| {
@@ -259,17 +323,44 @@ impl Observation {
         let is_deployed = !is_release
             && involved
                 .any(|one| one.rollout.in_progress || cause == Cause::SiteFails && is_new(one));
-        let criteria = self.diagnosis.iter().flat_map(|all| &all.criteria).map(|(one, _)| one);
-        let criteria = criteria.filter(|one| one.service == service && MEASURED.contains(&cause));
+
+        let mut finding = complete(describe_for(incident, service));
+        let machine = [&finding.machine, &incident.context.lost_machine]
+            .into_iter()
+            .map(String::as_str)
+            .find(|machine| !machine.is_empty())
+            .or_else(|| self.lost_home(service))
+            .or_else(|| self.lost_home(&incident.node));
+        if let Some(machine) = machine.filter(|_| !is_release) {
+            finding.part_of = self.machine_story(machine);
+        }
+
+        let mut criteria = BTreeMap::new();
+        let mut request_states = Vec::new();
+        for (criterion, state) in self.diagnosis.iter().flat_map(|all| &all.criteria) {
+            if criterion.service != service || !MEASURED.contains(&cause) {
+                continue;
+            }
+            let mut name = criterion.name();
+            if criteria.contains_key(&name) {
+                name = format!("{name} {}", criterion.part);
+            }
+            criteria.insert(name, serde_json::json!(criterion));
+            request_states.extend(criterion.aspect.is_about_requests().then_some(*state));
+        }
+        let has_recovered = |state: &Recovery| *state == Recovery::Observed;
+
         Some(Symptom {
-            finding: complete(describe_for(incident, service)),
+            intervention: self.intervention(&finding),
+            finding,
             team_view: application.map(|name| complete(self.team_finding(name, cause, service))),
             link: format!("job/{}", incident.node),
             delay_ms: INCIDENT_DELAY_MS + if is_deployed { HEALTHY_DEADLINE_MS } else { 0 },
             weight: 0,
             // The pause of a release does not explain the failures of the new version.
             is_outage: cause == Cause::ServiceDown && incident.node == service && !is_deployed,
-            criteria: criteria.map(|one| (one.name(), serde_json::json!(one))).collect(),
+            is_fading: !request_states.is_empty() && request_states.iter().all(has_recovered),
+            criteria,
         })
     }
 }

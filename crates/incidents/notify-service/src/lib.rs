@@ -1,4 +1,4 @@
-//! A node's part in incidents and notifications. It finds symptoms (`findings.rs`, `harms.rs`), stores
+//! A node's part in incidents and notifications. It finds symptoms (`findings.rs`, `harms.rs`) and what explains them (`stories.rs`), stores
 //! incidents (`records.rs`), errors (`errors.rs`), receivers and silences (`store.rs`), serves their APIs (`routes.rs`,
 //! `silences.rs`), and sends what is wrong: while it leads (`sender.rs`), or in place of a leader
 //! (`stand_in.rs`).
@@ -23,6 +23,7 @@ mod sender;
 mod silences;
 mod stand_in;
 mod store;
+mod stories;
 mod transport;
 
 pub use records::METRICS as INCIDENT_METRICS;

@@ -6,15 +6,17 @@ use crate::findings::Observation;
 use crate::records::Archive;
 use crate::round::Round;
 use crate::store::StoredReceiver;
+use crate::stories::is_intervention;
 use crate::{Config, Service, lock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_diagnose::{Audience, CertificateRecord, Diagnosis, Incident};
 use synod_diagnose_collector::history::with_reader;
+use synod_jobs::model::history::{Entry, History};
 use synod_jobs::model::releases::Cluster;
 use synod_jobs::model::releases::verdict::{WorseRelease, worse_releases};
-use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs::{JobSnapshot, ReadRange, now_ms};
 use synod_jobs_secrets::{KnownSecrets, list_files, read_file};
 use synod_kv_coordination::Principal;
 use synod_kv_runtime::MemberHandle;
@@ -60,6 +62,9 @@ pub(crate) struct Observer {
     jobs: Option<(Arc<JobSnapshot>, i64)>,
     jobs_due: Instant,
     worse_releases: Vec<WorseRelease>,
+    /// The applications with open incidents of services. Only their histories are read.
+    harmed: BTreeSet<String>,
+    interventions: Arc<BTreeMap<String, Vec<Entry>>>,
     secrets: Arc<KnownSecrets>,
     lacks_alerts: bool,
     alerts: Arc<Vec<serde_json::Value>>,
@@ -85,6 +90,8 @@ impl Observer {
             jobs: None,
             jobs_due: now,
             worse_releases: Vec::new(),
+            harmed: BTreeSet::new(),
+            interventions: Arc::default(),
             secrets: Arc::default(),
             lacks_alerts: false,
             alerts,
@@ -103,6 +110,7 @@ impl Observer {
         if self.jobs.as_ref().is_none_or(|(_, seen)| *seen != revision && started >= self.jobs_due)
         {
             let (read_jobs, keyspace) = (config.jobs, store.0.clone());
+            let harmed = self.harmed.clone();
             let read = move || {
                 let jobs = read_jobs(keyspace.handle())?;
                 let list = |application: &str| list_files(&keyspace, application);
@@ -110,10 +118,12 @@ impl Observer {
                 let worse = with_reader(keyspace.handle(), |read| {
                     worse_releases(Cluster { jobs: &jobs, read, now_ms: now_ms() })
                 });
-                Some((secrets, worse, jobs))
+                let changes = with_reader(keyspace.handle(), |read| interventions(read, harmed));
+                Some((secrets, worse, changes, jobs))
             };
-            let (secrets, worse, jobs) = synod_task::spawn_blocking(read).await.ok()??;
+            let (secrets, worse, changes, jobs) = synod_task::spawn_blocking(read).await.ok()??;
             self.worse_releases = worse;
+            self.interventions = Arc::new(changes);
             self.secrets = Arc::new(secrets);
             self.jobs = Some((Arc::new(jobs), revision));
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
@@ -151,10 +161,21 @@ impl Observer {
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,
             worse_releases: self.worse_releases.clone(),
+            interventions: self.interventions.clone(),
             new_errors: Vec::new(),
             now_ms: now_ms(),
         })
     }
+}
+
+/// Reads the applications' interventions. A history that cannot be read must hold up no message.
+fn interventions(read: ReadRange<'_>, names: BTreeSet<String>) -> BTreeMap<String, Vec<Entry>> {
+    let of = |application: String| {
+        let History(mut entries) = History::read(read, &application).ok()?;
+        entries.retain(is_intervention);
+        Some((application, entries))
+    };
+    names.into_iter().filter_map(of).collect()
 }
 
 /// Gets a list from the monitor, or `None` if it cannot be read. Without a monitor, it is empty.
@@ -239,6 +260,13 @@ async fn observe_loop(service: &Arc<Service>) {
                 )))
             });
         }
+
+        let findings = tracker.open().into_iter().map(|incident| incident.finding);
+        let of_services =
+            findings.filter(|finding| !finding.is_event && !finding.service.is_empty());
+        observer.harmed = of_services.map(|finding| finding.application).collect();
+        observer.harmed.remove("");
+
         let Some(observation) = observer.observe(service).await else { continue };
         let observation =
             Observation { receivers: names, new_errors: errors.news.clone(), ..observation };

@@ -48,6 +48,7 @@ impl Observation {
                     synod_advice::volume_export_orphan(&label, orphan_ms),
                     synod_advice::volume_remove_orphan(&label, orphan_ms)
                 ),
+                part_of: self.machine_story(from),
                 is_event: true,
                 since_ms: *at_ms,
                 ..about(job, "failover", &predicate)

@@ -1,3 +1,5 @@
+mod episodes;
+
 use super::*;
 use crate::round::Round;
 use serde_json::json;
@@ -375,7 +377,12 @@ fn secret_of_a_version_that_was_rolled_back_is_masked() {
 fn harm_whose_source_cannot_be_read_is_unknown() {
     let unreadable = [("synod/job/job/shop-web".to_owned(), 1)].into();
     let jobs = Arc::new(JobSnapshot { unreadable, ..JobSnapshot::default() });
-    let nodes = vec![Node { name: "n2".into(), ..Node::default() }];
+    let nodes = [("n1", true), ("n2", false), ("n2-b", true)].map(|(name, answers)| Node {
+        name: name.into(),
+        signals: answers.then(Default::default),
+        ..Node::default()
+    });
+    let nodes = nodes.to_vec();
     let blind_to = vec![Cause::ClientsSuffer];
     let diagnosis = diagnosis(Vec::new()).map(|all| Diagnosis { nodes, blind_to, ..all });
     let observation = Observation { jobs, diagnosis, lacks_alerts: true, ..Observation::default() };
@@ -387,6 +394,8 @@ fn harm_whose_source_cannot_be_read_is_unknown() {
         ("slow disk/n2", "slow disk", true),
         ("link cut/n1-n2", "link cut", true),
         ("slow disk/n1", "slow disk", false),
+        ("slow disk/n2-b", "slow disk", false),
+        ("link cut/n1-n2-b", "link cut", false),
         ("node/n2", "node down", false),
     ] {
         assert_eq!(observation.is_unknown(key, cause), is_unknown, "{key}");
@@ -402,6 +411,7 @@ fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_er
     }
     let mut verdict = incident(Cause::ClientsSuffer, "db");
     verdict.summary = "Requests to blog-web fail. The problem may begin at db".into();
+    verdict.context.subject = "blog-web".into();
     verdict.context.harmed = vec!["shop-web".into(), "blog-web".into()];
     verdict.context.errors = vec![QuotedError { message: "KeyError".into(), ..Default::default() }];
     let (jobs, diagnosis) = (Arc::new(jobs), diagnosis(vec![verdict]));

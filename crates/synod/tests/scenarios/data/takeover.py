@@ -167,7 +167,7 @@ def fail_over(home: Machine, old: Any, since_ms: int, fault: contextlib.Abstract
     assert max(one.sent_ms for one in own) <= told["fenced_ms"] <= first.answered_ms, (own[-3:], first)
     assert told["fenced_ms"] - told["copied_ms"] <= MAX_LOSS_S * 1000
     assert all(one.answered_ms >= told["copied_ms"] and one.sent_ms in kept for one in lost), lost
-    wait_for("the message", lambda: f"orphan {old['created_ms']}" in str(CHATS))
+    wait_for("the message", lambda: f"orphan {old['created_ms']}" in str(CHATS), 90)
 
 
 def kill() -> None:
@@ -243,7 +243,7 @@ def stale() -> None:
     with cut_off(home):
         wait_for("the refusal", lambda: any("failover_refused" in log.read_text() for log in Path().glob("n?.log")), 60)
         assert "too old" in volumes()[DATA]["standby"]["failover"]["problem"], volumes()
-        wait_for("the message", lambda: "the copy is too old" in str(CHATS), 60)
+        wait_for("the message", lambda: "the copy is too old" in str(CHATS), 90)
     stays(home, old, since_ms)
 
 

@@ -25,8 +25,12 @@ def with_failover(compose: str) -> str:
 
 def lost_period(message: str, volume: str, created_ms: int) -> tuple[float, float] | None:
     """Returns the period that a message gives up, if it says that this directory has the writes."""
-    times = [datetime.fromisoformat(one).timestamp() for one in re.findall(r"\d{4}-\d\d-\d\dT[\d:.]+Z", message)]
-    return (times[0], times[1]) if len(times) > 1 and volume in message and str(created_ms) in message else None
+    # A message about a machine may tell several failovers. Each names its period, and then its orphans.
+    failovers = re.findall(r"between (\S+Z) and (\S+Z) is lost(.*?)(?=between \S+Z|\Z)", message, re.DOTALL)
+    for since, until, orphans in failovers:
+        if f"the orphan {created_ms} of {volume}" in orphans:
+            return datetime.fromisoformat(since).timestamp(), datetime.fromisoformat(until).timestamp()
+    return None
 
 
 @event(lambda kind: [kind.name] if kind in (Blog, Forge) else [], 240)

@@ -1,0 +1,111 @@
+//! Finds the event that explains a harm, and the intervention that may disturb its evidence. It does no I/O.
+
+use crate::findings::Observation;
+use synod_diagnose::{Cause, Diagnosis, Incident};
+use synod_jobs::model::history::{Entry, Kind, Verb};
+use synod_jobs::{DEFAULT_APPLICATION, RunEnd};
+use synod_notify::{Finding, Intervention, Symptom};
+
+/// One outage of a node goes through several of these.
+const OUTAGES: [Cause; 7] = [
+    Cause::NodeDown,
+    Cause::LeaderDown,
+    Cause::NodeEnded,
+    Cause::NodeStartsSlowly,
+    Cause::NodeStandsStill,
+    Cause::NodeCutOff,
+    Cause::WorkerLost,
+];
+
+fn outage_key(machine: &str) -> String {
+    format!("node/{machine}")
+}
+
+/// Returns the key of the harm that an incident of the cluster reports.
+pub(crate) fn cluster_key(Incident { cause, node, .. }: &Incident) -> String {
+    if OUTAGES.contains(cause) { outage_key(node) } else { format!("{cause}/{node}") }
+}
+
+/// Returns whether an incident's location is a machine, or one of its links. Names may contain the
+/// hyphen that joins the ends of a link, so the location is never split.
+pub(crate) fn involves(diagnosis: &Diagnosis, place: &str, machine: &str) -> bool {
+    let mut others = diagnosis.nodes.iter().map(|node| &node.name);
+    place == machine
+        || others.any(|other| {
+            place == format!("{machine}-{other}") || place == format!("{other}-{machine}")
+        })
+}
+
+/// A partition cuts several links, and the first one stands for all.
+fn partition_key(diagnosis: &Diagnosis) -> Option<String> {
+    diagnosis.incidents.iter().find(|incident| incident.cause == Cause::LinkCut).map(cluster_key)
+}
+
+/// Returns the key of the harm that explains an incident of the cluster, if another one may.
+pub(crate) fn cluster_story(diagnosis: &Diagnosis, incident: &Incident) -> Option<String> {
+    match incident.cause {
+        Cause::LinkCut => partition_key(diagnosis).filter(|key| *key != cluster_key(incident)),
+        // Under one load, now most nodes are starved, and now only one.
+        Cause::ShortOfCpu => Some(format!("{}/", Cause::Overload)),
+        _ => None,
+    }
+}
+
+/// Returns whether a change replaces instances, or changes their number.
+pub(crate) fn is_intervention(entry: &Entry) -> bool {
+    use Verb::{Changed, Restarted, RolledBack, Scaled, Started, Stopped};
+    matches!(entry.kind, Kind::Service | Kind::Instance)
+        && matches!(entry.verb, Changed | Restarted | RolledBack | Scaled | Started | Stopped)
+}
+
+impl Observation {
+    /// Returns the key of the harm that tells of a machine's loss.
+    pub(crate) fn machine_story(&self, machine: &str) -> String {
+        let key = outage_key(machine);
+        let Some(diagnosis) = &self.diagnosis else { return key };
+
+        let is_down = diagnosis.incidents.iter().any(|incident| cluster_key(incident) == key);
+        let is_cut_off = diagnosis.incidents.iter().any(|incident| {
+            incident.cause == Cause::LinkCut && involves(diagnosis, &incident.node, machine)
+        });
+        partition_key(diagnosis).filter(|_| is_cut_off && !is_down).unwrap_or(key)
+    }
+
+    /// Makes a symptom a part of its machine's story, if that machine is lost.
+    pub(crate) fn in_machine_story(&self, mut symptom: Symptom) -> Symptom {
+        if self.is_lost(&symptom.finding.machine) {
+            symptom.finding.part_of = self.machine_story(&symptom.finding.machine);
+        }
+        symptom
+    }
+
+    fn is_lost(&self, machine: &str) -> bool {
+        !machine.is_empty() && !self.jobs.offers.contains_key(machine)
+    }
+
+    /// Returns the lost machine on which a service ran, if it has no other instance that works.
+    pub(crate) fn lost_home(&self, service: &str) -> Option<&str> {
+        let job = &self.record(service)?.job;
+        if self.fit_instances(job) > 0 {
+            return None;
+        }
+
+        let tasks = (0..job.count).filter_map(|number| self.jobs.task(service, number));
+        let last_runs = tasks.filter_map(|task| task.attempts.last());
+        let mut lost_runs = last_runs.filter(|run| run.end == RunEnd::NodeLost);
+        lost_runs.find(|run| self.is_lost(&run.node)).map(|run| run.node.as_str())
+    }
+
+    /// Returns the latest change that may have caused symptoms of a finding's service.
+    pub(crate) fn intervention(&self, finding: &Finding) -> Option<Intervention> {
+        let Finding { application, service, origin, .. } = finding;
+
+        // The jobs without an application have nothing to do with each other.
+        let is_related = |entry: &&Entry| match entry.job.as_ref() {
+            Some(job) if job == service || job == origin => true,
+            _ => application != DEFAULT_APPLICATION,
+        };
+        let entry = self.interventions.get(application)?.iter().find(is_related)?;
+        Some(Intervention { at_ms: entry.at_ms, summary: entry.summary() })
+    }
+}
