@@ -745,6 +745,11 @@ fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
 }
 
 #[test]
+fn lost_machine_is_one_story_in_the_chat() {
+    run("incidents.episodes", &[], &[]);
+}
+
+#[test]
 fn settings_of_routes_hold_for_every_spelling_and_are_named() {
     run("incidents.refusals", &["deb/nginx"], &[]);
 }
