@@ -26,7 +26,7 @@ use synod_kv_services::Keyspace;
 use synod_kv_state::KeyValue;
 use synod_s3_client::S3Url;
 
-const ATTEMPT_KEY: &str = "synod/backup/release-run";
+pub(crate) const ATTEMPT_KEY: &str = "synod/backup/release-run";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const ERROR_PAUSE: Duration = Duration::from_secs(30);
 /// The pause between two extra backups, as a multiple of the delay.

@@ -158,7 +158,7 @@ impl BackupStatus {
         let copied = self.upkeep().remove(Chore::Copy.name()).filter(|done| !done.failed);
         let copied = copied.map(|done| {
             format!(
-                "The backups were copied to the second target at {:.16}Z.",
+                "The backups and WAL archives were copied to the second target at {:.16}Z.",
                 synod_s3_client::time::iso(done.began_ms)
             )
         });

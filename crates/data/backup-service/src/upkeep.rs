@@ -5,7 +5,8 @@
 //! postpone them.
 
 use crate::child::{Launcher, Priority};
-use crate::status::{is_rehearsal, read_record, try_read_record};
+use crate::releases::ATTEMPT_KEY;
+use crate::status::{is_rehearsal, read_key, read_record, try_read_record};
 use crate::{Config, identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,6 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 /// A copy that takes longer continues in its next run.
 const TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
+/// Each copy of a WAL archive costs the first target about twenty requests.
+const ARCHIVE_COPY_INTERVAL_MS: u64 = 3_600_000;
 const RETRY_MS: u64 = 15 * 60_000;
 /// Each extension costs a request per file. Two thirds of the retention always remain.
 const EXTENSIONS_PER_PERIOD: u64 = 3;
@@ -48,6 +51,10 @@ pub(super) struct Done {
     pub failed: bool,
     /// The cluster's last good backup at that time.
     backup: String,
+    /// The revision of the record of its last extra backup.
+    extra: i64,
+    /// The start of the last copy that has included the backups, and not only the WAL archives.
+    whole_ms: u64,
     /// A hash of the target's location.
     target: String,
     /// The time from its start to the next run.
@@ -85,7 +92,21 @@ impl Chore {
     fn is_due(self, last: &Done, next: &Done) -> bool {
         last.target != next.target
             || next.began_ms.abs_diff(last.began_ms) >= last.interval_ms
-            || self == Chore::Copy && last.backup != next.backup
+            || self == Chore::Copy && next.has_newer_backup(last)
+    }
+}
+
+impl Done {
+    fn has_newer_backup(&self, last: &Done) -> bool {
+        self.backup != last.backup || self.extra != last.extra
+    }
+
+    /// Returns whether this copy must include the backups, which takes a request for each of them.
+    fn needs_whole_copy(&self, last: &Done) -> bool {
+        last.failed
+            || self.target != last.target
+            || self.has_newer_backup(last)
+            || self.began_ms.abs_diff(last.whole_ms) >= DAY_MS
     }
 }
 
@@ -129,9 +150,11 @@ impl Caretaker {
             began_ms: now_ms(),
             failed: false,
             backup: audit.last_backup,
+            extra: read_key(handle, ATTEMPT_KEY)?.unwrap_or_default().mod_revision,
+            whole_ms: last.whole_ms,
             had_lock: last.had_lock && last.target == target,
             target,
-            interval_ms: DAY_MS,
+            interval_ms: if chore == Chore::Copy { ARCHIVE_COPY_INTERVAL_MS } else { DAY_MS },
         };
         if !chore.is_due(&last, &done) {
             return Ok(());
@@ -140,7 +163,11 @@ impl Caretaker {
         // This fails on a node that is cut off, and may no longer be the auditor.
         let cluster = identity::cluster_id(&self.keyspace).await?;
         let result = match chore {
-            Chore::Copy => self.copy(&cluster).await,
+            Chore::Copy if done.needs_whole_copy(&last) => {
+                done.whole_ms = done.began_ms;
+                self.copy_and_prune(&cluster).await
+            }
+            Chore::Copy => self.copy(&cluster, &["--archives-only"]).await,
             _ => self.extend_locks(chore, &mut done).await,
         };
         if let Err(error) = result {
@@ -173,13 +200,14 @@ impl Caretaker {
         output.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 
-    async fn copy(&self, cluster: &str) -> Result<(), String> {
-        let second = self.config.second_target.as_str();
-        let output =
-            self.run("copy", &self.config.target, &["--to", second, "--cluster", cluster]).await?;
-        if !output.status.success() {
-            return Err(failure(&output));
-        }
+    async fn copy(&self, cluster: &str, options: &[&str]) -> Result<(), String> {
+        let args = [&["--to", &self.config.second_target, "--cluster", cluster], options].concat();
+        let output = self.run("copy", &self.config.target, &args).await?;
+        if output.status.success() { Ok(()) } else { Err(failure(&output)) }
+    }
+
+    async fn copy_and_prune(&self, cluster: &str) -> Result<(), String> {
+        self.copy(cluster, &[]).await?;
 
         // The backups of a superseded cluster are its successor's past too.
         if crate::succession::successor(self.keyspace.handle()).is_some() {
@@ -188,7 +216,7 @@ impl Caretaker {
 
         let Some(keep) = self.config.keep.as_deref() else { return Ok(()) };
         let args = ["--second-account", "--keep", keep, "--cluster", cluster];
-        let output = self.run("prune", second, &args).await?;
+        let output = self.run("prune", &self.config.second_target, &args).await?;
         match output.status.code() {
             Some(0 | PRUNE_DEFERRED_EXIT_CODE | PRUNE_REFUSED_EXIT_CODE) => Ok(()),
             _ => Err(failure(&output)),
@@ -231,5 +259,19 @@ mod tests {
         let other_target = Done { target: "new".into(), ..Done::default() };
         assert!(Chore::ExtendLocks.is_due(&last, &next_day));
         assert!(Chore::ExtendLocks.is_due(&last, &other_target));
+    }
+
+    #[test]
+    fn hourly_copy_has_the_backups_only_if_they_may_be_missing() {
+        let last = Done { interval_ms: ARCHIVE_COPY_INTERVAL_MS, ..Done::default() };
+        let next_hour = Done { began_ms: ARCHIVE_COPY_INTERVAL_MS, ..Done::default() };
+        assert!(Chore::Copy.is_due(&last, &next_hour) && !next_hour.needs_whole_copy(&last));
+        assert!(next_hour.needs_whole_copy(&Done { failed: true, ..last.clone() }));
+
+        let after_release = Done { began_ms: 1, extra: 7, ..Done::default() };
+        assert!(Chore::Copy.is_due(&last, &after_release) && after_release.needs_whole_copy(&last));
+
+        let next_day = Done { began_ms: DAY_MS, ..Done::default() };
+        assert!(next_day.needs_whole_copy(&last));
     }
 }

@@ -6,6 +6,7 @@
 //! - A loss ends only after something that can be restored was seen in the target.
 
 mod archive;
+mod findings;
 mod inventory;
 mod restorable;
 

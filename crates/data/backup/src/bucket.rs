@@ -17,7 +17,9 @@ pub(crate) use versions::{Past, UNVERSIONED, Version, Versions};
 
 use crate::target::if_exists;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use http::header::IF_NONE_MATCH;
 use http::{HeaderMap, HeaderValue};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
@@ -26,6 +28,7 @@ use object_store::{ClientOptions, ObjectStoreExt};
 use service::{Peer, RequestError, Service};
 use settings::{Identity, MISSING_CREDENTIALS, Settings};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use synod_s3_client::S3Url;
 use synod_s3_client::outbound::{HttpClient, Network, Trust, find_cause};
@@ -52,6 +55,8 @@ pub struct Bucket {
     service: Service,
     pub(crate) endpoint: String,
     region: String,
+    /// Whether the store has rejected the condition of [`Bucket::create`].
+    lacks_conditions: AtomicBool,
     /// Makes this a read-only view of an earlier time.
     pub(crate) past: Option<Past>,
     /// `None` only during drop.
@@ -159,6 +164,7 @@ impl Bucket {
             service,
             endpoint,
             region: settings.region.clone(),
+            lacks_conditions: AtomicBool::new(false),
             past: None,
             runtime: Some(runtime),
         };
@@ -214,12 +220,34 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        self.upload(name, bytes.into(), HeaderMap::new())
+    }
+
+    /// See [`crate::Target::create`].
+    pub(crate) fn create(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        if self.lacks_conditions.load(Relaxed) {
+            return self.put(name, bytes);
+        }
+
+        let bytes = Bytes::from(bytes);
+        let condition = HeaderMap::from_iter([(IF_NONE_MATCH, HeaderValue::from_static("*"))]);
+        match self.upload(name, bytes.clone(), condition) {
+            // Stores without conditional writes differ in how they say so.
+            Err(e) if e.kind() != io::ErrorKind::PermissionDenied => {
+                self.upload(name, bytes, HeaderMap::new())?;
+                self.lacks_conditions.store(true, Relaxed);
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn upload(&self, name: &str, bytes: Bytes, mut headers: HeaderMap) -> io::Result<()> {
         self.check_present()?;
 
         // Object Lock needs a signed checksum. Every store takes this one, while some refuse the
         // newer ones that the library offers. Its only way to add a header is a client of its own.
         let sum = BASE64_STANDARD.encode(synod_s3_md5::md5(&bytes));
-        let mut headers = HeaderMap::new();
         headers.insert("content-md5", HeaderValue::try_from(sum).map_err(io::Error::other)?);
         let options = ClientOptions::new().with_default_headers(headers);
         let (files, path) =

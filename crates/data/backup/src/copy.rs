@@ -1,4 +1,4 @@
-//! Copies backups to a second target with the same key.
+//! Copies backups and WAL archives to a second target with the same key.
 //!
 //! **Invariant**: only authentic files are copied, and no deletion is, so damage does not spread.
 
@@ -6,6 +6,7 @@ use crate::lineage::SUCCESSIONS;
 use crate::prune::needed_chunks;
 use crate::repository::{MANIFESTS, read_file};
 use crate::upload::in_parallel;
+use crate::wal_archive::WalArchive;
 use crate::{BackupError, Manifest, Repository, Result};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,12 +16,14 @@ pub struct CopyReport {
     /// The IDs of the backups that were copied or completed, oldest first.
     pub backups: Vec<String>,
     pub chunks: usize,
+    /// The latest moment of each database that was copied, in Unix ms, by its service.
+    pub archives: BTreeMap<String, u64>,
     /// The earlier backups that are damaged in the source, each with the reason.
     pub skipped: BTreeMap<String, String>,
 }
 
 /// Returns whether the destination has lacked the file.
-fn copy_file(from: &Repository, to: &Repository, name: &str) -> Result<bool> {
+pub(crate) fn copy_file(from: &Repository, to: &Repository, name: &str) -> Result<bool> {
     match to.authenticate(name) {
         Ok(Some(_)) => return Ok(false),
         Ok(None) | Err(BackupError::Damaged { .. }) => {}
@@ -39,16 +42,49 @@ fn copy_file(from: &Repository, to: &Repository, name: &str) -> Result<bool> {
     }
 }
 
-/// Lets a cluster that is restored from the copy find the backups of its originals.
-fn copy_lineage(from: &Repository, to: &Repository) -> Result<()> {
-    for name in from.parts().0.list(SUCCESSIONS).map_err(BackupError::Target)? {
-        match copy_file(from, to, &format!("{SUCCESSIONS}/{name}")) {
+/// Copies the small files of a directory whose names the destination lacks. If it `is_thorough`, it also
+/// replaces damaged ones, at a request for each file.
+fn copy_records(from: &Repository, to: &Repository, dir: &str, is_thorough: bool) -> Result<()> {
+    let mut names = from.parts().0.list(dir).map_err(BackupError::Target)?;
+    if !is_thorough {
+        let present = BTreeSet::from_iter(to.parts().0.list(dir).map_err(BackupError::Target)?);
+        names.retain(|name| !present.contains(name));
+    }
+
+    for name in names {
+        match copy_file(from, to, &format!("{dir}/{name}")) {
             // Readers ignore a forged record too.
             Ok(_) | Err(BackupError::Damaged { .. }) => {}
             Err(e) => return Err(e),
         }
     }
     Ok(())
+}
+
+/// Copies what a cluster's archives have gained. Returns the latest moment of each, by its service.
+pub fn copy_archives(
+    from: &Repository,
+    to: &Repository,
+    cluster: &str,
+) -> Result<BTreeMap<String, u64>> {
+    to.initialize()?;
+
+    // One database's damage must not cost the others their copies.
+    let mut pending = Vec::new();
+    let mut outcome = Ok(());
+    for archive in WalArchive::all(from, "archives", cluster)? {
+        outcome = outcome.and(archive.copy_to(to).map(|series| pending.extend(series)));
+    }
+
+    // A restore must know of each release whose migrations it may replay.
+    copy_records(from, to, &format!("releases/{cluster}"), false)?;
+
+    let mut moments = BTreeMap::new();
+    for series in pending {
+        moments.insert(series.service().to_owned(), series.until_ms);
+        series.publish()?;
+    }
+    outcome.map(|()| moments)
 }
 
 /// Returns the chunks of the last copy that have not been written to since its backup began.
@@ -69,8 +105,8 @@ fn unchanged_chunks(to: &Repository, last: Option<&Manifest>) -> Result<BTreeSet
     Ok(names.filter(|name| chunks.get(name).is_some_and(|ms| *ms <= copied_ms)).collect())
 }
 
-/// Copies the latest backup of `cluster`, or of each cluster, and the others since its last copy. Earlier
-/// ones may have been pruned from the destination.
+/// Copies the latest backup of `cluster`, or of each cluster, and the others since its last copy, and
+/// then the archives. Earlier backups may have been pruned from the destination.
 pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result<CopyReport> {
     let (mut backups, unreadable) = from.manifests()?;
     backups.retain(|backup| cluster.is_none_or(|id| id == backup.cluster));
@@ -113,8 +149,13 @@ pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result
         report.backups.push(backup.id.clone());
     }
 
-    copy_lineage(from, to)?;
+    // A cluster that is restored from the copy finds the backups of its originals by these.
+    copy_records(from, to, SUCCESSIONS, true)?;
     sync()?;
+
+    for cluster in BTreeSet::from_iter(backups.iter().map(Manifest::cluster_id)) {
+        report.archives.extend(copy_archives(from, to, cluster)?);
+    }
 
     // This comes last, so that a forged manifest keeps no good backup from being copied.
     if let Some((id, reason)) = report.skipped.last_key_value().filter(|(id, _)| **id > newest.id) {

@@ -58,7 +58,7 @@ pub struct Created {
 
 /// The state collected so far by the pass over the cells.
 struct Inventory {
-    /// The name of this backup's lock file, and whether it is among the cluster's objects.
+    /// The stem of this backup's lock files, and whether one is among the cluster's objects.
     lock: String,
     stores_target: bool,
     cluster: String,
@@ -81,7 +81,8 @@ impl Inventory {
         if !may_refer_to_blobs(key) {
             return Ok(());
         }
-        self.stores_target |= key.ends_with(self.lock.as_bytes());
+        let digits = key.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+        self.stores_target |= key[..key.len() - digits].ends_with(self.lock.as_bytes());
         let value = live_value(record).map_err(cluster_error)?;
         for blob in referenced_blobs(key, &value).map_err(BackupError::Cluster)? {
             self.blob_bytes += blob.size;
@@ -172,7 +173,7 @@ pub fn create(
     let mut attempts = 1;
     let inventory = loop {
         let mut stream = source.open_cells().map_err(BackupError::Cluster)?;
-        match copy_cells(repository, &mut *stream, lock.name(), progress) {
+        match copy_cells(repository, &mut *stream, lock.stem(), progress) {
             Err(BackupError::Cluster(_)) if attempts < STREAM_ATTEMPTS_MAX => attempts += 1,
             done => break done?,
         }

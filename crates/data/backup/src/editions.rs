@@ -12,9 +12,9 @@ use crate::{BackupError, Repository, Result, Target};
 use ring::digest::{SHA256, digest};
 
 /// With this name, an archive hides editions from pgBackRest, and expires them with their directory.
-const SUFFIX: &str = "~part~editions";
+pub(crate) const SUFFIX: &str = "~part~editions";
 /// Exists if a file has editions. Stores charge much less for a look at it than for a listing.
-pub(crate) const FLAG: &str = "begun";
+const FLAG: &str = "begun";
 /// The editions in one directory, which one request lists.
 const PAGE_LENGTH: u64 = if cfg!(test) { 10 } else { 1_000 };
 /// A reader may have listed the pages just before the last one began.
@@ -32,7 +32,7 @@ pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
 }
 
 /// Returns the directory of a stored file's editions.
-pub(crate) fn dir_of(name: &str, original: &[u8]) -> String {
+fn dir_of(name: &str, original: &[u8]) -> String {
     format!("{name}{SUFFIX}/{}", hex(&digest(&SHA256, original).as_ref()[..16]))
 }
 

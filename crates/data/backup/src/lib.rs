@@ -60,7 +60,7 @@ pub use bucket::{Bucket, DefaultLock, Extension, KeyRights};
 pub use check::{Damage, check};
 #[cfg(feature = "server")]
 pub use compare::{PageFn, compare};
-pub use copy::{CopyReport, copy};
+pub use copy::{CopyReport, copy, copy_archives};
 pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
 pub use error::BackupError;
@@ -78,7 +78,7 @@ pub use repository::{Repository, Selection};
 #[cfg(feature = "server")]
 pub use restore::{NewMember, detach, restore};
 pub use retention::{KeepReason, Retention};
-pub use salvage::{Repair, RepairReport, last_intact_time};
+pub use salvage::{Repair, RepairReport, salvage_time};
 pub use target::Target;
 
 /// The version of the stored format.

@@ -1,30 +1,37 @@
 //! Mutual exclusion between pruning and backups, using lock files in the target.
 //!
 //! Each side writes its lock and then lists the other side's, so at least one sees the other. A lock
-//! that is not renewed is broken by deleting it. Renewals go to a second file, so they cannot bring a
-//! broken lock back, and its owner finds out when it calls [`TargetLock::confirm`].
+//! that is not renewed is broken by deleting it, and its owner finds out when it calls
+//! [`TargetLock::confirm`].
 //!
-//! A lock that cannot be deleted is ended by a *tombstone* beside it, and a renewal that cannot be
-//! overwritten gets a new name. A tombstone is deleted only after its lock.
+//! A renewal overwrites nothing. It is a further lock file, which version 0.4 heeds like any other, and
+//! the owner ends the oldest of its files. It always confirms that oldest one, which is the one that a
+//! command has seen if it has listed the locks in the last minutes, and then broken all it saw.
+//!
+//! A lock that cannot be deleted is ended by a *tombstone* beside it, which is deleted only after its lock.
 
 use crate::key::random;
 use crate::manifest::hex;
 use crate::{BackupError, Result, Target};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use synod_s3_client::time::now;
 
 const LOCKS: &str = "locks";
+/// Releases up to 0.4 write the time of each renewal to a file with this suffix.
 const RENEWAL_SUFFIX: &str = ".renewed";
 /// Releases up to 0.4 would take a tombstone for a lock if it began like one.
 const TOMBSTONE_PREFIX: &str = "ended-";
 /// Precedes the random part of the name of a lock whose owner looks for a tombstone.
 const HEEDS_TOMBSTONE: &str = "-t";
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(120);
+/// How many files an owner keeps. The oldest must be far from its expiry, and yet older than any listing
+/// on which another command may still act.
+const FILES_MAX: usize = 4;
 /// Time in ms without a renewal after which a lock may be broken.
 const LOCK_TTL_MS: u64 = 15 * 60_000;
 
@@ -43,10 +50,18 @@ impl LockKind {
     }
 }
 
+/// The files with which one command holds a lock.
+pub(crate) struct Lease {
+    target: Arc<Target>,
+    /// Their paths up to the time.
+    stem: String,
+    /// The times in their names, oldest first. Empty once the lock is released.
+    times: Mutex<VecDeque<u64>>,
+}
+
 /// A lock that is renewed until it is dropped.
 pub(crate) struct TargetLock {
-    target: Arc<Target>,
-    name: String,
+    lease: Arc<Lease>,
     /// Dropping the sender ends the thread.
     renewer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -65,9 +80,9 @@ pub(crate) enum Contention {
 struct ListedLock {
     exists: bool,
     is_ended: bool,
-    /// The latest time in their names, in Unix ms.
+    /// The time in its name, in Unix ms.
     named_ms: u64,
-    /// The paths of its renewals and its tombstone.
+    /// The paths of its renewal and its tombstone.
     companions: Vec<String>,
 }
 
@@ -76,13 +91,10 @@ fn list_locks(target: &Target) -> Result<BTreeMap<String, ListedLock>> {
     let mut locks = BTreeMap::<String, ListedLock>::new();
     for file in target.list(LOCKS).map_err(BackupError::Target)? {
         let ended = file.strip_prefix(TOMBSTONE_PREFIX);
-        let stem = ended.or(file.strip_suffix(RENEWAL_SUFFIX)).unwrap_or(&file);
-        let (name, renewed) = stem.split_once('@').unwrap_or((stem, ""));
-        let created = name.splitn(3, '-').nth(2).unwrap_or("");
-        let times = [created, renewed].into_iter().filter_map(|time| time.parse().ok());
+        let name = ended.or(file.strip_suffix(RENEWAL_SUFFIX)).unwrap_or(&file);
 
         let lock = locks.entry(format!("{LOCKS}/{name}")).or_default();
-        lock.named_ms = times.fold(lock.named_ms, u64::max);
+        lock.named_ms = name.splitn(3, '-').nth(2).and_then(|time| time.parse().ok()).unwrap_or(0);
         lock.is_ended |= ended.is_some();
         if name == file {
             lock.exists = true;
@@ -95,15 +107,6 @@ fn list_locks(target: &Target) -> Result<BTreeMap<String, ListedLock>> {
 
 fn is_expired(renewed_ms: u64) -> bool {
     now().saturating_sub(renewed_ms) >= LOCK_TTL_MS
-}
-
-pub(crate) fn renew(target: &Target, name: &str) -> std::io::Result<()> {
-    match target.put(&renewal_file_name(name), now().to_string().into_bytes()) {
-        Err(e) if target.is_refusal(&e) => {
-            target.put_flag(&renewal_file_name(&format!("{name}@{}", now())), Vec::new())
-        }
-        result => result,
-    }
 }
 
 fn read_time(target: &Target, name: &str) -> Result<u64> {
@@ -125,7 +128,7 @@ fn try_delete(target: &Target, name: &str) -> Result<bool> {
 }
 
 /// Releases or breaks a lock.
-pub(crate) fn end(target: &Target, name: &str) -> Result<()> {
+fn end(target: &Target, name: &str) -> Result<()> {
     if try_delete(target, name)? {
         return Ok(());
     }
@@ -149,29 +152,85 @@ fn renewed_ms(target: &Target, name: &str, lock: &ListedLock) -> Result<u64> {
     Ok(renewal_ms.max(read_time(target, name)?).max(lock.named_ms))
 }
 
-impl TargetLock {
-    pub fn acquire(target: &Arc<Target>, kind: LockKind) -> Result<TargetLock> {
-        let id = hex(&random::<8>()?);
-        let name = format!("{LOCKS}/{}{HEEDS_TOMBSTONE}{id}-{}", kind.prefix(), now());
-        let written = match target.put_flag(&name, now().to_string().into_bytes()) {
+impl Lease {
+    fn times(&self) -> MutexGuard<'_, VecDeque<u64>> {
+        self.times.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, time_ms: u64) -> String {
+        format!("{}{time_ms}", self.stem)
+    }
+
+    fn write(&self, time_ms: u64) -> Result<()> {
+        let name = self.path(time_ms);
+        let written = match self.target.put_flag(&name, time_ms.to_string().into_bytes()) {
             // An empty file needs no space, and pruning must work on a full disk.
             Err(e) if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                target.put(&name, Vec::new())
+                self.target.put(&name, Vec::new())
             }
             written => written,
         };
-        written.map_err(BackupError::Target)?;
+        written.map_err(BackupError::Target)
+    }
+
+    fn confirm(&self, times: &VecDeque<u64>) -> Result<()> {
+        let name = self.path(*times.front().ok_or(BackupError::LockLost)?);
+        let length = |name: &str| self.target.length(name).map_err(BackupError::Target);
+
+        // In the other order, a sweep between the two requests would hide the break.
+        if length(&tombstone_name(&name))?.is_some() {
+            return Err(BackupError::LockLost);
+        }
+
+        length(&name)?.map(drop).ok_or(BackupError::LockLost)
+    }
+
+    /// Fails, and writes nothing, if the lock has been broken.
+    pub fn renew(&self, now_ms: u64) -> Result<()> {
+        let mut times = self.times();
+        self.confirm(&times)?;
+
+        // A clock that was set back must not repeat a name.
+        let time_ms = times.back().map_or(now_ms, |newest| now_ms.max(newest + 1));
+        self.write(time_ms)?;
+        times.push_back(time_ms);
+
+        if times.len() > FILES_MAX
+            && let Some(oldest) = times.pop_front()
+        {
+            end(&self.target, &self.path(oldest))?;
+        }
+        Ok(())
+    }
+
+    pub fn release(&self) -> Result<()> {
+        self.times().drain(..).try_for_each(|time_ms| end(&self.target, &self.path(time_ms)))
+    }
+}
+
+impl TargetLock {
+    pub fn acquire(target: &Arc<Target>, kind: LockKind) -> Result<TargetLock> {
+        TargetLock::acquire_at(target, kind, now())
+    }
+
+    pub fn acquire_at(target: &Arc<Target>, kind: LockKind, now_ms: u64) -> Result<TargetLock> {
+        let id = hex(&random::<8>()?);
+        let lease = Arc::new(Lease {
+            target: target.clone(),
+            stem: format!("{LOCKS}/{}{HEEDS_TOMBSTONE}{id}-", kind.prefix()),
+            times: Mutex::new([now_ms].into()),
+        });
+        lease.write(now_ms)?;
 
         let (stop, stopped) = mpsc::channel();
-        let shared = target.clone();
-        let own_name = name.clone();
+        let shared = lease.clone();
         let keep_alive = move || {
             while stopped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // If renewals keep failing, the lock is broken, which `confirm` reports.
-                let _ = renew(&shared, &own_name);
+                let _ = shared.renew(now());
             }
         };
-        let mut lock = TargetLock { target: target.clone(), name, renewer: None };
+        let mut lock = TargetLock { lease, renewer: None };
         let thread = std::thread::Builder::new().name("backup-lock".into()).spawn(keep_alive);
         lock.renewer = Some((stop, thread.map_err(BackupError::local)?));
         Ok(lock)
@@ -179,7 +238,7 @@ impl TargetLock {
 
     /// Looks at the locks of this kind, and breaks expired ones.
     pub fn contention(&self, kind: LockKind) -> Result<Contention> {
-        let target = &*self.target;
+        let target = &*self.lease.target;
         let prefix = format!("{LOCKS}/{}-", kind.prefix());
         let mut contention = Contention::Free;
         for (name, lock) in list_locks(target)? {
@@ -201,34 +260,32 @@ impl TargetLock {
 
     /// Deletes what ended locks have left behind, oldest first, until the target refuses.
     pub fn sweep(&self) -> Result<()> {
-        let mut locks = Vec::from_iter(list_locks(&self.target)?);
+        let target = &*self.lease.target;
+        let mut locks = Vec::from_iter(list_locks(target)?);
         locks.retain(|(_, lock)| lock.is_ended || !lock.exists && is_expired(lock.named_ms));
         locks.sort_by_key(|(_, lock)| lock.named_ms);
 
         for (name, lock) in locks {
             let files = [vec![name], lock.companions].concat();
-            if !self.target.try_delete_group(&files).map_err(BackupError::Target)? {
+            if !target.try_delete_group(&files).map_err(BackupError::Target)? {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Returns the lock's path in the target, which no other file anywhere has.
-    pub fn name(&self) -> &str {
-        &self.name
+    /// Returns how the paths of the lock's files begin, as those of no other file anywhere do.
+    pub fn stem(&self) -> &str {
+        &self.lease.stem
+    }
+
+    pub fn lease(&self) -> Arc<Lease> {
+        self.lease.clone()
     }
 
     /// Fails if the lock has been broken.
     pub fn confirm(&self) -> Result<()> {
-        let length = |name: &str| self.target.length(name).map_err(BackupError::Target);
-
-        // In the other order, a sweep between the two requests would hide the break.
-        if length(&tombstone_name(&self.name))?.is_some() {
-            return Err(BackupError::LockLost);
-        }
-
-        length(&self.name)?.map(drop).ok_or(BackupError::LockLost)
+        self.lease.confirm(&self.lease.times())
     }
 }
 
@@ -239,6 +296,6 @@ impl Drop for TargetLock {
             let _ = thread.join();
         }
         // If the target is down, the lock is left to expire.
-        let _ = end(&self.target, &self.name);
+        let _ = self.lease.release();
     }
 }

@@ -128,6 +128,9 @@ pub struct InstanceVolumes {
     /// A warning, such as why the volumes have only one of these two kinds of copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remark: Option<String>,
+    /// Whether a release ran during the backup, which may then have its code, but not its migrations.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_lack_migrations: bool,
     /// Whether the instance was the primary of a replicated database, before and after it was copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_primary: bool,

@@ -17,7 +17,7 @@ pub const PRUNE_REFUSED_EXIT_CODE: i32 = 77;
 /// The number of chunks that are deleted after each confirmation of the lock.
 const DELETE_BATCH_SIZE: usize = 100;
 /// The file with the IDs of pruned backups, and how many it keeps of earlier runs.
-const PRUNED: &str = "pruned";
+pub(crate) const PRUNED: &str = "pruned";
 const EARLIER_IDS_MAX: usize = 1_000;
 
 /// The result of pruning, or of a dry run.

@@ -1,7 +1,7 @@
 //! A target together with its key: chunks and manifests.
 
 use crate::key::MAGIC;
-use crate::lock::{Contention, LockKind, TargetLock};
+use crate::lock::{Contention, Lease, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest, parse_hex};
 use crate::target::FILE_BYTES_MAX;
 use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target, Unreadable};
@@ -49,7 +49,7 @@ pub struct Repository {
     added_bytes: Arc<AtomicU64>,
     replaced_chunks: Arc<AtomicU64>,
     /// The locks that were taken in the target. The mutex is held during each write that relies on one.
-    locks: Arc<Mutex<Vec<String>>>,
+    locks: Arc<Mutex<Vec<Arc<Lease>>>>,
 }
 
 /// Distinguishes backup IDs from other file names, such as those that a file manager leaves.
@@ -128,16 +128,29 @@ impl Repository {
                 return Err(BackupError::WrongKey);
             }
         }
-        Ok(Repository {
+
+        let repository = Repository::unchecked(target, key);
+        repository.has_marker.store(found.is_some(), Relaxed);
+        Ok(repository)
+    }
+
+    /// Opens a target without a look at its marker, which may be forged.
+    pub(crate) fn unchecked(target: Target, key: BackupKey) -> Repository {
+        Repository {
             target: Arc::new(target),
             key: Arc::new(key),
             own_cluster: None,
             has_application_backups: false,
-            has_marker: Arc::new(AtomicBool::new(found.is_some())),
+            has_marker: Arc::default(),
             added_bytes: Arc::default(),
             replaced_chunks: Arc::default(),
             locks: Arc::default(),
-        })
+        }
+    }
+
+    /// Fails if the repository has clones.
+    pub(crate) fn into_target(self) -> Result<Target> {
+        Arc::into_inner(self.target).ok_or_else(|| BackupError::local("the target is still in use"))
     }
 
     pub(crate) fn parts(&self) -> (&Target, &BackupKey) {
@@ -292,27 +305,36 @@ impl Repository {
 
     /// Writes an encrypted file whose content never changes, and returns its length.
     ///
-    /// If the bucket forbids overwriting, a repeated request or a second writer is refused, although
-    /// the content is stored.
+    /// A repeated request or a second writer finds the content stored, and leaves it. Other content is
+    /// replaced, because it is damaged or left from a base backup that has failed.
     pub(crate) fn write_once(&self, name: &str, content: &[u8]) -> Result<u64> {
         let file = self.key.seal(name, content)?;
         let length = file.len() as u64;
-        let Err(error) = self.target.put(name, file) else { return Ok(length) };
+        let refusal = match self.target.create(name, file) {
+            Err(e) if self.target.is_refusal(&e) => e,
+            result => return result.map(|()| length).map_err(BackupError::Target),
+        };
 
-        if self.target.is_refusal(&error)
-            && let Ok(Some(file)) = self.target.get(name)
+        if let Ok(Some(file)) = self.target.get(name)
             && let length = file.len() as u64
             && self.key.open(name, file).is_ok_and(|stored| stored == content)
         {
             return Ok(length);
         }
-        Err(BackupError::Target(error))
+
+        // Another writer's edition has been acknowledged.
+        if crate::editions::split(name).is_some() {
+            return Err(BackupError::Target(refusal));
+        }
+
+        let file = self.key.seal(name, content)?;
+        self.target.put(name, file).map(|()| length).map_err(BackupError::Target)
     }
 
     /// Takes a lock in the target.
     pub(crate) fn lock(&self, kind: LockKind) -> Result<TargetLock> {
         let mut locks = self.keep_locks();
-        TargetLock::acquire(&self.target, kind).inspect(|lock| locks.push(lock.name().into()))
+        TargetLock::acquire(&self.target, kind).inspect(|lock| locks.push(lock.lease()))
     }
 
     /// Takes a backup's lock. Fails while the target is being pruned.
@@ -327,7 +349,7 @@ impl Repository {
     }
 
     /// Makes [`Repository::abandon`] wait until the result is dropped.
-    pub(crate) fn keep_locks(&self) -> MutexGuard<'_, Vec<String>> {
+    pub(crate) fn keep_locks(&self) -> MutexGuard<'_, Vec<Arc<Lease>>> {
         self.locks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -335,7 +357,7 @@ impl Repository {
     /// a backup or delete anything.
     pub fn abandon(&self) -> Result<()> {
         let locks = std::mem::ManuallyDrop::new(self.keep_locks());
-        locks.iter().try_for_each(|name| crate::lock::end(&self.target, name))
+        locks.iter().try_for_each(|lease| lease.release())
     }
 
     /// Deletes manifests durably, so that none reappears after its chunks are gone. Returns for each

@@ -218,6 +218,7 @@ mod tests {
             remark: None,
             is_primary: false,
             flushed: Vec::new(),
+            may_lack_migrations: false,
         }];
         Manifest { volumes, ..backup(time) }
     }

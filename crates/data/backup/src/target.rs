@@ -125,6 +125,14 @@ impl Target {
         }
     }
 
+    /// Like [`Target::put`], but a bucket [refuses](Target::is_refusal) if it has the file, and can tell.
+    pub(crate) fn create(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        match self {
+            Target::Directory(_) => self.put(name, bytes),
+            Target::S3(bucket) => bucket.create(name, bytes),
+        }
+    }
+
     /// Returns the names of the files in a subdirectory, without that directory.
     pub(crate) fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         Ok(self.list_with_lengths(dir)?.into_iter().map(|(name, _)| name).collect())
@@ -234,7 +242,7 @@ impl Target {
 
     /// Writes a file of which only the name matters. A repeated request may find it there already.
     pub(crate) fn put_flag(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        match self.put(name, bytes) {
+        match self.create(name, bytes) {
             Err(e) if self.is_refusal(&e) && matches!(self.length(name), Ok(Some(_))) => Ok(()),
             result => result,
         }

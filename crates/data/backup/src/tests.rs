@@ -2,10 +2,14 @@
 
 mod archive_costs;
 mod audits;
+mod blind_spots;
+mod overwrites;
 mod protected;
 mod pruning;
 mod reading;
 mod rebuilds;
+mod salvage;
+mod second_target;
 mod stolen_key;
 mod store;
 
@@ -70,6 +74,7 @@ impl ClusterSource for Cluster {
             remark: None,
             is_primary: false,
             flushed: Vec::new(),
+            may_lack_migrations: false,
         }])
     }
 

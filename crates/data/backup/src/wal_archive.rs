@@ -8,6 +8,7 @@
 mod catalog;
 mod chain;
 mod check;
+mod copy;
 mod expired;
 mod receipts;
 mod store;
@@ -25,5 +26,5 @@ pub use receipts::find_deleted;
 pub use store::{PART_BYTES_MAX, Series, WalArchive};
 pub use tail::Tail;
 
-pub(crate) use catalog::Reach;
+pub(crate) use catalog::{BACKUP_INFO, MARKS, Reach, lists_base};
 pub(crate) use watch::{Extents, Inspection, Stamp};

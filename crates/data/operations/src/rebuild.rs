@@ -92,6 +92,7 @@ impl ReleaseWatch {
             let Some(number) = overlapping.get(stored.record.job.application_name()) else {
                 continue;
             };
+            copy.may_lack_migrations = true;
             let earlier = copy.remark.take().map(|text| text + "; ").unwrap_or_default();
             copy.remark = Some(format!(
                 "{earlier}release {number} ran during the backup, so this copy may lack its migrations"

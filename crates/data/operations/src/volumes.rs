@@ -483,6 +483,7 @@ impl VolumeSaver<'_> {
             remark: None,
             is_primary: false,
             flushed: Vec::new(),
+            may_lack_migrations: false,
         })
     }
 }

@@ -123,7 +123,7 @@ enum BackupCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Copy the new backups to a second target
+    /// Copy the new backups and WAL to a second target
     Copy {
         #[command(flatten)]
         source: SourceArgs,
@@ -133,6 +133,9 @@ enum BackupCommand {
         /// Copy only backups of this cluster
         #[arg(long, value_name = "ID")]
         cluster: Option<String>,
+        /// Copy only that cluster's WAL archives, which takes fewer requests
+        #[arg(long, requires = "cluster")]
+        archives_only: bool,
     },
     /// Test what the bucket's access key may do, and say whether the backups would survive its theft
     TestKey(SourceArgs),
@@ -146,9 +149,10 @@ enum BackupCommand {
         #[arg(long, value_name = "TIME", value_parser = recover::parse_time, conflicts_with = "as_of")]
         since: Option<u64>,
     },
-    /// Print the time for --as-of as JSON, or null if the newest backup needs none
+    /// Print the time for --as-of as JSON, null if the newest backup needs none, or false if the bucket
+    /// shows no versions
     #[command(hide = true)]
-    IntactTime(LocationArgs),
+    SalvageTime(LocationArgs),
     /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
     Recover {
         #[command(flatten)]
@@ -256,14 +260,14 @@ pub fn run(args: BackupArgs) -> CliResult {
                 code => terminal::exit(code),
             }
         }
-        BackupCommand::Copy { source, to, cluster } => {
-            protect::copy(&source, &to, cluster.as_deref())
+        BackupCommand::Copy { source, to, cluster, archives_only } => {
+            protect::copy(&source, &to, cluster.as_deref(), archives_only)
         }
         BackupCommand::TestKey(source) => protect::test_key(&source),
         BackupCommand::ExtendLocks(source) => protect::extend_locks(&source),
         BackupCommand::Repair { source, since } => protect::repair(&source, since),
-        BackupCommand::IntactTime(location) => {
-            protect::intact_time(&location).map(|time| println!("{time}"))
+        BackupCommand::SalvageTime(location) => {
+            protect::salvage_time(&location).map(|time| println!("{time}"))
         }
         BackupCommand::Recover { args, connect } => {
             args.submit(&submit::reachable_first(&connect)?)
@@ -379,8 +383,8 @@ fn list(source: &SourceArgs) -> CliResult {
     if !rows.is_empty() {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
         trials.print();
-        if let Some((id, found)) = &newest {
-            restorable::print(id, found);
+        if let Some((_, found)) = &newest {
+            restorable::print(found);
         }
         let latest = ids.last().and_then(|id| repository.manifest(id).ok());
         if let Some(latest) = &latest {

@@ -4,7 +4,7 @@ use crate::location::second_variable;
 use crate::{CliResult, LocationArgs, SourceArgs};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
-use synod_backup::{BackupError, Repair, Target};
+use synod_backup::{BackupError, CopyReport, Repair, Target};
 use synod_base::format_timestamp_ms;
 use synod_cli::client::OutputFormat;
 use synod_cli::host;
@@ -52,7 +52,12 @@ pub(super) fn extend_locks(source: &SourceArgs) -> CliResult {
     Ok(())
 }
 
-pub(super) fn copy(source: &SourceArgs, to: &str, cluster: Option<&str>) -> CliResult {
+pub(super) fn copy(
+    source: &SourceArgs,
+    to: &str,
+    cluster: Option<&str>,
+    archives_only: bool,
+) -> CliResult {
     let from = source.location.locate()?;
     let target = Target::parse(to, second_variable, note)?;
     if target.is_same_place(&from.target) {
@@ -68,12 +73,24 @@ pub(super) fn copy(source: &SourceArgs, to: &str, cluster: Option<&str>) -> CliR
     host::without_cluster(source.output).host.release_on_interrupt(&second)?;
 
     note(&printable(&format!("copying the backups to {to}")));
-    let report = synod_backup::copy(&from.open()?, &second, cluster).map_err(|e| e.to_string())?;
+    let first = from.open()?;
+    let report = match cluster.filter(|_| archives_only) {
+        Some(cluster) => synod_backup::copy_archives(&first, &second, cluster)
+            .map(|archives| CopyReport { archives, ..CopyReport::default() }),
+        None => synod_backup::copy(&first, &second, cluster),
+    };
+    let report = report.map_err(|e| e.to_string())?;
     for (id, reason) in &report.skipped {
         note(&printable(&format!("warning: the earlier backup {id} was not copied: {reason}")));
     }
 
-    let lines = Vec::from_iter(report.backups.iter().map(|id| format!("{to} has backup {id}")));
+    let mut lines = Vec::from_iter(report.backups.iter().map(|id| format!("{to} has backup {id}")));
+    for (service, until_ms) in &report.archives {
+        lines.push(format!(
+            "{to} has the WAL of {service} up to {}",
+            format_timestamp_ms(*until_ms)
+        ));
+    }
     print(source, &json!(report), &lines);
     Ok(())
 }
@@ -101,12 +118,12 @@ pub(super) fn repair(source: &SourceArgs, since_ms: Option<u64>) -> CliResult {
     Ok(())
 }
 
-/// Returns the value of `--as-of`, null if the newest backup needs none, or false if a flood of versions hides that.
-pub(super) fn intact_time(location: &LocationArgs) -> CliResult<Value> {
+/// Returns the value of `--as-of`, null if the newest backup needs none, or false if the bucket shows no versions.
+pub(super) fn salvage_time(location: &LocationArgs) -> CliResult<Value> {
     let Location { target, key, .. } = location.locate()?;
-    match synod_backup::last_intact_time(target, &key) {
+    match synod_backup::salvage_time(target, &key) {
         Ok(time_ms) => Ok(json!(time_ms.map(format_timestamp_ms))),
-        Err(BackupError::Target(e)) if e.kind() == ErrorKind::OutOfMemory => Ok(json!(false)),
+        Err(BackupError::Target(e)) if e.kind() == ErrorKind::Unsupported => Ok(json!(false)),
         Err(e) => Err(e.to_string()),
     }
 }
@@ -114,7 +131,7 @@ pub(super) fn intact_time(location: &LocationArgs) -> CliResult<Value> {
 /// Tells the user of a target with missing or damaged backups whether its earlier versions have them.
 pub(super) fn advise_earlier_time(location: &LocationArgs) {
     if location.as_of.is_none()
-        && let Ok(Value::String(time)) = intact_time(location)
+        && let Ok(Value::String(time)) = salvage_time(location)
     {
         note(&format!(
             "files were deleted or overwritten, but the bucket has their earlier versions: add `--as-of {time}` \

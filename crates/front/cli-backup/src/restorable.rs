@@ -12,15 +12,17 @@ pub(super) fn to_json(found: &Restorable) -> Value {
         });
         json!({ "service": service, "spans": Vec::from_iter(spans) })
     });
-    json!({ "complete": found.is_complete, "archives": Vec::from_iter(archives) })
+    json!({ "complete": found.is_complete(), "archives": Vec::from_iter(archives) })
 }
 
-pub(super) fn print(id: &str, found: &Restorable) {
+pub(super) fn print(found: &Restorable) {
     println!("\nCan be restored now:");
-    if found.is_complete {
-        println!("  backup {id}, whose files are all in the target");
-    } else {
-        println!("  NOT backup {id}, which has lost files: run `synod backup check`");
+    for (id, is_complete) in &found.backups {
+        if *is_complete {
+            println!("  backup {id}, whose files are all in the target");
+        } else {
+            println!("  NOT backup {id}, which has lost files: run `synod backup check`");
+        }
     }
 
     for (service, spans) in &found.archives {

@@ -4,6 +4,7 @@ use crate::{CliResult, LocationArgs, SelectionArgs};
 use clap::Args;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use synod_backup::wal_archive::WalArchive;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
 use synod_jobs::model::releases::ReleaseStandings;
@@ -14,6 +15,7 @@ use synod_operations::saved::Saved;
 use synod_operations::summary::UNREADABLE_SHOWN;
 use synod_operations::{Backups, Context, read_history};
 use synod_server::settings::Settings;
+use synod_setup::StaleVolume;
 
 #[derive(Args)]
 pub(super) struct SurveyArgs {
@@ -125,39 +127,65 @@ fn has_newer_code(then: &JobSnapshot, now: &JobSnapshot, application: &str) -> b
     released.contains_key(application) || now.jobs_of(application).any(|one| is_changed(&one.job))
 }
 
-/// Describes the volumes whose copies are older than their application's code.
-fn stale_data_gaps(
+/// Returns whether a database's WAL archive reaches the time of a backup.
+fn is_archived(repository: &Repository, backup: &Manifest, job: &Job) -> bool {
+    let archive = WalArchive::new(repository, &backup.cluster, job.application_name(), &job.name);
+    let windows = archive.and_then(|archive| archive.windows()).unwrap_or_default();
+    windows.last().is_some_and(|window| window.mark.time_ms >= backup.created_ms())
+}
+
+/// Finds the volumes whose copies may be older than their application's code, each with its gap.
+fn stale_volumes(
     context: &Context,
     repository: &Repository,
     history: &History,
     backup: &Manifest,
     saved: &JobSnapshot,
-) -> Vec<String> {
+) -> Vec<(StaleVolume, String)> {
+    let standings = ReleaseStandings::of(saved);
     let mut earlier = BTreeMap::new();
-    let mut gaps = Vec::new();
+    let mut stale = Vec::new();
 
-    for (key, volume) in &saved.volumes {
+    for (key, volume) in saved.volumes.iter().filter(|(key, _)| saved.job_excluding(key).is_none())
+    {
         let Some((label, Some(source))) = source_of(history, saved, key) else { continue };
-        if source.id == backup.id {
-            continue;
-        }
-
-        // The notes of releases would not do: they can be deleted, and a second target has none.
-        let then =
-            earlier.entry(&source.id).or_insert_with(|| Saved::read(context, repository, source));
-
         let application = volume.record.application_name();
-        match then {
-            Ok(then) if !has_newer_code(&then.jobs, saved, application) => {}
-            Ok(_) => gaps.push(format!(
-                "volume {label} is older than the code of {application}, and may lack its migrations. \
-                 `--backup {}` has the code of its time",
-                source.id
-            )),
-            Err(reason) => gaps.push(format!("volume {label} may be older than its code: {reason}")),
-        }
+
+        let gap = if source.dumps().any(|(copy, _)| copy.has(&key.0) && copy.may_lack_migrations) {
+            format!(
+                "volume {label} was copied during a release of {application}, and may lack its migrations"
+            )
+        } else if source.id == backup.id {
+            continue;
+        } else {
+            // The notes of releases would not do, because they can be deleted.
+            let read = || Saved::read(context, repository, source);
+            match earlier.entry(&source.id).or_insert_with(read) {
+                Ok(then) if !has_newer_code(&then.jobs, saved, application) => continue,
+                Ok(_) => format!(
+                    "volume {label} is older than the code of {application}, and may lack its migrations. \
+                     `--backup {}` has the code of its time",
+                    source.id
+                ),
+                Err(reason) => format!("volume {label} may be older than its code: {reason}"),
+            }
+        };
+
+        let mut jobs = saved.jobs_of(application).map(|record| &record.job);
+        let archiver =
+            jobs.find(|job| job.archives_wal() && job.volumes.iter().any(|it| it.name == key.0));
+        let volume = StaleVolume {
+            name: key.0.clone(),
+            application: application.to_owned(),
+            run: standings.0.get(application).map(|standing| standing.run),
+            is_archived: archiver.is_some_and(|job| is_archived(repository, backup, job)),
+        };
+        stale.push((volume, gap));
     }
-    gaps
+
+    // The replicas of a database have one copy.
+    stale.dedup();
+    stale
 }
 
 pub(super) fn unseals(
@@ -188,7 +216,9 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
         saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
     let mut gaps = gaps(&history, backup, &saved);
     gaps.extend(release_gaps(repository, backup, &saved)?);
-    gaps.extend(stale_data_gaps(context, repository, &history, backup, &saved));
+    let (stale, stale_gaps): (Vec<_>, Vec<_>) =
+        stale_volumes(context, repository, &history, backup, &saved).into_iter().unzip();
+    gaps.extend(stale_gaps);
 
     let missing = missing_releases(repository, backup)?;
     let mut outdated = ReleaseStandings::of(&saved);
@@ -196,6 +226,7 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
 
     let survey = serde_json::json!({
         "outdated": outdated,
+        "stale": stale,
         "gaps": gaps,
         "unseals": unseals(repository, backup, file)?,
         "workers": Vec::from_iter(workers),

@@ -49,5 +49,5 @@ pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster, has_fallb
 pub use error::Error;
 pub use machines::MachineCommand;
 pub use preflight::check_machines;
-pub use restore::{RecoveryFile, write_recovery_file};
+pub use restore::{RecoveryFile, StaleVolume, write_recovery_file};
 pub use upgrade::UpgradeArgs;

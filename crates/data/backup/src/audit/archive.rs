@@ -111,6 +111,10 @@ impl Holding {
             self.record_loss(label.clone(), now_ms);
         }
 
+        for path in &inspection.altered {
+            latest.series.repository().note_finding(path);
+        }
+
         let is_settled = !inspection.is_behind && broken.values().all(|n| *n >= AUDITS_UNTIL_LOST);
         let stamp = is_settled.then_some(stamp);
         let extents = inspection.extents;

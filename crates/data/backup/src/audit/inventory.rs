@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The most chunks that one audit downloads because of their time.
-const DOWNLOADS_MAX: usize = 16;
+const DOWNLOADS_MAX: usize = 64;
 /// The number of the newest backups whose IDs the cluster remembers.
 const REMEMBERED_MAX: usize = 100;
 
@@ -23,8 +23,14 @@ pub struct Stock {
     pub newest_ms: u64,
     /// Newest first.
     ids: Vec<String>,
+    /// The backup whose chunks the last audit has checked.
+    swept: String,
     /// The chunk after which the next audit continues.
     cursor: String,
+    /// The store's time up to which the chunks' files count as intact for a process that has no inventory
+    /// yet, and what that time becomes when the cursor has passed all chunks.
+    intact_ms: Option<u64>,
+    next_intact_ms: u64,
     /// A chunk that was missing or damaged. A new backup may reuse it unread.
     damaged_chunk: Option<String>,
 }
@@ -78,6 +84,12 @@ impl Inventory {
         id: &str,
         stock: &mut Stock,
     ) -> Result<Option<String>> {
+        let written_ms = self.manifests.keys().find(|file| file.0 == id).map_or(0, |file| file.1);
+        let swept_ms = *stock.intact_ms.get_or_insert(written_ms);
+        if stock.cursor.is_empty() {
+            stock.next_intact_ms = written_ms;
+        }
+
         if self.latest != id {
             let needed = repository.manifest(id).and_then(|one| needed_chunks(repository, &[&one]));
             let needed = match needed {
@@ -85,17 +97,19 @@ impl Inventory {
                 needed => needed?,
             };
 
-            // A backup does not read all chunks that it reuses, so they keep their earlier time.
-            let written_ms =
-                self.manifests.keys().find(|file| file.0 == id).map_or(0, |file| file.1);
+            // A backup does not read all chunks that it reuses, so they keep their earlier time. Only the
+            // inventory of the previous backup tells which those are.
+            let knows_reused = stock.swept == self.latest && !self.latest.is_empty();
+            let new_ms = if knows_reused { written_ms } else { swept_ms };
             let chunks = needed.into_iter().map(|chunk| {
                 let name = chunk.file_name();
-                let intact_ms = self.chunks.get(&name).copied().unwrap_or(written_ms);
+                let intact_ms = self.chunks.get(&name).copied().unwrap_or(new_ms);
                 (name, intact_ms)
             });
             self.chunks = chunks.collect();
             self.latest = id.to_owned();
         }
+        id.clone_into(&mut stock.swept);
 
         if let Some(name) = &stock.damaged_chunk
             && self.chunks.contains_key(name)
@@ -127,6 +141,9 @@ impl Inventory {
             }
         }
 
+        if page.next.is_none() {
+            stock.intact_ms = Some(stock.next_intact_ms.max(swept_ms));
+        }
         stock.cursor = page.next.unwrap_or_default();
         Ok(None)
     }
@@ -155,7 +172,8 @@ impl Audit {
             None => None,
         };
 
-        if let Some(id) = latest.filter(|_| stock.damaged_chunk.is_some()) {
+        if let Some((id, chunk)) = latest.zip(stock.damaged_chunk.as_ref()) {
+            repository.note_finding(chunk);
             holding.record_loss(id.clone(), now_ms);
         } else if expected.is_some() && !holding.sample.is_empty() && holding.open_loss().is_none()
         {

@@ -3,16 +3,17 @@
 use crate::prune::needed_chunks;
 use crate::repository::MANIFESTS;
 use crate::wal_archive::{Extents, Inspection, WalArchive, Window};
-use crate::{BackupError, Manifest, Repository, Result};
-use std::collections::BTreeMap;
+use crate::{BackupError, Manifest, Repository, Result, Selection};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most files of a backup or a base backup that are downloaded because they were written after it.
 const DOWNLOADS_MAX: usize = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restorable {
-    /// Whether the target lists every chunk of the backup, and none was found overwritten.
-    pub is_complete: bool,
+    /// For the backup, and the last whole one if it is an extra one: whether the target lists every chunk,
+    /// and none was found overwritten. By their IDs.
+    pub backups: BTreeMap<String, bool>,
     /// The unbroken spans of each archive of the backup's cluster, by service.
     pub archives: BTreeMap<String, Vec<(u64, u64)>>,
 }
@@ -24,7 +25,7 @@ fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
     }
 }
 
-fn spans(archive: &WalArchive) -> Result<Vec<(u64, u64)>> {
+fn spans(archive: &WalArchive, suspects: &BTreeSet<String>) -> Result<Vec<(u64, u64)>> {
     // No base backup has this label, so all intact series are read.
     let mut windows = archive.recent_windows(Some(""))?;
     let unseen = Extents::new();
@@ -32,6 +33,7 @@ fn spans(archive: &WalArchive) -> Result<Vec<(u64, u64)>> {
     let mut verdicts = Vec::new();
     for series in windows.chunk_by(|one, next| one.series.revision == next.series.revision) {
         let mut inspection = Inspection::begin(&series[0], &unseen, DOWNLOADS_MAX)?;
+        inspection.suspects.clone_from(suspects);
         let has_info = inspection.has_archive_info()?;
         for window in series {
             verdicts.push(
@@ -45,15 +47,19 @@ fn spans(archive: &WalArchive) -> Result<Vec<(u64, u64)>> {
     Ok(Window::spans(&windows))
 }
 
-fn has_all_chunks(repository: &Repository, backup: &Manifest) -> Result<bool> {
-    let list = |dir: &str| repository.parts().0.files_below(dir).map_err(BackupError::Target);
-    let ended_ms = list(MANIFESTS)?.remove(&format!("{MANIFESTS}/{}", backup.id)).unwrap_or(0);
-    let listed = list("chunks")?;
+/// `listed` has the time of each manifest and chunk.
+fn has_all_chunks(
+    repository: &Repository,
+    backup: &Manifest,
+    listed: &BTreeMap<String, u64>,
+    suspects: &BTreeSet<String>,
+) -> Result<bool> {
+    let ended_ms = listed.get(&format!("{MANIFESTS}/{}", backup.id)).copied().unwrap_or(0);
 
     let mut downloads = 0;
     for name in needed_chunks(repository, &[backup])?.into_iter().map(|id| id.file_name()) {
         let Some(written_ms) = listed.get(&name) else { return Ok(false) };
-        if *written_ms > ended_ms && downloads < DOWNLOADS_MAX {
+        if *written_ms > ended_ms && downloads < DOWNLOADS_MAX || suspects.contains(&name) {
             downloads += 1;
             repository.authenticate(&name)?;
         }
@@ -63,13 +69,32 @@ fn has_all_chunks(repository: &Repository, backup: &Manifest) -> Result<bool> {
 
 impl Restorable {
     pub fn read(repository: &Repository, backup: &Manifest) -> Result<Restorable> {
-        let has_all = has_all_chunks(repository, backup);
+        let suspects = repository.findings()?;
+        let list = |dir: &str| repository.parts().0.files_below(dir).map_err(BackupError::Target);
+        let mut listed = list(MANIFESTS)?;
+        listed.extend(list("chunks")?);
+
+        // A restore takes the other applications' volumes from there, and audits look only at that.
+        let mut needed = vec![backup.clone()];
+        if backup.is_extra() {
+            let history = repository.history(Selection::Backup(&backup.id))?;
+            needed.extend(history.backups().iter().rfind(|earlier| !earlier.is_extra()).cloned());
+        }
+
+        let mut backups = BTreeMap::new();
+        for backup in needed {
+            let has_all = has_all_chunks(repository, &backup, &listed, &suspects);
+            backups.insert(backup.id, unless_damaged(has_all)?);
+        }
 
         let mut archives = BTreeMap::new();
         for archive in WalArchive::all(repository, "archives", backup.cluster_id())? {
-            let service = archive.root.rsplit('/').next().unwrap_or_default();
-            archives.insert(service.to_owned(), spans(&archive)?);
+            archives.insert(archive.service().to_owned(), spans(&archive, &suspects)?);
         }
-        Ok(Restorable { is_complete: unless_damaged(has_all)?, archives })
+        Ok(Restorable { backups, archives })
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.backups.values().all(|is_complete| *is_complete)
     }
 }

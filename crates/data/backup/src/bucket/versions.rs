@@ -1,22 +1,23 @@
 //! The earlier versions of a bucket's files, and the bucket as it was at an earlier time.
 //!
 //! An attack takes a while, and nobody knows its first request. A view of the past therefore passes over
-//! versions that fail authentication, and over all deletions but those of manifests a day earlier. A key that
-//! may not delete leaves the same surplus files.
+//! deletions, and over versions that fail authentication. A key that may not delete leaves the same surplus
+//! files.
 
 use super::Bucket;
 use super::request::{Call, field, is_truncated, time_field};
 use crate::BackupKey;
-use crate::repository::{is_authentic, is_manifest};
+use crate::repository::is_authentic;
 use crate::target::{FILE_BYTES_MAX, Page, if_exists};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
-use synod_s3_client::time::DAY_MS;
+use synod_s3_client::describe_response;
+use synod_s3_client::xml::{self, Element};
 
 /// The most versions that are held in memory.
 const VERSIONS_MAX: usize = 10_000_000;
+const LISTING: &str = "ListVersionsResult";
 /// The ID of a file that was written while the bucket kept no versions.
 pub(crate) const UNVERSIONED: &str = "null";
 
@@ -28,23 +29,15 @@ pub(crate) struct Version {
     /// `None` for a delete marker.
     pub length: Option<u64>,
     is_latest: bool,
-    /// Whether an earlier version has newer content.
-    pub is_stale: bool,
-}
-
-impl Version {
-    /// Returns whether this is a deletion so long before a time that it is not of the same attack.
-    pub fn is_old_deletion(&self, time_ms: u64) -> bool {
-        self.length.is_none() && time_ms.saturating_sub(self.time_ms) >= DAY_MS
-    }
 }
 
 /// The versions of each file, newest first. Each file has at least one.
 pub(crate) type Versions = BTreeMap<String, Vec<Version>>;
 
 pub(crate) struct Past {
-    pub versions: Arc<Versions>,
-    pub time_ms: u64,
+    pub versions: Versions,
+    /// The sealed files that are shown instead of any version.
+    pub substitutes: BTreeMap<String, Vec<u8>>,
     pub key: BackupKey,
 }
 
@@ -52,15 +45,8 @@ impl Past {
     /// Returns the versions of a file that the view may show, from its newest content on.
     fn candidates(&self, name: &str) -> &[Version] {
         let all = self.versions.get(name).map(Vec::as_slice).unwrap_or_default();
-        let is_last = |version: &Version| {
-            let is_pruned = is_manifest(name) && version.is_old_deletion(self.time_ms);
-            version.time_ms <= self.time_ms && (version.length.is_some() || is_pruned)
-        };
-
-        match all.iter().position(is_last) {
-            Some(index) if all[index].length.is_some() => &all[index..],
-            _ => &[],
-        }
+        let newest = all.iter().position(|version| version.length.is_some());
+        &all[newest.unwrap_or(all.len())..]
     }
 
     pub(super) fn length(&self, name: &str) -> io::Result<u64> {
@@ -69,6 +55,10 @@ impl Past {
     }
 
     pub(super) fn get(&self, bucket: &Bucket, name: &str) -> io::Result<Vec<u8>> {
+        if let Some(file) = self.substitutes.get(name) {
+            return Ok(file.clone());
+        }
+
         let candidates = self.candidates(name);
         if candidates.len() > 1
             && let Some((_, file)) = bucket.first_authentic(name, candidates, &self.key)?
@@ -81,7 +71,7 @@ impl Past {
     }
 
     pub(super) fn page(&self, dir: &str, after: &str) -> Page {
-        let prefix = format!("{dir}/");
+        let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
         let names =
             self.versions.keys().filter(|name| name.starts_with(&prefix) && name.as_str() > after);
         let files =
@@ -109,7 +99,8 @@ impl Past {
 
 impl Bucket {
     /// Lists the versions of all files up to a time, or nothing if the bucket keeps none. Later ones take no
-    /// memory, so a flood cannot hide what came before it. Too many are [`ErrorKind::OutOfMemory`].
+    /// memory, so a flood cannot hide what came before it. Too many are [`ErrorKind::OutOfMemory`],
+    /// and a store that shows none to this key is [`ErrorKind::Unsupported`].
     pub(crate) fn versions(&self, until_ms: u64) -> io::Result<Option<Versions>> {
         let prefix = self.url.join("").key;
         let mut versions = Versions::new();
@@ -121,7 +112,11 @@ impl Bucket {
             let mut query = vec![("versions", ""), ("prefix", prefix.as_str())];
             query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
             let call = Call { query: &query, ..Call::default() };
-            let listing = self.document(&call, "ListVersionsResult")?;
+            let listing = if markers.is_empty() {
+                self.first_page(&call)?
+            } else {
+                self.document(&call, LISTING)?
+            };
 
             for entry in &listing.children {
                 let length = match entry.name.as_str() {
@@ -136,7 +131,6 @@ impl Bucket {
                     time_ms: time_field(entry, "LastModified")?,
                     length,
                     is_latest: entry.get("IsLatest") == Some("true"),
-                    is_stale: false,
                 };
 
                 is_versioned |= version.id != UNVERSIONED;
@@ -169,12 +163,28 @@ impl Bucket {
         Ok(is_versioned.then_some(versions))
     }
 
-    pub(crate) fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {
+    /// Tells a refusal from other failures, which whoever can write to the bucket might cause.
+    fn first_page(&self, call: &Call<'_>) -> io::Result<Element> {
+        let response = self.send(call)?;
+        let is_listing = String::from_utf8_lossy(response.body()).contains(LISTING);
+        if !response.status().is_success() || !is_listing {
+            let reason = format!(
+                "cannot list the versions in {}: {}",
+                self.url,
+                describe_response(&response).1
+            );
+            return Err(io::Error::new(ErrorKind::Unsupported, reason));
+        }
+
+        xml::parse_document(response.body(), LISTING).map_err(io::Error::other)
+    }
+
+    fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {
         let call = Call { file: Some(name), query: &[("versionId", id)], ..Call::default() };
         Ok(self.call(&call)?.into_body().into())
     }
 
-    /// Returns the index and the bytes of the first of these versions that is authentic, and not stale.
+    /// Returns the index and the bytes of the first of these versions that is authentic.
     pub(crate) fn first_authentic(
         &self,
         name: &str,
@@ -182,8 +192,7 @@ impl Bucket {
         key: &BackupKey,
     ) -> io::Result<Option<(usize, Vec<u8>)>> {
         for (index, version) in versions.iter().enumerate() {
-            if !version.is_stale
-                && version.length.is_some_and(|length| length <= FILE_BYTES_MAX)
+            if version.length.is_some_and(|length| length <= FILE_BYTES_MAX)
                 && let Some(file) = if_exists(self.get_version(name, &version.id))?
                 && is_authentic(key, name, &file)
             {

@@ -4,7 +4,7 @@ use super::store::{Policy, Store};
 use super::*;
 use crate::audit::{Audit, Holding};
 use crate::wal_archive::WalArchive;
-use crate::wal_archive::tests::{push, segment, set_bases};
+use crate::wal_archive::tests::{push, put_base, segment, set_bases};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -63,7 +63,7 @@ fn lost_archive_is_noticed_even_if_it_has_started_anew() {
         let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
         let series = archive.series("9-7").unwrap();
         let back_up = |number: u64| {
-            series.put(&format!("backup/db/{number}F/backup.manifest"), Vec::new()).unwrap();
+            put_base(&series, number);
             set_bases(&series, &[number]);
             push(&series, 1, number);
         };

@@ -3,7 +3,6 @@
 use super::store::{Policy, Store};
 use super::*;
 use crate::audit::Holding;
-use crate::lock::{self, Contention, LockKind};
 use crate::trials::Trials;
 use crate::wal_archive::tests::{push, segment, set_bases};
 use crate::wal_archive::{Series, WalArchive, Window};
@@ -146,21 +145,6 @@ fn leftover_locks_stop_no_backup_and_pruning_needs_proof() {
 }
 
 #[test]
-fn lock_is_renewed_and_broken_without_a_change_to_its_files() {
-    let (_store, repository) = Store::start(FOREVER);
-    let target = repository.parts().0;
-    target.put("locks/backup-t0a-1", "1".into()).unwrap();
-    target.put("locks/backup-t0a-1.renewed", "2".into()).unwrap();
-    lock::renew(target, "locks/backup-t0a-1").unwrap();
-
-    let pruning = repository.lock(LockKind::Prune).unwrap();
-    assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);
-
-    lock::end(target, pruning.name()).unwrap();
-    assert!(matches!(pruning.confirm(), Err(BackupError::LockLost)));
-}
-
-#[test]
 fn refused_write_never_passes_for_a_stored_one() {
     let (store, repository) = Store::start(FOREVER);
     repository.write_once("file", b"first").unwrap();
@@ -180,7 +164,8 @@ fn editions_continue_an_older_releases_file_and_yield_to_its_next_write() {
     assert_eq!(read(), b"new");
 
     store.state().policy = Policy::Open;
-    repository.write_once("file", b"old").unwrap();
+    let (target, key) = repository.parts();
+    target.put("file", key.seal("file", b"old").unwrap()).unwrap();
     assert_eq!(read(), b"old");
 
     repository.write_mutable("file", b"last").unwrap();

@@ -3,23 +3,23 @@
 use super::store::{Policy, Store};
 use super::*;
 use crate::audit::{Audit, Inventory, Restorable};
-use crate::wal_archive::tests::{push, push_tail, segment, set_bases};
+use crate::wal_archive::tests::{push, push_tail, put_base, segment, set_bases};
 use crate::wal_archive::{Series, WalArchive};
 
 const FORGED: &str = "backups/29990101T000000.000Z-00000000";
 
-fn key() -> BackupKey {
+pub(super) fn key() -> BackupKey {
     BackupKey::derive(&[1; 32]).unwrap()
 }
 
-fn small_cluster() -> Cluster {
+pub(super) fn small_cluster() -> Cluster {
     let mut cluster = Cluster { dump: noise(1, 500), ..Cluster::default() };
     cluster.put(0, 100);
     cluster
 }
 
 /// Overwrites the files whose names contain a text, and keeps their lengths.
-fn overwrite(store: &Store, text: &str) -> Vec<String> {
+pub(super) fn overwrite(store: &Store, text: &str) -> Vec<String> {
     let mut files = store.state().files.clone();
     files.retain(|name, _| name.contains(text));
     for (name, (_, bytes)) in &files {
@@ -28,22 +28,21 @@ fn overwrite(store: &Store, text: &str) -> Vec<String> {
     files.into_keys().collect()
 }
 
-fn file_ending(store: &Store, ending: &str) -> (String, Vec<u8>) {
+pub(super) fn file_ending(store: &Store, ending: &str) -> (String, Vec<u8>) {
     let state = store.state();
     let (name, (_, bytes)) = state.files.iter().find(|(name, _)| name.ends_with(ending)).unwrap();
     (name.clone(), bytes.clone())
 }
 
 /// Returns a backed-up cluster's archive that reaches the time 2,009 by a tail.
-fn archive_with_tails(is_append_only: bool) -> (Store, WalArchive, Series) {
+pub(super) fn archive_with_tails(is_append_only: bool) -> (Store, WalArchive, Series) {
     let (store, repository) = Store::start(Policy::Open);
     small_cluster().back_up(&repository).unwrap();
     let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
     let mut series = archive.series("9-7").unwrap();
     series.is_append_only = is_append_only;
 
-    series.put("backup/db/1F/bundle/1", Vec::new()).unwrap();
-    series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+    put_base(&series, 1);
     set_bases(&series, &[1]);
     push(&series, 1, 1);
     push(&series, 1, 2);
@@ -53,10 +52,10 @@ fn archive_with_tails(is_append_only: bool) -> (Store, WalArchive, Series) {
 }
 
 /// Checks that a rebuild would name a time, and that it needs none after a repair.
-fn repair(store: &Store) {
-    assert!(last_intact_time(store.target(), &key()).unwrap().is_some());
+pub(super) fn repair(store: &Store) {
+    assert!(salvage_time(store.target(), &key()).unwrap().is_some());
     Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
-    assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+    assert_eq!(salvage_time(store.target(), &key()).unwrap(), None);
 }
 
 #[test]
@@ -88,7 +87,7 @@ fn next_audit_notices_any_single_file_of_an_archive() {
 #[test]
 fn loss_of_an_earlier_day_shortens_the_span() {
     let (store, archive, series) = archive_with_tails(true);
-    series.put("backup/db/3F/backup.manifest", Vec::new()).unwrap();
+    put_base(&series, 3);
     set_bases(&series, &[1, 3]);
     push(&series, 1, 3);
 
@@ -138,7 +137,7 @@ fn backups_that_the_attack_has_deleted_first_are_in_the_view() {
         store.state().change(&format!("backups/{id}"), None);
     }
 
-    let time_ms = last_intact_time(store.target(), &key()).unwrap().unwrap();
+    let time_ms = salvage_time(store.target(), &key()).unwrap().unwrap();
     let past = Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
     assert_eq!(past.list().unwrap(), ids);
 }
@@ -151,14 +150,14 @@ fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
         let backup = cluster.back_up(&repository).unwrap();
         let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
         let series = archive.series("9-7").unwrap();
-        series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+        put_base(&series, 1);
         set_bases(&series, &[1]);
         push(&series, 1, 1);
         push(&series, 1, 2);
 
         let before = Restorable::read(&repository, &backup).unwrap();
         assert_eq!(before.archives["db"], [(1_000, 2_000)]);
-        assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+        assert_eq!(salvage_time(store.target(), &key()).unwrap(), None);
 
         if text.is_empty() {
             store.state().change(FORGED, Some(b"forged".to_vec()));
@@ -167,7 +166,7 @@ fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
             store.state().change(name, None);
         }
 
-        let time_ms = last_intact_time(store.target(), &key()).unwrap().expect(text);
+        let time_ms = salvage_time(store.target(), &key()).unwrap().expect(text);
         let past =
             Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
         assert_eq!(past.select(Selection::Latest).unwrap().id, backup.id);
@@ -180,7 +179,7 @@ fn attacked_bucket_names_its_last_good_time_and_is_repaired() {
         assert!(repair().files > 0);
         assert_eq!(repair(), RepairReport::default());
 
-        assert_eq!(last_intact_time(store.target(), &key()).unwrap(), None);
+        assert_eq!(salvage_time(store.target(), &key()).unwrap(), None);
         assert_eq!(repository.select(Selection::Latest).unwrap().id, backup.id);
         assert!(series.read(&segment(1, 2)).is_ok());
         verify(&repository, &backup, &no_progress).unwrap();
@@ -194,7 +193,7 @@ fn forged_names_hide_no_moment_and_lost_wal_is_noticed_at_once() {
     let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
     let mut series = archive.series("9-7").unwrap();
     series.is_append_only = true;
-    series.put("backup/db/1F/backup.manifest", Vec::new()).unwrap();
+    put_base(&series, 1);
     set_bases(&series, &[1]);
     push(&series, 1, 1);
     push(&series, 1, 2);
@@ -208,7 +207,7 @@ fn forged_names_hide_no_moment_and_lost_wal_is_noticed_at_once() {
     }
     assert_ne!(Restorable::read(&repository, &backup).unwrap(), before);
 
-    let time_ms = last_intact_time(store.target(), &key()).unwrap().unwrap();
+    let time_ms = salvage_time(store.target(), &key()).unwrap().unwrap();
     let past = Repository::open(store.target().at_time(time_ms, &key()).unwrap(), key()).unwrap();
     assert_eq!(Restorable::read(&past, &backup).unwrap(), before);
     Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
@@ -216,7 +215,7 @@ fn forged_names_hide_no_moment_and_lost_wal_is_noticed_at_once() {
 
     let flag = store.state().files.keys().rfind(|name| name.contains("marks.json~")).cloned();
     store.state().change(&flag.unwrap(), None);
-    assert!(last_intact_time(store.target(), &key()).unwrap().is_some());
+    assert!(salvage_time(store.target(), &key()).unwrap().is_some());
     Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
 
     let mut audit = Audit::default();

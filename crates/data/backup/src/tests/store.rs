@@ -24,10 +24,16 @@ pub struct State {
     /// Whether each write arrives twice, as after a lost response.
     pub repeats_writes: bool,
     pub requests: usize,
+    /// Whether a conditional write is answered with "not implemented".
+    pub lacks_conditions: bool,
+    /// The names of the files that requests have overwritten.
+    pub overwritten: Vec<String>,
     /// The night in which each file was written, and its content.
     pub files: BTreeMap<String, (u64, Vec<u8>)>,
     /// Each write and deletion. Its index is its version's ID, and its time in seconds.
     changes: Vec<(String, Option<Vec<u8>>)>,
+    /// The IDs of the versions that a lifecycle rule has removed.
+    expired: BTreeSet<usize>,
     written_ms: BTreeMap<String, u64>,
     url: String,
 }
@@ -43,8 +49,18 @@ impl State {
         };
     }
 
+    /// Removes the versions of the deleted files whose names contain a text.
+    pub fn expire(&mut self, text: &str) {
+        for (id, (name, _)) in self.changes.iter().enumerate() {
+            if name.contains(text) && !self.files.contains_key(name) {
+                self.expired.insert(id);
+            }
+        }
+    }
+
     fn versions(&self) -> Vec<u8> {
-        let entries = self.changes.iter().enumerate().map(|(id, (name, content))| {
+        let kept = self.changes.iter().enumerate().filter(|(id, _)| !self.expired.contains(id));
+        let entries = kept.map(|(id, (name, content))| {
             let time = iso(id as u64 * 1_000);
             let facts = format!(
                 "<Key>{name}</Key><VersionId>{id}</VersionId><LastModified>{time}</LastModified>"
@@ -70,7 +86,9 @@ impl State {
 
     fn list(&self, query: &str) -> Vec<u8> {
         let prefix = query.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap();
-        let entries = self.files.iter().filter_map(|(name, (_, bytes))| {
+        let after = query.split('&').find_map(|pair| pair.strip_prefix("start-after="));
+        let files = self.files.iter().filter(|(name, _)| Some(name.as_str()) > after);
+        let entries = files.filter_map(|(name, (_, bytes))| {
             Some(
                 match name
                     .strip_prefix(prefix)?
@@ -93,7 +111,13 @@ impl State {
         format!("<ListBucketResult>{entries}</ListBucketResult>").into()
     }
 
-    fn answer(&mut self, method: &str, path: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
+    fn answer(
+        &mut self,
+        method: &str,
+        path: &str,
+        is_conditional: bool,
+        body: Vec<u8>,
+    ) -> (u16, Vec<u8>) {
         self.requests += 1;
         let name = path.trim_start_matches("/b/");
         let status = match (method, self.policy, self.files.get(name)) {
@@ -103,7 +127,10 @@ impl State {
             {
                 409
             }
-            ("PUT", ..) => {
+            ("PUT", ..) if is_conditional && self.lacks_conditions => 501,
+            ("PUT", _, Some(_)) if is_conditional => 412,
+            ("PUT", _, existing) => {
+                self.overwritten.extend(existing.map(|_| name.to_owned()));
                 self.change(name, Some(body));
                 200
             }
@@ -179,11 +206,12 @@ impl Store {
         let mut words = head.first()?.split(' ');
         let method = words.next()?;
         let path = words.next()?.replace("%2F", "/").replace("%7E", "~").replace("%40", "@");
+        let is_conditional = head.iter().any(|line| line == "if-none-match: *");
         if method == "PUT" && self.state().repeats_writes {
-            self.state().answer(method, &path, body.clone());
+            self.state().answer(method, &path, is_conditional, body.clone());
         }
 
-        let (status, body) = self.state().answer(method, &path, body);
+        let (status, body) = self.state().answer(method, &path, is_conditional, body);
         let head =
             format!("HTTP/1.1 {status} X\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n", body.len());
         let body = if method == "HEAD" { Vec::new() } else { body };

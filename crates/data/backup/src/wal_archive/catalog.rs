@@ -1,6 +1,7 @@
 //! The times to which an archive can restore, and the files that a restore needs.
 
 use super::chain::{Chain, Mark, parse_lsn};
+use super::tail::TAILS;
 use super::{Series, Tail, WalArchive};
 use crate::{BackupError, Result};
 use serde::{Deserialize, Serialize};
@@ -8,10 +9,10 @@ use std::collections::BTreeMap;
 use synod_s3_client::time::DAY_MS;
 
 /// pgBackRest's files, for the stanza `db`.
-pub(super) const BACKUP_INFO: &str = "backup/db/backup.info";
+pub(crate) const BACKUP_INFO: &str = "backup/db/backup.info";
 pub(super) const ARCHIVE_INFO: &str = "archive/db/archive.info";
 /// The last [`Mark`] of each base backup, by its label.
-pub(super) const MARKS: &str = "marks.json";
+pub(crate) const MARKS: &str = "marks.json";
 const BASE_INTERVAL_MS: u64 = DAY_MS;
 const FULL_INTERVAL_MS: u64 = 7 * DAY_MS;
 /// How long a series is kept after its successor's first base backup.
@@ -80,28 +81,38 @@ fn parse_bases(info: &str) -> Option<Vec<Base>> {
     bases.collect()
 }
 
-/// The latest moment that a catalog knows of.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+/// The latest moment that a series knows of.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Reach {
     /// A new primary's clock may be behind.
     timeline: u32,
     pub time_ms: u64,
+    /// The label of the base backup from which a restore of it starts.
+    base: Option<String>,
+}
+
+/// Returns a file's content, given that it is stored with one more byte.
+fn stored_content(stored: &[u8]) -> &[u8] {
+    &stored[..stored.len().saturating_sub(1)]
 }
 
 impl Reach {
-    /// Reads the marks or the list of base backups, as they are stored: with one more byte.
-    pub fn of(path: &str, stored: &[u8]) -> Reach {
-        let text = String::from_utf8_lossy(&stored[..stored.len().saturating_sub(1)]);
-        let latest = if path.ends_with(MARKS) {
-            let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(text.as_bytes());
-            marks.iter().flatten().map(|(_, mark)| (mark.timeline, mark.time_ms)).max()
-        } else {
-            parse_bases(&text).iter().flatten().map(|base| (base.timeline, base.ended_ms)).max()
-        };
-
-        let (timeline, time_ms) = latest.unwrap_or_default();
-        Reach { timeline, time_ms }
+    /// Reads the marks, as they are stored.
+    pub fn of(stored: &[u8]) -> Reach {
+        let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(stored_content(stored));
+        let all = marks.into_iter().flatten().map(|(label, mark)| Reach::new(label, mark));
+        all.max().unwrap_or_default()
     }
+
+    fn new(label: String, mark: Mark) -> Reach {
+        Reach { timeline: mark.timeline, time_ms: mark.time_ms, base: Some(label) }
+    }
+}
+
+/// Returns whether a list of base backups, as it is stored, has the one that a moment needs.
+pub(crate) fn lists_base(stored: &[u8], reach: &Reach) -> bool {
+    let bases = parse_bases(&String::from_utf8_lossy(stored_content(stored))).unwrap_or_default();
+    reach.base.as_ref().is_none_or(|label| bases.iter().any(|base| base.label == *label))
 }
 
 fn due(bases: &[Base], has_gap: bool, now_ms: u64) -> Option<BaseKind> {
@@ -269,6 +280,18 @@ impl Series {
 
     pub(super) fn windows(&self) -> Result<Vec<Window>> {
         let (bases, marks) = self.catalog()?;
+        self.join(bases, &marks)
+    }
+
+    /// Like [`Series::windows`], for these contents of the list of base backups and of the marks.
+    pub(super) fn windows_of(&self, bases: &[u8], marks: &[u8]) -> Result<Vec<Window>> {
+        let bases = parse_bases(&String::from_utf8_lossy(bases));
+        let bases = bases.ok_or_else(|| BackupError::damaged(BACKUP_INFO, "unknown format"))?;
+        let marks = serde_json::from_slice(marks).map_err(|e| BackupError::damaged(MARKS, e))?;
+        self.join(bases, &marks)
+    }
+
+    fn join(&self, bases: Vec<Base>, marks: &BTreeMap<String, Mark>) -> Result<Vec<Window>> {
         let mut windows: Vec<Window> = Vec::new();
 
         for base in bases.into_iter().rev() {
@@ -333,6 +356,37 @@ impl Window {
         &self.base.label
     }
 
+    pub(super) fn reach(&self) -> Reach {
+        Reach::new(self.label().to_owned(), self.mark)
+    }
+
+    /// Returns its whole segments and its base backup, as a copy of the series should have them.
+    pub(super) fn in_series(&self, series: &Series) -> Window {
+        let Window { base, anchor, .. } = self;
+        Window {
+            series: series.clone(),
+            base: base.clone(),
+            mark: *anchor,
+            anchor: *anchor,
+            tail: None,
+        }
+    }
+
+    pub(super) fn tail_path(&self) -> Option<String> {
+        let Tail { anchor, mark, .. } = self.tail.as_ref()?;
+        Some(format!("{}/{TAILS}/{}/{}", self.series.root(), anchor.time_ms, mark.time_ms))
+    }
+
+    /// Returns whether a replay to the end of the archive may read a file, apart from the catalog.
+    pub(crate) fn may_need(&self, path: &str) -> bool {
+        if path.starts_with(&format!("{}/archive/db/", self.series.root())) {
+            return *path >= *self.wal_range().0;
+        }
+
+        self.base_dirs().any(|dir| path.starts_with(&dir))
+            || self.tail_path().is_some_and(|tail| tail == path)
+    }
+
     /// Returns the timeline that a replay must follow, unless it is the base backup's.
     pub fn later_timeline(&self) -> Option<u32> {
         Some(self.mark.timeline).filter(|timeline| *timeline != self.base.timeline)
@@ -351,7 +405,7 @@ impl Window {
     }
 
     /// Returns the paths in the target of its first and its last whole segment, without their checksums.
-    pub(crate) fn wal_range(&self) -> (String, String) {
+    pub(super) fn wal_range(&self) -> (String, String) {
         let Window { series, base, anchor, .. } = self;
         let path = |timeline: u32, segment: u64| {
             let name = Chain::new(Mark { timeline, ..*anchor }, "").name(segment);
@@ -363,7 +417,7 @@ impl Window {
     }
 
     /// Returns the prefixes in the target of the base backups whose files it needs.
-    pub(crate) fn base_dirs(&self) -> impl Iterator<Item = String> {
+    pub(super) fn base_dirs(&self) -> impl Iterator<Item = String> {
         let labels = self.base.references.iter().chain([&self.base.label]);
         labels.map(|label| format!("{}/backup/db/{label}/", self.series.root()))
     }

@@ -1,6 +1,7 @@
 //! Reads and authenticates every file that the moments of a cluster's archives need.
 
 use super::catalog::{BACKUP_INFO, MARKS};
+use super::store::PART_SEPARATOR;
 use super::{Series, WalArchive, Window};
 use crate::{BackupError, Damage, ProgressFn, Repository, Result};
 use serde::Deserialize;
@@ -8,9 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest list of a base backup's files that is read into memory.
 const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+/// The size from which pgBackRest uploads a file in parts, as `deploy/postgres.yaml` sets it.
+const UPLOAD_CHUNK_BYTES: u64 = 20 << 20;
+
+/// The stored files of a base backup, each with its size before compression. A bundle, which pgBackRest
+/// keeps within one part, has 0.
+type BaseFiles = BTreeMap<String, u64>;
 
 /// Returns the files in which pgBackRest has stored the entries of a base backup's manifest.
-fn parse_manifest(label: &str, manifest: &str) -> Option<BTreeSet<String>> {
+fn parse_manifest(label: &str, manifest: &str) -> Option<BaseFiles> {
     #[derive(Deserialize)]
     struct Entry {
         size: u64,
@@ -24,20 +31,21 @@ fn parse_manifest(label: &str, manifest: &str) -> Option<BTreeSet<String>> {
         name => format!(".{name}"),
     };
     let (_, section) = manifest.split_once("[target:file]\n")?;
-    let mut files = BTreeSet::new();
+    let mut files = BaseFiles::new();
     for line in section.lines().take_while(|line| !line.is_empty()) {
         let (name, json) = line.rsplit_once('=')?;
         let Entry { size, bundle, reference } = serde_json::from_str(json).ok()?;
         let file = bundle.map_or_else(|| format!("{name}{extension}"), |id| format!("bundle/{id}"));
         if size > 0 {
-            files.insert(format!("backup/db/{}/{file}", reference.as_deref().unwrap_or(label)));
+            let name = format!("backup/db/{}/{file}", reference.as_deref().unwrap_or(label));
+            files.insert(name, if bundle.is_some() { 0 } else { size });
         }
     }
     Some(files)
 }
 
 /// A listing would not show which of a base backup's files are gone.
-fn base_files(window: &Window, manifest: &str) -> Result<BTreeSet<String>> {
+fn base_files(window: &Window, manifest: &str) -> Result<BaseFiles> {
     let (length, pieces) = window.series.read(manifest)?;
     if length > MANIFEST_BYTES_MAX {
         return Err(BackupError::damaged(manifest, "the file is too large"));
@@ -45,6 +53,35 @@ fn base_files(window: &Window, manifest: &str) -> Result<BTreeSet<String>> {
     let text = pieces.collect::<Result<Vec<_>>>()?.concat();
     parse_manifest(window.label(), &String::from_utf8_lossy(&text))
         .ok_or_else(|| BackupError::damaged(manifest, "unknown format"))
+}
+
+impl Window {
+    /// Returns whether a listing has each file that the manifest of the base backup names, with its parts.
+    pub(super) fn has_base_files(&self, listed: &BTreeMap<String, u64>) -> Result<bool> {
+        let root = self.series.root();
+        let has_all = || -> Result<bool> {
+            let manifest = format!("backup/db/{}/backup.manifest", self.label());
+            for (name, size) in base_files(self, &manifest)? {
+                let path = format!("{root}/{name}");
+                let prefix = format!("{path}{PART_SEPARATOR}");
+                let next = listed.range(prefix.clone()..).next();
+                let may_have_parts = size >= UPLOAD_CHUNK_BYTES
+                    || next.is_some_and(|(part, _)| part.starts_with(&prefix));
+
+                let parts =
+                    if may_have_parts { self.series.part_paths(&name)? } else { Vec::new() };
+                if !parts.iter().chain([&path]).all(|path| listed.contains_key(path)) {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        };
+
+        match has_all() {
+            Err(BackupError::Damaged { .. } | BackupError::NotFound(_)) => Ok(false),
+            result => result,
+        }
+    }
 }
 
 /// The reason for each damaged file of a series.
@@ -79,7 +116,7 @@ fn check_series(
     }
     for window in findings.collect(BACKUP_INFO, series.windows())? {
         let manifest = format!("backup/db/{}/backup.manifest", window.label());
-        files.extend(findings.collect(&manifest, base_files(&window, &manifest))?);
+        files.extend(findings.collect(&manifest, base_files(&window, &manifest))?.into_keys());
         files.extend(findings.collect(BACKUP_INFO, window.files(false))?);
     }
     files.retain(|file| !intact.contains(file));

@@ -3,8 +3,10 @@
 use super::catalog::{BACKUP_INFO, MARKS};
 use crate::key::random;
 use crate::manifest::hex;
+use crate::target::if_exists;
 use crate::{BackupError, Repository, Result, Target};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
 
 /// The largest upload. A larger file is uploaded, and stored, in parts.
@@ -14,7 +16,7 @@ const DEPTH_MAX: usize = 16;
 /// The most entries that one walk visits.
 const ENTRIES_MAX: usize = 1_000_000;
 /// Separates a file's name from the upload and the number of a part.
-const PART_SEPARATOR: &str = "~part~";
+pub(super) const PART_SEPARATOR: &str = "~part~";
 /// The last byte of a stored file says whether the rest is its content, or its [`Parts`].
 const WHOLE: u8 = 0;
 const IN_PARTS: u8 = 1;
@@ -57,9 +59,15 @@ fn check_name(name: &str, depth_max: usize) -> Result<()> {
 }
 
 /// Returns whether pgBackRest or the gateway may write a file again, with other content.
-fn is_mutable(name: &str) -> bool {
+pub(super) fn is_mutable(name: &str) -> bool {
     let endings = [MARKS, BACKUP_INFO, ".copy", ".manifest", ".history"];
     endings.iter().any(|ending| name.ends_with(ending))
+}
+
+/// Returns the stored form of a file that has no parts.
+pub(super) fn whole(mut content: Vec<u8>) -> Vec<u8> {
+    content.push(WHOLE);
+    content
 }
 
 fn part_name(name: &str, upload: &str, number: usize) -> String {
@@ -122,11 +130,11 @@ impl WalArchive {
     /// Lists a cluster's services that have an archive.
     pub fn services(repository: &Repository, cluster: &str) -> Result<Vec<String>> {
         let all = WalArchive::all(repository, "archives", cluster)?;
-        Ok(all
-            .iter()
-            .filter_map(|archive| archive.root.rsplit('/').next())
-            .map(String::from)
-            .collect())
+        Ok(all.iter().map(|archive| archive.service().to_owned()).collect())
+    }
+
+    pub(crate) fn service(&self) -> &str {
+        self.root.rsplit('/').next().unwrap_or_default()
     }
 
     /// Returns the series with this name, which need not exist.
@@ -150,6 +158,10 @@ impl Series {
     /// Returns whether a restore, or a break in this series, has started a later one.
     pub fn has_successor(&self) -> Result<bool> {
         Ok(self.archive.all_series()?.iter().any(|other| other.revision > self.revision))
+    }
+
+    pub(crate) fn repository(&self) -> &Repository {
+        &self.archive.repository
     }
 
     fn target(&self) -> &Target {
@@ -186,12 +198,26 @@ impl Series {
         }
 
         // PostgreSQL deletes a segment once it is archived.
-        if let Target::Directory(root) = target {
-            for dir in root.join(path).ancestors().skip(1).take_while(|d| d.starts_with(root)) {
-                File::open(dir).and_then(|dir| dir.sync_all()).map_err(BackupError::Target)?;
-            }
+        self.sync_dirs(&[path])
+    }
+
+    /// Makes the directory entries of files durable, by their paths in the target.
+    pub(super) fn sync_dirs(&self, paths: &[String]) -> Result<()> {
+        let Target::Directory(root) = self.target() else { return Ok(()) };
+        let files = Vec::from_iter(paths.iter().map(|path| root.join(path)));
+        let dirs = files.iter().flat_map(|file| file.ancestors().skip(1));
+
+        for dir in BTreeSet::from_iter(dirs.filter(|dir| dir.starts_with(root))).into_iter().rev() {
+            let synced = File::open(dir).and_then(|dir| dir.sync_all());
+            if_exists(synced).map_err(BackupError::Target)?;
         }
         Ok(())
+    }
+
+    /// Returns the paths in the target of a file's parts.
+    pub(super) fn part_paths(&self, name: &str) -> Result<Vec<String>> {
+        let (_, Parts { upload, count, .. }) = self.load(name)?;
+        (1..=count).map(|number| self.path(&part_name(name, &upload, number))).collect()
     }
 
     fn load(&self, name: &str) -> Result<(Vec<u8>, Parts)> {

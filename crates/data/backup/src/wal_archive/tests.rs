@@ -28,6 +28,14 @@ pub(crate) fn set_bases(series: &Series, segments: &[u64]) {
     series.put(BACKUP_INFO, info.into()).unwrap();
 }
 
+/// Stores the files of a base backup that has one bundle.
+pub(crate) fn put_base(series: &Series, number: u64) {
+    let manifest =
+        "option-compress-type=\"zst\"\n[target:file]\npg_data/small={\"bni\":1,\"size\":3}\n";
+    series.put(&format!("backup/db/{number}F/bundle/1"), "row".into()).unwrap();
+    series.put(&format!("backup/db/{number}F/backup.manifest"), manifest.into()).unwrap();
+}
+
 pub(crate) fn segment(timeline: u32, number: u64) -> String {
     format!("archive/db/17-1/{timeline:08X}00000000/{timeline:08X}{number:016X}-ab.zst")
 }

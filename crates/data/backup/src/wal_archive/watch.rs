@@ -8,7 +8,7 @@ use super::tail::TAILS;
 use super::{Series, Window};
 use crate::{BackupError, Repository, Result};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_base::hash64;
 
 /// What was intact of one base backup, or of the WAL that follows it.
@@ -22,6 +22,16 @@ pub(crate) struct Extent {
 /// By the path of their first file.
 pub(crate) type Extents = BTreeMap<String, Extent>;
 
+/// Lists the files in a series of a window, and of the later ones, with the times of their last writes.
+pub(super) fn list_files(series: &Series, oldest: &Window) -> Result<BTreeMap<String, u64>> {
+    let target = series.archive.repository.parts().0;
+    let mut listed = BTreeMap::new();
+    for (dir, after) in oldest.starts() {
+        listed.extend(target.files_after(&dir, &after).map_err(BackupError::Target)?);
+    }
+    Ok(listed)
+}
+
 /// A comparison of one series' files with what an earlier one has found.
 pub(crate) struct Inspection<'a> {
     series: &'a Series,
@@ -32,28 +42,38 @@ pub(crate) struct Inspection<'a> {
     downloads_max: usize,
     /// Whether files are left for the next inspection.
     pub is_behind: bool,
+    /// The files that are downloaded whatever their time.
+    pub suspects: BTreeSet<String>,
+    /// The files that have failed authentication.
+    pub altered: BTreeSet<String>,
 }
 
 impl<'a> Inspection<'a> {
     /// Lists the files of a window, and of the later ones in its series.
     pub fn begin(oldest: &'a Window, earlier: &'a Extents, downloads_max: usize) -> Result<Self> {
         let series = &oldest.series;
-        let target = series.archive.repository.parts().0;
-
-        let mut listed = BTreeMap::new();
-        for (dir, after) in oldest.starts() {
-            listed.extend(target.files_after(&dir, &after).map_err(BackupError::Target)?);
-        }
-
-        let extents = Extents::new();
-        Ok(Inspection { series, listed, earlier, extents, downloads_max, is_behind: false })
+        Ok(Inspection {
+            series,
+            listed: list_files(series, oldest)?,
+            earlier,
+            extents: Extents::new(),
+            downloads_max,
+            is_behind: false,
+            suspects: BTreeSet::new(),
+            altered: BTreeSet::new(),
+        })
     }
 
     /// Returns whether a window has kept its files. Earlier windows must come first.
     pub fn is_intact(&mut self, window: &Window) -> Result<bool> {
-        let (first, last) = window.wal_range();
-        let mut is_intact = self.check(&first, &last, window.anchor.time_ms)?;
+        // A first count cannot show what was deleted before it.
+        let is_known = window.base_dirs().all(|dir| self.earlier.contains_key(&dir));
+        if !is_known && !window.has_base_files(&self.listed)? {
+            return Ok(false);
+        }
 
+        let (first, last) = window.wal_range();
+        let mut is_intact = self.check(&first, &last, window.start_ms())?;
         for dir in window.base_dirs() {
             is_intact &= self.check(&dir, &dir, window.start_ms())?;
         }
@@ -86,6 +106,13 @@ impl<'a> Inspection<'a> {
             return Ok(false);
         }
 
+        let repository = &self.series.archive.repository;
+        for (_, name) in files.iter().filter(|(_, name)| self.suspects.contains(*name)) {
+            if !repository.is_intact(name)? {
+                return Ok(false);
+            }
+        }
+
         // The flag of a file's editions has no content to authenticate.
         files.retain(|(ms, name)| *ms > extent.intact_ms && !crate::editions::is_flag(name));
         files.sort();
@@ -97,7 +124,8 @@ impl<'a> Inspection<'a> {
             }
 
             for (_, name) in simultaneous {
-                if !self.series.archive.repository.is_intact(name)? {
+                if !repository.is_intact(name)? {
+                    self.altered.insert((*name).clone());
                     return Ok(false);
                 }
             }

@@ -226,6 +226,7 @@ fn automatic_entry(
         remark: database.dump_gap(job).map(String::from),
         is_primary: false,
         flushed: Vec::new(),
+        may_lack_migrations: false,
     }
 }
 
@@ -286,6 +287,7 @@ mod tests {
             remark: None,
             is_primary: false,
             flushed: Vec::new(),
+            may_lack_migrations: false,
         }
     }
 

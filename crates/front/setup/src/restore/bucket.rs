@@ -8,8 +8,8 @@ use synod_s3_client::time::{iso, parse_iso};
 
 #[derive(Args)]
 pub struct BucketArgs {
-    /// Read a bucket with versioning as it was at this time, and put its lost files back. If that is
-    /// needed, the command prints the time
+    /// Read a bucket with versioning as it was at this time, and put its lost files back [default: now, if
+    /// files were deleted or overwritten]
     #[arg(long, value_name = "TIME", requires = "from_backup", value_parser = parse_time)]
     pub as_of: Option<u64>,
     /// Restore from the bucket of --second-backup-to, and back up only there

@@ -1,7 +1,7 @@
 //! The parts of a restore that run on the first machine.
 
 use super::bucket::as_of_option;
-use super::{Part, Progress, RecoveryFile, Restore, Stage, plan, survey};
+use super::{Part, Progress, RecoveryFile, Restore, Stage, mismatch, plan, survey};
 use crate::apply::{Attempt, root_access, wait_for, wait_within, write_secret};
 use crate::command::read_line;
 use crate::error::{Error, Result};
@@ -15,17 +15,18 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use synod_cli_base::note;
 use synod_client::Client;
+use synod_jobs::model::releases::ReleaseStandings;
 use synod_jobs::{JobClient, JobSnapshot, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
-use synod_s3_client::time::{DAY_MS, iso};
+use synod_s3_client::time::{DAY_MS, iso, parse_iso};
 
 /// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";
 /// How long the services have to become healthy, once their volumes are loaded.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
-/// How long before the time of --as-of an attack may have begun.
+/// How long before the backup an attack may have begun.
 const REPAIR_REACH_MS: u64 = 7 * DAY_MS;
 
 #[derive(Serialize, Deserialize)]
@@ -145,7 +146,8 @@ impl Record {
         let Some(time_ms) = self.progress.as_of_ms.filter(|_| is_due) else { return Ok(()) };
 
         note("repair the bucket");
-        let since = iso(time_ms.saturating_sub(REPAIR_REACH_MS));
+        let created_ms = parse_iso(&self.progress.backup.created).unwrap_or(time_ms);
+        let since = iso(created_ms.saturating_sub(REPAIR_REACH_MS));
         if self.run_on_bucket("root", &["backup", "repair", "--since", &since])? {
             return Ok(());
         }
@@ -303,15 +305,21 @@ impl Record {
         }
     }
 
-    async fn check(&self, jobs: &JobClient) -> Result {
+    async fn check(&self, jobs: &JobClient, accepts_mismatch: bool) -> Result {
         note("wait for the services");
         let healthy = wait_within(HEALTH_TIMEOUT, async || {
             Ok(view(jobs).await.and_then(|view| plan::check_services(&view)))
         });
         let healthy = healthy.await;
-        if !self.progress.is_rehearsal && !self.progress.outdated.0.is_empty() {
+        if !accepts_mismatch && self.progress.stage < Stage::Finished {
+            // A rehearsal's original goes on releasing.
+            let none = ReleaseStandings::default();
+            let outdated = if self.progress.is_rehearsal { &none } else { &self.progress.outdated };
+
             let now = wait_for(async || Ok(view(jobs).await)).await?;
-            plan::check_schemas(&now, &self.progress.outdated).map_err(Error::Cluster)?;
+            let current = ReleaseStandings::of(&now);
+            mismatch::check(&now, &current, outdated, &self.progress.stale)
+                .map_err(Error::Cluster)?;
         }
 
         healthy.map_err(|e| {
@@ -341,6 +349,7 @@ pub fn run_part() -> Result {
     let request = serde_json::from_str::<(Part, Restore)>(&read_line()?);
     let (part, restore) =
         request.map_err(|_| Error::BadArgument("invalid part of a restore".into()))?;
+    let accepts_mismatch = restore.accepts_mismatch;
     let mut record = Record::resume(restore)?;
     system::block_on(async {
         match (part, record.progress.stage, inspect::claim()?) {
@@ -352,7 +361,7 @@ pub fn run_part() -> Result {
             (Part::Finish, Stage::Loaded | Stage::Finished, _) => record.reach(Stage::Finished),
             (Part::Check, Stage::Loaded | Stage::Finished, Some(own)) => {
                 record.repair_bucket()?;
-                record.check(&connect(&own).await?).await
+                record.check(&connect(&own).await?, accepts_mismatch).await
             }
             _ => Err(Error::System("the restore's earlier parts are missing".into())),
         }

@@ -4,11 +4,13 @@
 //! - It begins only on empty machines, and all of its runs use the backup that the first has chosen.
 //! - The new cluster makes no backup before it has all volumes, because the next restore would take that.
 //! - A rehearsal is marked before its node first starts, and never becomes a real cluster.
+//! - It does not succeed while an application runs on data of another release, unless the user accepts that.
 //! - The data goes from the bucket to the first machine, and never through the user's computer.
 
 mod bucket;
 mod file;
 pub mod founder;
+mod mismatch;
 mod plan;
 mod survey;
 
@@ -25,6 +27,7 @@ use synod_jobs::model::releases::ReleaseStandings;
 use synod_kv_coordination::JOINS;
 
 pub use file::{RecoveryFile, write_recovery_file};
+pub use mismatch::StaleVolume;
 
 #[derive(Args)]
 pub struct RestoreArgs {
@@ -43,6 +46,9 @@ pub struct RestoreArgs {
     /// Restore although a machine of the original still answers
     #[arg(long, requires = "from_backup", conflicts_with = "rehearse")]
     despite_original: bool,
+    /// Succeed although an application's data is from another release than its code
+    #[arg(long, requires = "from_backup")]
+    accept_mismatch: bool,
     /// Only do the part of a restore that standard input describes
     #[arg(long, hide = true)]
     pub restore_part: bool,
@@ -85,6 +91,8 @@ pub struct Restore {
     pub is_rehearsal: bool,
     #[serde(default)]
     as_of_ms: Option<u64>,
+    #[serde(default)]
+    accepts_mismatch: bool,
     #[serde(skip)]
     despite_original: bool,
 }
@@ -93,7 +101,7 @@ pub struct Restore {
 pub struct Progress {
     backup: plan::Backup,
     pub stage: Stage,
-    /// The earlier time at which the bucket is read.
+    /// The time up to which the bucket's earlier versions are read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     as_of_ms: Option<u64>,
     #[serde(default, rename = "rehearsal")]
@@ -104,6 +112,8 @@ pub struct Progress {
     /// The backup's releases that the original has replaced since.
     #[serde(default)]
     outdated: ReleaseStandings,
+    #[serde(default)]
+    stale: Vec<StaleVolume>,
     /// The addresses at which the original answered when the restore was planned.
     #[serde(default)]
     original_machines: Vec<String>,
@@ -134,7 +144,7 @@ impl fmt::Display for Progress {
         if let Some(time_ms) = self.as_of_ms.filter(|_| self.stage == Stage::Planned) {
             write!(
                 f,
-                "\nIt reads the bucket as it was at {}.",
+                "\nIt reads the authentic versions that the bucket had up to {}, even if they were deleted or overwritten.",
                 synod_s3_client::time::iso(time_ms)
             )?;
         }
@@ -153,6 +163,7 @@ impl RestoreArgs {
             file,
             backup: self.backup,
             as_of_ms: self.bucket.as_of,
+            accepts_mismatch: self.accept_mismatch,
             is_rehearsal: self.rehearse,
             despite_original: self.despite_original,
         }))
@@ -199,6 +210,7 @@ impl Restore {
             )));
         }
         self.backup = Some(progress.backup.id.clone());
+        self.as_of_ms = progress.as_of_ms;
         Ok(progress)
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::apply::Attempt;
 use serde::{Deserialize, Serialize};
-use synod_jobs::model::releases::{ROLLED_FORWARD, ReleaseStandings};
 use synod_jobs::{Job, JobSnapshot, VolumeKey};
 
 /// A line of `synod backup list`.
@@ -120,27 +119,6 @@ pub fn check_services(jobs: &JobSnapshot) -> Attempt<()> {
     });
     let problems = Vec::from_iter(problems);
     problems.is_empty().then_some(()).ok_or_else(|| problems.join("; "))
-}
-
-/// Fails while an outdated release runs on a database that was rolled forward. Ending the replay before
-/// the lost release would discard acknowledged writes, so that is left to the user.
-pub fn check_schemas(view: &JobSnapshot, outdated: &ReleaseStandings) -> Attempt<()> {
-    let current = ReleaseStandings::of(view);
-    for (key, volume) in &view.volumes {
-        let application = volume.record.application_name();
-        let Some(old) = outdated.0.get(application) else { continue };
-
-        if volume.record.loaded_from.ends_with(ROLLED_FORWARD)
-            && current.0.get(application).is_some_and(|now| now.run == old.run)
-        {
-            return Err(format!(
-                "the data is back, but {application} runs release {}, and its database may have the migrations of a later one, \
-                 which the backup lacks. Deploy that again, or return volume {} to a time before it. Then repeat this command",
-                old.number, key.0
-            ));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

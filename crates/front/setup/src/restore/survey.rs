@@ -3,7 +3,7 @@
 
 use super::bucket::as_of_option;
 use super::plan::{self, Backup};
-use super::{Progress, RecoveryFile, Restore, Stage};
+use super::{Progress, RecoveryFile, Restore, Stage, StaleVolume};
 use crate::error::{Error, Result};
 use crate::system::{self, OWN_BINARY, io_error};
 use serde::Deserialize;
@@ -13,9 +13,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_client::Access;
 use synod_jobs::model::releases::ReleaseStandings;
 use synod_join::messages::CLIENT_PORT;
+use synod_s3_client::time::parse_iso;
 use tempfile::NamedTempFile;
 use tokio::task::JoinSet;
 
@@ -28,6 +30,8 @@ struct Survey {
     gaps: Vec<String>,
     #[serde(default)]
     outdated: ReleaseStandings,
+    #[serde(default)]
+    stale: Vec<StaleVolume>,
     unseals: bool,
     /// The addresses of the original's workers.
     workers: Vec<String>,
@@ -46,28 +50,32 @@ fn read_backups(file: &RecoveryFile, as_of_ms: Option<u64>, args: &[&str]) -> Re
     command.args(as_of_option(as_of_ms)).output().map_err(io_error("run", "`synod backup`"))
 }
 
-/// Fails if the bucket's earlier versions have more than its current files, whose restore would succeed.
-fn check_unharmed(file: &RecoveryFile) -> Result {
-    let output = read_backups(file, None, &["intact-time"])?;
+/// Returns the time at which to read the bucket, if its earlier versions have more than its current files.
+fn salvage_time(file: &RecoveryFile, has_named_backup: bool) -> Result<Option<u64>> {
+    let output = read_backups(file, None, &["salvage-time"])?;
     match serde_json::from_slice::<Value>(&output.stdout) {
-        Ok(Value::Null) => Ok(()),
-        Ok(Value::String(time)) => Err(Error::BadArgument(format!(
-            "files in {} were deleted or overwritten, but the bucket has their earlier versions. \
-             Repeat this command with `--as-of {time}`. To use only the current files, pass --backup",
-            file.backups.target
-        ))),
-        Ok(_) => Err(Error::BadArgument(
-            "the bucket has too many versions to tell whether backups are hidden. Pass --as-of with a time \
-             before the attack, or --backup to use only the current files"
-                .into(),
-        )),
-        Err(_) => {
-            synod_cli_base::note(
+        Ok(Value::Null) => Ok(None),
+        Ok(Value::String(time)) if parse_iso(&time).is_some() => {
+            note(&format!(
+                "files in {} were deleted or overwritten, so their earlier versions are used",
+                file.backups.target
+            ));
+            Ok(parse_iso(&time))
+        }
+        Ok(Value::Bool(false)) => {
+            note(
                 "the bucket's earlier versions cannot be read, so only its current files count. \
                  If you have replaced its access key, add --new-access-key",
             );
-            Ok(())
+            Ok(None)
         }
+        _ if has_named_backup => Ok(None),
+        // Whoever has hidden the newest backup may also have caused this failure.
+        _ => Err(Error::BadArgument(
+            "cannot tell whether backups in the bucket are hidden. If that persists, pass --as-of with a time \
+             before an attack, or --backup to use only the current files"
+                .into(),
+        )),
     }
 }
 
@@ -117,16 +125,17 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
     let cluster_file = store(&file.cluster_file)?;
     synod_tls::ClusterCa::open(cluster_file.path())
         .map_err(|_| Error::BadArgument("the recovery file's `cluster_file` is damaged".into()))?;
-    if backup.is_none() && as_of_ms.is_none() {
-        check_unharmed(file)?;
-    }
+    let as_of_ms = match as_of_ms {
+        Some(time_ms) => Some(*time_ms),
+        None => salvage_time(file, backup.is_some())?,
+    };
 
-    let backups = list_backups(file, *as_of_ms, backup.as_deref())?;
+    let backups = list_backups(file, as_of_ms, backup.as_deref())?;
     let backup = plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?.clone();
     let (id, path) = (&backup.id, cluster_file.path());
     let output =
-        read_backups(file, *as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
-    let Survey { gaps, outdated, unseals, workers } = serde_json::from_slice(&output.stdout)
+        read_backups(file, as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
+    let Survey { gaps, outdated, stale, unseals, workers } = serde_json::from_slice(&output.stdout)
         .map_err(|_| Error::System(format!("cannot read backup {id}: --backup chooses another")))?;
     if !unseals {
         return Err(Error::BadArgument(format!(
@@ -141,10 +150,11 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
     Ok(Progress {
         backup,
         stage: Stage::Planned,
-        as_of_ms: *as_of_ms,
+        as_of_ms,
         is_rehearsal: *is_rehearsal,
         gaps,
         outdated,
+        stale,
         original_machines,
     })
 }

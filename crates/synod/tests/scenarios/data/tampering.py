@@ -45,11 +45,11 @@ def moments(*args: str) -> Any:
 
 def assert_noticed_and_undone(before: Any) -> None:
     assert is_lost() and moments() != before
-    assert moments("--as-of", json.loads(backup("intact-time"))) == before
+    assert moments("--as-of", json.loads(backup("salvage-time"))) == before
 
     backup("repair")
     assert not is_lost() and moments() == before
-    assert json.loads(backup("intact-time")) is None
+    assert json.loads(backup("salvage-time")) is None
 
 
 def single() -> None:

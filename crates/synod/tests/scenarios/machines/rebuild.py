@@ -106,7 +106,9 @@ def test() -> None:
         wait_for("the notes of all releases", lambda: len(stored("releases")) == 4)
         a.power_off()
 
-        said = laptop.run("synod init --from-backup pasted.txt root@d --yes 2>&1")
+        restore = "synod init --from-backup pasted.txt root@d --yes"
+        laptop.refuses(restore, "may lack the migrations of the code that blog runs")
+        said = laptop.run(f"{restore} --accept-mismatch 2>&1")
         assert "gap: the backup lacks release 2 of shop" in said, said
         assert "is older than the code of blog" in said and "the code of shop" not in said, said
         *starts, word = laptop.run(f"{SHELL} 'busybox cat /data/starts /run/secrets/word'").split()

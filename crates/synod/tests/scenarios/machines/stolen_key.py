@@ -1,10 +1,10 @@
 """stolen_key.py SYNOD PEERS: the cluster's own key destroys what it can in MinIO with Object Lock.
 
-The chat knows. Then the replacement is destroyed too, with the only machine, and one command brings the application back.
+The chat knows. Then the replacement is destroyed too, with the only machine, and one command brings the application back,
+with the rows that were archived after the attack. Its successor is lost during a release, and returns from the second target.
 """
 
 import json
-import re
 import shlex
 import time
 from typing import Any
@@ -16,7 +16,7 @@ from scenarios.harness.laptop import BUCKET, WEBHOOK, check_backups, connect, st
 from scenarios.harness.minio import Minio
 from scenarios.machines.life import Shop, query
 
-RESTORE = "synod init --from-backup recovery.json root@b"
+RESTORE = "synod init --from-backup recovery.json --yes"
 SECOND = "s3://second/synod"
 OTHER = """
 services:
@@ -30,18 +30,60 @@ def record(voter: Booted, name: str) -> Any:
     return json.loads(voter.run(f"synod get --print-value-only synod/backup/{name}").strip() or "null")
 
 
-def back_up(laptop: Booted, voter: Booted) -> tuple[float, float]:
-    """Returns the backup's start, and a later time up to which only the WAL archive has the rows."""
-    began = time.time()
-    wait_for("a backup", lambda: laptop.run("synod backup create"), 120)
+def change(voter: Booted, name: str, value: Any) -> None:
+    voter.run(f"synod put synod/backup/{name} {shlex.quote(json.dumps(value))}")
+
+
+def archived_moment(voter: Booted) -> float:
+    """Returns a time from now up to which the WAL archive has the rows."""
     later = time.time() + 5
     wait_for("later rows in the archive", lambda: (record(voter, "archives/shop-db") or 0) > later * 1000, 240)
-    return began, later
+    return later
+
+
+def back_up(laptop: Booted) -> float:
+    """Returns the backup's start."""
+    began = time.time()
+    wait_for("a backup", lambda: laptop.run("synod backup create"), 120)
+    return began
+
+
+def lose_during_a_release(laptop: Booted, shop: Shop, voter: Booted, successor: Booted) -> None:
+    voter.run("echo SYNOD_BACKUP_AFTER_RELEASE_S=0 >>/etc/synod/backup.env && systemctl restart synod")
+    began = back_up(laptop)
+    last = record(voter, "last")
+    wait_for("the copy", lambda: record(voter, "upkeep")["copy"]["backup"] == last["id"], 180)
+
+    laptop.run("sed -i 's/command: \\[files\\]/&\\n    environment: [SCHEMA=2]/' compose.yaml && synod deploy --no-build")
+    released = time.time()
+    archived = archived_moment(voter)
+
+    # This saves the hour until the next copy of the archive.
+    upkeep = record(voter, "upkeep")
+    upkeep["copy"]["began_ms"] = 0
+    change(voter, "upkeep", upkeep)
+    wait_for("the copy of the archive", lambda: record(voter, "upkeep")["copy"]["began_ms"], 120)
+    copied = record(voter, "upkeep")["copy"]
+    assert not copied["failed"] and copied["whole_ms"] == upkeep["copy"]["whole_ms"], copied
+
+    voter.power_off()
+    shop.files.accept_loss(began)
+    shop.rows.accept_loss(archived)
+    assert max(shop.rows.acknowledged.values()) > released, "no row needs the copy of the archive"
+
+    restore = f"{RESTORE} --second-target root@{successor.host_name}"
+    said = laptop.run(f"! {restore} 2>&1")
+    assert "the backup lacks release 2 of shop" in said and "may have the migrations of a later one" in said, said
+
+    laptop.run("synod deploy --no-build")
+    assert "was restored" in laptop.run(f"{restore} 2>&1")
+    shop.cluster[:] = [successor]
+    shop.audit()
 
 
 def test() -> None:
-    with machines("laptop", "a", "b") as (laptop, voter, successor):
-        connect(laptop, voter, successor)
+    with machines("laptop", "a", "b", "c") as (laptop, voter, successor, third):
+        connect(laptop, voter, successor, third)
         messages = start_webhook()
         store = Minio(f"{GATEWAY}:9000")
         store.create_locked("backups")
@@ -52,12 +94,12 @@ def test() -> None:
         assert said.count("the backups survive a stolen access key") == 2, said
         laptop.run("synod backup recovery-file recovery.json")
         shop = Shop(laptop, [voter], ARCHIVES, replicas=1)
-        back_up(laptop, voter)
+        back_up(laptop)
+        archived_moment(voter)
         assert "any moment of shop-db" in laptop.run("synod backup list")
 
         def audit() -> Any:
-            due = json.dumps(record(voter, "audit") | {"checked_ms": 0})
-            voter.run(f"synod put synod/backup/audit {shlex.quote(due)}")
+            change(voter, "audit", record(voter, "audit") | {"checked_ms": 0})
             wait_for("an audit", lambda: record(voter, "audit")["checked_ms"], 60)
             return record(voter, "audit")
 
@@ -71,7 +113,7 @@ def test() -> None:
         wait_for("a new archive", lambda: audit()["archives"]["shop-db"]["span"], 240)
 
         phase("the machine and the replacement are destroyed")
-        began, archived = back_up(laptop, voter)
+        began = back_up(laptop)
         last = record(voter, "last")
         wait_for("the copy", lambda: record(voter, "upkeep")["copy"]["backup"] == last["id"], 180)
 
@@ -80,19 +122,20 @@ def test() -> None:
         laptop.run("cd other && synod deploy --min-healthy-time=1s")
         wait_for("the backup after that release", lambda: (record(voter, "release-run") or {}).get("began_ms", 0) > last["began_ms"], 300)
         extra = query(laptop, "backup list")[-1]["id"]
-        voter.power_off()
+        wait_for("its copy", lambda: record(voter, "upkeep")["copy"]["extra"], 180)
+
+        # The next audit would replace the backups, so it is put off.
+        change(voter, "audit", audit() | {"checked_ms": int(time.time() + 280) * 1000})
         store.destroy("backups")
+        attacked = time.time()
+        archived = archived_moment(voter)
+        voter.power_off()
         shop.files.accept_loss(began)
         shop.rows.accept_loss(archived)
-        assert max(shop.rows.acknowledged.values()) * 1000 > last["began_ms"] + last["took_ms"], "no row needs the archive"
+        assert max(shop.rows.acknowledged.values()) > attacked, "no row was written after the attack"
 
-        phase("a restore from the second target would take the last whole backup")
-        plan = laptop.run(f"! {RESTORE} --second-target 2>&1")
-        assert last["id"] in plan and "--yes" in plan, plan
-
-        phase("the restore names the time")
-        option = re.findall(r"`(--as-of \S+)`", laptop.run(f"! {RESTORE} --yes 2>&1"))[-1]
-        said = laptop.run(f"{keys} {RESTORE} --yes {option} --new-access-key 2>&1")
+        phase("one command brings it back")
+        said = laptop.run(f"{keys} {RESTORE} root@b --new-access-key 2>&1")
         assert f"was restored with gaps from backup {extra}" in said and f"from the older backup {last['id']}" in said, said
         assert "older than the code" not in said, said
         shop.cluster[:] = [successor]
@@ -102,6 +145,9 @@ def test() -> None:
         check_backups(*shop.cluster)
         laptop.run(f"synod backup check && synod backup check --backup {last['id']}")
         assert len({one["cluster"] for one in query(laptop, "backup list")}) == 2
+
+        phase("the second target brings back a database that is ahead of its code")
+        lose_during_a_release(laptop, shop, successor, third)
 
 
 ARCHIVES = build_images("app-s3", "patroni")

@@ -254,6 +254,7 @@ impl Site {
                 remark: None,
                 is_primary: false,
                 flushed: Vec::new(),
+                may_lack_migrations: false,
             });
         }
         let created = synod_base::format_timestamp_ms(self.now_ms);
