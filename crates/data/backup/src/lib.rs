@@ -9,6 +9,7 @@
 //! - A backup deletes no data, and replaces only a chunk that is proven damaged, so it cannot damage
 //!   an earlier one. Pruning deletes only chunks that no manifest needs, while no backup runs.
 //! - Backups and archives need neither to delete nor to overwrite a file.
+//! - A second target gets only authentic files, and a versioned bucket is salvaged by what is authentic.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs. It does
