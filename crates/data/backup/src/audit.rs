@@ -98,6 +98,10 @@ impl Audit {
             count => format!("{count} backups, from {} to {newest}", time(stock.oldest_ms)),
         }];
 
+        parts.extend(stock.broken.keys().next_back().map(|id| match stock.broken.len() - 1 {
+            0 => format!("not backup {id}, which has lost files"),
+            more => format!("not backup {id} and {more} earlier ones, which have lost files"),
+        }));
         parts.extend(self.archives.iter().map(|(service, archive)| match archive.span {
             Some((first, last)) => {
                 format!("any moment of {service} from {} to at least {}", time(first), time(last))

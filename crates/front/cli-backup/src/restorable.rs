@@ -12,7 +12,7 @@ pub(super) fn to_json(found: &Restorable) -> Value {
         });
         json!({ "service": service, "spans": Vec::from_iter(spans) })
     });
-    json!({ "complete": found.is_complete(), "archives": Vec::from_iter(archives) })
+    json!({ "complete": found.is_complete, "archives": Vec::from_iter(archives) })
 }
 
 pub(super) fn print(found: &Restorable) {

@@ -1,4 +1,4 @@
-//! Compares listings of the target with all manifests, and with all chunks of the latest backup.
+//! Compares listings of the target with all manifests, and with the chunks of the cluster's backups.
 //!
 //! An audit lists the manifests and one page of chunks. It downloads only what has changed.
 
@@ -7,10 +7,12 @@ use crate::prune::{needed_chunks, pruned_ids};
 use crate::repository::{MANIFESTS, is_manifest};
 use crate::{BackupError, Repository, Result, Target};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most chunks that one audit downloads because of their time.
 const DOWNLOADS_MAX: usize = 64;
+/// The most earlier backups whose lists of chunks one audit reads after a restart.
+const CATCH_UP_MAX: usize = 4;
 /// The number of the newest backups whose IDs the cluster remembers.
 const REMEMBERED_MAX: usize = 100;
 
@@ -21,9 +23,11 @@ pub struct Stock {
     pub count: usize,
     pub oldest_ms: u64,
     pub newest_ms: u64,
+    /// The other backups that have lost files, each with one of those.
+    pub broken: BTreeMap<String, String>,
     /// Newest first.
     ids: Vec<String>,
-    /// The backup whose chunks the last audit has checked.
+    /// The newest backup whose chunks the last audit has known.
     swept: String,
     /// The chunk after which the next audit continues.
     cursor: String,
@@ -35,105 +39,193 @@ pub struct Stock {
     damaged_chunk: Option<String>,
 }
 
+/// A good or an extra backup of the cluster.
+#[derive(Clone, Copy)]
+struct Listed {
+    began_ms: u64,
+    /// The store's time of its manifest.
+    written_ms: u64,
+    is_extra: bool,
+}
+
+struct Chunk {
+    /// The time up to which its file counts as intact.
+    intact_ms: u64,
+    /// The bits of the backups that need it.
+    backups: u128,
+}
+
 /// The files that a process has read in earlier audits of one target.
 #[derive(Default)]
 pub struct Inventory {
-    /// By the ID and the time of its file: the start of each backup, if it is a good one of this cluster.
-    manifests: BTreeMap<(String, u64), Option<u64>>,
-    latest: String,
-    /// The chunks of `latest`, each with the time up to which its file counts as intact.
-    chunks: BTreeMap<String, u64>,
+    /// By the ID and the time of its file. Those of other clusters have no value.
+    manifests: BTreeMap<(String, u64), Option<Listed>>,
+    /// The backups whose chunks are known, each with its bit.
+    bits: BTreeMap<String, u128>,
+    chunks: BTreeMap<String, Chunk>,
 }
 
 impl Inventory {
-    /// Returns the start of each good backup of the cluster, by its ID.
+    /// Returns the cluster's backups by their IDs.
     fn read_manifests(
         &mut self,
         repository: &Repository,
         cluster: &str,
-    ) -> Result<BTreeMap<String, u64>> {
-        let listed = repository.parts().0.files_below(MANIFESTS).map_err(BackupError::Target)?;
+    ) -> Result<BTreeMap<String, Listed>> {
+        let files = repository.parts().0.files_below(MANIFESTS).map_err(BackupError::Target)?;
         let mut manifests = BTreeMap::new();
-        let mut good = BTreeMap::new();
+        let mut own = BTreeMap::new();
 
-        for (name, written_ms) in listed.into_iter().filter(|(name, _)| is_manifest(name)) {
+        for (name, written_ms) in files.into_iter().filter(|(name, _)| is_manifest(name)) {
             let id = &name[MANIFESTS.len() + 1..];
             let file = (id.to_owned(), written_ms);
-            let began_ms = match self.manifests.get(&file) {
+            let listed = match self.manifests.get(&file) {
                 Some(known) => *known,
                 None => match repository.manifest(id) {
-                    Ok(one) => (one.cluster == cluster && one.is_good() && !one.is_extra())
-                        .then(|| one.created_ms()),
+                    Ok(backup) => {
+                        let is_extra = backup.is_extra();
+                        let is_own = backup.cluster == cluster && (backup.is_good() || is_extra);
+                        is_own.then(|| Listed {
+                            began_ms: backup.created_ms(),
+                            written_ms,
+                            is_extra,
+                        })
+                    }
                     Err(BackupError::NotFound(_) | BackupError::Damaged { .. }) => continue,
                     Err(e) => return Err(e),
                 },
             };
 
-            good.extend(began_ms.map(|ms| (id.to_owned(), ms)));
-            manifests.insert(file, began_ms);
+            own.extend(listed.map(|listed| (id.to_owned(), listed)));
+            manifests.insert(file, listed);
         }
 
         self.manifests = manifests;
-        Ok(good)
+        Ok(own)
     }
 
-    /// Checks the next page of a backup's chunks. Returns one that is missing or damaged.
+    /// Forgets all other backups, and the chunks that only those need.
+    fn keep_only(&mut self, ids: &[&String]) {
+        self.bits.retain(|id, _| ids.contains(&id));
+
+        let used = self.bits.values().sum::<u128>();
+        self.chunks.retain(|_, chunk| {
+            chunk.backups &= used;
+            chunk.backups != 0
+        });
+    }
+
+    /// Adds a backup's chunks. The new ones count as intact up to a time.
+    fn add(&mut self, repository: &Repository, id: &str, intact_ms: u64) -> Result<()> {
+        let needed = needed_chunks(repository, &[&repository.manifest(id)?])?;
+        let bit = 1 << self.bits.values().sum::<u128>().trailing_ones();
+
+        for name in needed.into_iter().map(|chunk| chunk.file_name()) {
+            self.chunks.entry(name).or_insert(Chunk { intact_ms, backups: 0 }).backups |= bit;
+        }
+        self.bits.insert(id.to_owned(), bit);
+        Ok(())
+    }
+
+    /// Learns the chunks of the newest backups. Returns a damaged file that keeps it from that for `latest`.
+    fn follow(
+        &mut self,
+        repository: &Repository,
+        own: &BTreeMap<String, Listed>,
+        latest: &String,
+        stock: &mut Stock,
+    ) -> Result<Option<String>> {
+        let has_watched = self.bits.keys().next_back() == Some(&stock.swept);
+        let others = own.keys().rev().filter(|id| *id != latest).take(u128::BITS as usize - 1);
+        let wanted = Vec::from_iter([latest].into_iter().chain(others));
+
+        // A backup does not read all chunks that it reuses, so they must keep their earlier time. Only a
+        // process that has seen the previous backups can tell them from the new ones.
+        let is_unknown = |id: &&String| {
+            !self.bits.contains_key(*id) && (*id == latest || !stock.broken.contains_key(*id))
+        };
+        let unknown = wanted.iter().copied().filter(is_unknown);
+        let (mut new, mut earlier): (Vec<_>, Vec<_>) =
+            unknown.partition(|id| has_watched && **id > stock.swept);
+        new.sort();
+        earlier.truncate(1 + CATCH_UP_MAX);
+
+        // The chunks of a pruned backup keep their time until its successors are known.
+        if self.bits.len() + new.len() + earlier.len() > u128::BITS as usize {
+            self.keep_only(&wanted);
+        }
+
+        let swept_ms = *stock.intact_ms.get_or_insert(own[latest].written_ms);
+        let new = new.into_iter().map(|id| (id, own[id].written_ms));
+        let earlier = earlier.into_iter().map(|id| (id, own[id].written_ms.min(swept_ms)));
+        for (id, intact_ms) in new.chain(earlier) {
+            match self.add(repository, id, intact_ms) {
+                Err(BackupError::Damaged { name, .. }) if id == latest => return Ok(Some(name)),
+                Err(BackupError::Damaged { name, .. }) => {
+                    stock.note_broken(repository, id, &name)?
+                }
+                Err(BackupError::NotFound(_)) if id != latest => {}
+                added => added?,
+            }
+        }
+
+        self.keep_only(&wanted);
+        stock.swept = self.bits.keys().next_back().cloned().unwrap_or_default();
+        Ok(None)
+    }
+
+    /// Checks the next page of chunks. Returns one of `latest` that is missing or damaged.
     fn sweep(
         &mut self,
         repository: &Repository,
-        id: &str,
+        own: &BTreeMap<String, Listed>,
+        latest: &String,
         stock: &mut Stock,
     ) -> Result<Option<String>> {
-        let written_ms = self.manifests.keys().find(|file| file.0 == id).map_or(0, |file| file.1);
-        let swept_ms = *stock.intact_ms.get_or_insert(written_ms);
-        if stock.cursor.is_empty() {
-            stock.next_intact_ms = written_ms;
+        if let Some(damaged) = self.follow(repository, own, latest, stock)? {
+            return Ok(Some(damaged));
         }
 
-        if self.latest != id {
-            let needed = repository.manifest(id).and_then(|one| needed_chunks(repository, &[&one]));
-            let needed = match needed {
-                Err(BackupError::Damaged { name, .. }) => return Ok(Some(name)),
-                needed => needed?,
-            };
-
-            // A backup does not read all chunks that it reuses, so they keep their earlier time. Only the
-            // inventory of the previous backup tells which those are.
-            let knows_reused = stock.swept == self.latest && !self.latest.is_empty();
-            let new_ms = if knows_reused { written_ms } else { swept_ms };
-            let chunks = needed.into_iter().map(|chunk| {
-                let name = chunk.file_name();
-                let intact_ms = self.chunks.get(&name).copied().unwrap_or(new_ms);
-                (name, intact_ms)
-            });
-            self.chunks = chunks.collect();
-            self.latest = id.to_owned();
-        }
-        id.clone_into(&mut stock.swept);
-
+        let latest_bit = self.bits[latest];
         if let Some(name) = &stock.damaged_chunk
-            && self.chunks.contains_key(name)
+            && self.chunks.get(name).is_some_and(|chunk| chunk.backups & latest_bit != 0)
             && !repository.is_intact(name)?
         {
             return Ok(Some(name.clone()));
         }
 
+        if stock.cursor.is_empty() {
+            stock.next_intact_ms = own[latest].written_ms;
+        }
+
         let page =
             repository.parts().0.page("chunks", &stock.cursor).map_err(BackupError::Target)?;
         let mut downloads = 0;
-        for (name, intact_ms) in &mut self.chunks {
+        for (name, chunk) in &mut self.chunks {
             let is_on_page =
                 *name > stock.cursor && page.next.as_ref().is_none_or(|end| name <= end);
             let written_ms = page.files.get(name).copied();
-            if !is_on_page || written_ms.is_some_and(|ms| ms <= *intact_ms) {
+            if !is_on_page || written_ms.is_some_and(|ms| ms <= chunk.intact_ms) {
                 continue;
             }
 
-            if !repository.is_intact(name)? {
-                return Ok(Some(name.clone()));
+            let owners = self.bits.iter().filter(|(_, bit)| chunk.backups & **bit != 0);
+            let owners = owners.map(|(id, _)| id);
+            let owners = Vec::from_iter(
+                owners.filter(|id| *id == latest || !stock.broken.contains_key(*id)),
+            );
+            if owners.is_empty() {
+                continue;
             }
 
-            *intact_ms = written_ms.unwrap_or(*intact_ms);
+            if repository.is_intact(name)? {
+                chunk.intact_ms = written_ms.unwrap_or(chunk.intact_ms);
+            } else if owners.contains(&latest) {
+                return Ok(Some(name.clone()));
+            } else {
+                owners.iter().try_for_each(|id| stock.note_broken(repository, id, name))?;
+            }
+
             downloads += 1;
             if downloads == DOWNLOADS_MAX {
                 stock.cursor.clone_from(name);
@@ -142,10 +234,39 @@ impl Inventory {
         }
 
         if page.next.is_none() {
-            stock.intact_ms = Some(stock.next_intact_ms.max(swept_ms));
+            stock.intact_ms = stock.intact_ms.max(Some(stock.next_intact_ms));
         }
         stock.cursor = page.next.unwrap_or_default();
         Ok(None)
+    }
+}
+
+impl Stock {
+    /// Notes that a backup lacks a file, unless pruning has deleted both since the listing.
+    fn note_broken(&mut self, repository: &Repository, id: &str, file: &str) -> Result<()> {
+        let manifest = format!("{MANIFESTS}/{id}");
+        if repository.is_intact(&manifest)? {
+            repository.note_finding(&manifest);
+            repository.note_finding(file);
+            self.broken.insert(id.to_owned(), file.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Forgets the broken backups that are gone, or whose file is back.
+    fn recheck_broken(
+        &mut self,
+        repository: &Repository,
+        own: &BTreeMap<String, Listed>,
+    ) -> Result<()> {
+        self.broken.retain(|id, _| own.contains_key(id));
+
+        for file in BTreeSet::from_iter(self.broken.values().cloned()) {
+            if repository.is_intact(&file)? {
+                self.broken.retain(|_, lacking| *lacking != file);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -161,14 +282,19 @@ impl Audit {
         has_pruned: bool,
         now_ms: u64,
     ) -> Result<()> {
-        let good = inventory.read_manifests(repository, cluster)?;
+        let own = inventory.read_manifests(repository, cluster)?;
+        let good = own.iter().filter(|(_, listed)| !listed.is_extra);
+        let good = BTreeMap::from_iter(good.map(|(id, listed)| (id.clone(), listed.began_ms)));
         let mut stock = self.stock.clone().unwrap_or_default();
         let mut holding = self.backup.clone();
+
+        stock.recheck_broken(repository, &own)?;
+        let known_broken = stock.broken.clone();
 
         let expected = holding.expected.clone().filter(|id| good.contains_key(id));
         let latest = expected.as_ref().or(good.keys().next_back());
         stock.damaged_chunk = match latest {
-            Some(id) => inventory.sweep(repository, id, &mut stock)?,
+            Some(id) => inventory.sweep(repository, &own, id, &mut stock)?,
             None => None,
         };
 
@@ -193,11 +319,20 @@ impl Audit {
             }
         }
 
+        // While a loss is being reported, a new backup has already made up for it.
+        if holding.loss.is_none()
+            && let Some(id) = stock.broken.keys().rfind(|id| !known_broken.contains_key(*id))
+        {
+            holding.record_loss(id.clone(), now_ms);
+        }
+
+        let whole = good.iter().filter(|(id, _)| !stock.broken.contains_key(*id));
+        let times = Vec::from_iter(whole.map(|(_, began_ms)| *began_ms));
         self.backup = holding;
         self.stock = Some(Stock {
-            count: good.len(),
-            oldest_ms: good.values().copied().min().unwrap_or(0),
-            newest_ms: good.values().copied().max().unwrap_or(0),
+            count: times.len(),
+            oldest_ms: times.iter().copied().min().unwrap_or(0),
+            newest_ms: times.iter().copied().max().unwrap_or(0),
             ids: good.keys().rev().take(REMEMBERED_MAX).cloned().collect(),
             ..stock
         });

@@ -1,7 +1,7 @@
 //! What a target can restore now, for a command that has no cluster to ask.
 
 use crate::prune::needed_chunks;
-use crate::repository::MANIFESTS;
+use crate::repository::{MANIFESTS, is_manifest};
 use crate::wal_archive::{Extents, Inspection, WalArchive, Window};
 use crate::{BackupError, Manifest, Repository, Result, Selection};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,9 @@ const DOWNLOADS_MAX: usize = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restorable {
-    /// For the backup, and the last whole one if it is an extra one: whether the target lists every chunk,
+    /// Whether the backups that a restore of this one reads have all their chunks.
+    pub is_complete: bool,
+    /// For the backup, the last whole one if it is an extra one, and those that audits have found broken: whether the target lists every chunk,
     /// and none was found overwritten. By their IDs.
     pub backups: BTreeMap<String, bool>,
     /// The unbroken spans of each archive of the backup's cluster, by service.
@@ -74,11 +76,19 @@ impl Restorable {
         let mut listed = list(MANIFESTS)?;
         listed.extend(list("chunks")?);
 
-        // A restore takes the other applications' volumes from there, and audits look only at that.
+        // A restore takes the other applications' volumes from the last whole backup.
         let mut needed = vec![backup.clone()];
         if backup.is_extra() {
             let history = repository.history(Selection::Backup(&backup.id))?;
             needed.extend(history.backups().iter().rfind(|earlier| !earlier.is_extra()).cloned());
+        }
+
+        let own = Vec::from_iter(needed.iter().map(|backup| backup.id.clone()));
+        for name in suspects.iter().filter(|name| is_manifest(name) && listed.contains_key(*name)) {
+            match repository.manifest(&name[MANIFESTS.len() + 1..]) {
+                Err(BackupError::NotFound(_) | BackupError::Damaged { .. }) => {}
+                suspect => needed.push(suspect?),
+            }
         }
 
         let mut backups = BTreeMap::new();
@@ -91,10 +101,6 @@ impl Restorable {
         for archive in WalArchive::all(repository, "archives", backup.cluster_id())? {
             archives.insert(archive.service().to_owned(), spans(&archive, &suspects)?);
         }
-        Ok(Restorable { backups, archives })
-    }
-
-    pub fn is_complete(&self) -> bool {
-        self.backups.values().all(|is_complete| *is_complete)
+        Ok(Restorable { is_complete: own.iter().all(|id| backups[id]), backups, archives })
     }
 }

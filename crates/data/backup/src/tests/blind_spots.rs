@@ -100,6 +100,43 @@ fn chunk_that_is_overwritten_before_a_restart_is_noticed() {
         }
 
         assert!(is_lost_after_restart(&backup.id), "{is_reused}");
-        assert!(!listed(&repository).is_complete(), "{is_reused}");
+        assert!(!listed(&repository).is_complete, "{is_reused}");
+    }
+}
+
+#[test]
+fn earlier_backup_that_has_lost_a_chunk_no_longer_counts() {
+    for content in [None, Some(b"forged".to_vec())] {
+        let (store, repository) = Store::start(Policy::Open);
+        let mut cluster = small_cluster();
+        let backups = Vec::from_iter((0..4).map(|night| {
+            cluster.dump = noise(night, 500);
+            cluster.back_up(&repository).unwrap()
+        }));
+
+        let mut inventory = Inventory::default();
+        let mut audit = Audit::default();
+        let mut look = || {
+            audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+            let lost = audit.backup.open_loss().map(|loss| loss.name.clone());
+            (audit.stock.as_ref().unwrap().count, lost)
+        };
+        assert_eq!(look(), (4, None));
+
+        prune(&repository, &"last=3,before-shrink=0s".parse().unwrap(), None, false).unwrap();
+        assert_eq!(look(), (3, None));
+
+        let chunk = backups[1].dumps().next().unwrap().1.chunks[0].file_name();
+        let original = store.state().files[&chunk].1.clone();
+        store.state().change(&chunk, content);
+        assert_eq!(look(), (2, Some(backups[1].id.clone())));
+        assert_eq!(look(), (2, None));
+
+        let found = listed(&repository);
+        assert!(found.is_complete && !found.backups[&backups[1].id]);
+
+        store.state().change(&chunk, Some(original));
+        assert_eq!(look(), (3, None));
+        assert!(listed(&repository).backups[&backups[1].id]);
     }
 }
