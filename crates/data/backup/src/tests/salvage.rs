@@ -160,3 +160,23 @@ fn copied_record_supersedes_no_other_cluster() {
     assert_eq!(Vec::from_iter(lineage.successors("a")), ["b"]);
     assert!(lineage.successors("b").is_empty());
 }
+
+#[test]
+fn file_that_is_added_to_a_running_base_backup_stops_no_replay() {
+    let (store, archive, series) = archive_with_tails(true);
+    let forged = "backup/db/3F/bundle/9";
+    store.state().change(&format!("{}/{forged}", series.root()), Some("forged".into()));
+    put_base(&series, 3);
+    set_bases(&series, &[1, 3]);
+    push(&series, 1, 3);
+
+    let window = archive.windows().unwrap().pop().unwrap();
+    assert!(window.files(true).unwrap().contains(&forged.to_owned()));
+    assert!(window.read(forged).unwrap().is_none());
+
+    for needed in ["backup/db/3F/bundle/1", "backup/db/3F/backup.manifest", &segment(1, 3)] {
+        assert!(window.read(needed).unwrap().is_some());
+        overwrite(&store, needed);
+        assert!(window.read(needed).is_err(), "{needed}");
+    }
+}

@@ -56,12 +56,36 @@ fn base_files(window: &Window, manifest: &str) -> Result<BaseFiles> {
 }
 
 impl Window {
+    /// Reads one of its [files](Window::files), like [`Series::read`]. Returns nothing for an unreadable file in a
+    /// base backup whose manifest does not name it, because anybody who can write to the target can add one.
+    pub fn read(
+        &self,
+        name: &str,
+    ) -> Result<Option<(u64, impl Iterator<Item = Result<Vec<u8>>> + use<>)>> {
+        let error = match self.series.read(name) {
+            Ok(file) => return Ok(Some(file)),
+            Err(error) => error,
+        };
+
+        let path = format!("{}/{name}", self.series.root());
+        let is_data = self
+            .base_dirs()
+            .any(|dir| path.starts_with(&dir) && path != format!("{dir}backup.manifest"));
+        if is_data && !base_files(self, &self.manifest_name())?.contains_key(name) {
+            return Ok(None);
+        }
+        Err(error)
+    }
+
+    fn manifest_name(&self) -> String {
+        format!("backup/db/{}/backup.manifest", self.label())
+    }
+
     /// Returns whether a listing has each file that the manifest of the base backup names, with its parts.
     pub(super) fn has_base_files(&self, listed: &BTreeMap<String, u64>) -> Result<bool> {
         let root = self.series.root();
         let has_all = || -> Result<bool> {
-            let manifest = format!("backup/db/{}/backup.manifest", self.label());
-            for (name, size) in base_files(self, &manifest)? {
+            for (name, size) in base_files(self, &self.manifest_name())? {
                 let path = format!("{root}/{name}");
                 let prefix = format!("{path}{PART_SEPARATOR}");
                 let next = listed.range(prefix.clone()..).next();
@@ -115,7 +139,7 @@ fn check_series(
         files.insert(BACKUP_INFO.to_owned());
     }
     for window in findings.collect(BACKUP_INFO, series.windows())? {
-        let manifest = format!("backup/db/{}/backup.manifest", window.label());
+        let manifest = window.manifest_name();
         files.extend(findings.collect(&manifest, base_files(&window, &manifest))?.into_keys());
         files.extend(findings.collect(BACKUP_INFO, window.files(false))?);
     }

@@ -61,7 +61,9 @@ impl Replay {
         let request = request.to_string().into_bytes();
         tar.append_data(&mut header(request.len() as u64), "replay/request.json", &request[..])?;
         for name in &self.files {
-            let (length, pieces) = window.series.read(name).map_err(io::Error::other)?;
+            let Some((length, pieces)) = window.read(name).map_err(io::Error::other)? else {
+                continue;
+            };
             let content = Pieces { rest: pieces, current: io::Cursor::default() };
             tar.append_data(&mut header(length), format!("replay/{name}"), content)?;
         }
