@@ -90,3 +90,11 @@ impl fmt::Display for BackupError {
 }
 
 impl std::error::Error for BackupError {}
+
+/// Turns damage into the default value, such as `false` or `None`.
+pub(crate) fn unless_damaged<T: Default>(result: crate::Result<T>) -> crate::Result<T> {
+    match result {
+        Err(BackupError::Damaged { .. }) => Ok(T::default()),
+        other => other,
+    }
+}

@@ -1,5 +1,6 @@
 //! What a target can restore now, for a command that has no cluster to ask.
 
+use crate::error::unless_damaged;
 use crate::prune::needed_chunks;
 use crate::repository::{MANIFESTS, is_manifest};
 use crate::wal_archive::{Extents, Inspection, WalArchive, Window};
@@ -18,13 +19,6 @@ pub struct Restorable {
     pub backups: BTreeMap<String, bool>,
     /// The unbroken spans of each archive of the backup's cluster, by service.
     pub archives: BTreeMap<String, Vec<(u64, u64)>>,
-}
-
-fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
-    match result {
-        Err(BackupError::Damaged { .. }) => Ok(T::default()),
-        other => other,
-    }
 }
 
 fn spans(archive: &WalArchive, suspects: &BTreeSet<String>) -> Result<Vec<(u64, u64)>> {

@@ -5,6 +5,7 @@
 
 use super::{Remains, bucket_of};
 use crate::bucket::Version;
+use crate::error::unless_damaged;
 use crate::wal_archive::{BACKUP_INFO, MARKS, Reach, lists_base};
 use crate::{BackupError, Repository, Result, Target, editions};
 use std::collections::BTreeMap;
@@ -40,10 +41,7 @@ impl Catalog {
 
     /// Returns those of the files whose current content in the bucket restores less.
     pub fn outdated_files(&self, present: &Repository) -> Result<Vec<(String, &[u8])>> {
-        let read = |name: &str| match present.read_mutable(&self.path(name)) {
-            Err(BackupError::Damaged { .. }) => Ok(None),
-            content => content,
-        };
+        let read = |name: &str| unless_damaged(present.read_mutable(&self.path(name)));
 
         // A running database may have gone on since the listing.
         let reach = read(MARKS)?.as_deref().map(Reach::of);

@@ -9,6 +9,7 @@ use super::store::is_mutable;
 use super::watch::list_files;
 use super::{Series, WalArchive, Window};
 use crate::copy::copy_file;
+use crate::error::unless_damaged;
 use crate::upload::in_parallel;
 use crate::{BackupError, Repository, Result, editions};
 
@@ -19,13 +20,6 @@ pub(crate) struct PendingCopy {
     marks: Vec<u8>,
     /// The latest moment, in Unix ms.
     pub until_ms: u64,
-}
-
-fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
-    match result {
-        Err(BackupError::Damaged { .. }) => Ok(T::default()),
-        other => other,
-    }
 }
 
 impl PendingCopy {
