@@ -9,6 +9,7 @@
 //! - A backup deletes no data, and replaces only a chunk that is proven damaged, so it cannot damage
 //!   an earlier one. Pruning deletes only chunks that no manifest needs, while no backup runs.
 //! - Backups and archives need neither to delete nor to overwrite a file.
+//! - A second target gets only authentic files, and a versioned bucket is salvaged by what is authentic.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs. It does
@@ -60,7 +61,7 @@ pub use bucket::{Bucket, DefaultLock, Extension, KeyRights};
 pub use check::{Damage, check};
 #[cfg(feature = "server")]
 pub use compare::{PageFn, compare};
-pub use copy::{CopyReport, copy};
+pub use copy::{CopyReport, copy, copy_archives};
 pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
 pub use error::BackupError;
@@ -78,7 +79,7 @@ pub use repository::{Repository, Selection};
 #[cfg(feature = "server")]
 pub use restore::{NewMember, detach, restore};
 pub use retention::{KeepReason, Retention};
-pub use salvage::{Repair, RepairReport, last_intact_time};
+pub use salvage::{Repair, RepairReport, salvage_time};
 pub use target::Target;
 
 /// The version of the stored format.
