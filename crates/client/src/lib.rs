@@ -25,6 +25,14 @@
 //! - [`Files`] reads from its cache only while its session is safe, so a read reflects every write
 //!   that completed before it began.
 //!
+//! **Where to look**
+//! - `client.rs`: the calls that need no session. `endpoints.rs` fails over between nodes, and
+//!   `backoff.rs` has the retry delays.
+//! - `session.rs`, `lock.rs`, `election.rs`, `services.rs`, `files.rs`: one for each feature.
+//! - `claim.rs`: the claim to work that only one process may do.
+//! - `access.rs`: certificates, passwords and tokens. `detour.rs` lets a process reroute its
+//!   connections.
+//!
 //! **Must not know**: how the cluster reaches consensus.
 
 #![warn(missing_docs)]

@@ -1,6 +1,13 @@
 //! The binary's entry point: command definitions and startup. The commands are implemented in the
 //! `server`, `setup`, `cli`, `cli-backup`, `cli-tools`, `supervisor` and `bench` crates. Without the
 //! feature `server`, the binary is the client, which lacks the modules `servers` and `task`.
+//!
+//! **Where to look**
+//! - This file: the list of commands. `nouns.rs` groups the rare ones, and `help.rs` decides which
+//!   the help shows.
+//! - `servers.rs`: the commands that need the servers' code, and the allocator.
+//!
+//! **Must not know**: how a command works.
 
 mod cli_compat;
 mod client_limits;

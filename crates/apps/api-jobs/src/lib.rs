@@ -3,6 +3,16 @@
 //! **Why a crate**: it decides what a caller may do with jobs, which needs the keyspace. The agent
 //! and the clients must not know the keyspace.
 //!
+//! **Where to look**
+//! - `service.rs`: the API's methods, which call `reads.rs` and `writes.rs`. `access.rs` checks
+//!   their permissions.
+//! - `releases/`: the submission of releases, and the leader's loop that carries them out.
+//! - `operations.rs`: the submission of backups, moves and restores.
+//! - `output.rs`, `log_search.rs`, `log_archive.rs`: task output, its search across machines, and
+//!   its archive.
+//! - `exec.rs`: commands in tasks.
+//! - `status.rs`: the jobs' metrics, and their signals for the diagnosis.
+//!
 //! **Must not know**: the node's settings, or its other APIs.
 
 mod access;

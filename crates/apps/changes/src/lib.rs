@@ -2,6 +2,11 @@
 //!
 //! **Why a crate**: a command and its button in the console must do the same.
 //!
+//! **Where to look**
+//! - `lifecycle.rs`, `scaling.rs`, `secrets.rs`, `routes.rs`, `dns.rs`: the changes.
+//! - `differences.rs`: what differs between two releases.
+//! - `progress.rs`: the progress of stored work.
+//!
 //! **Must not know**: terminals, or any server.
 
 pub mod differences;

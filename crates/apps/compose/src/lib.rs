@@ -8,6 +8,16 @@
 //!   refused.
 //! - No finding quotes the value of an environment variable.
 //!
+//! **Where to look**
+//! - `document.rs`: merges a project's files. `project.rs` selects and orders the services.
+//! - `service.rs`: translates one service into a job, with `container.rs`, `networks.rs` and
+//!   `volumes.rs`. `extension.rs` reads its `x-synod`.
+//! - `sharing.rs`: groups the services that share volumes.
+//! - `routing.rs`: turns published ports into routes.
+//! - `release.rs`, `plan.rs`: complete the jobs, and build the request for a release.
+//!
+//! **Manual**: `docs/use/compose.md` and `docs/reference/compose.md`.
+//!
 //! **Must not know**: files, sockets, the clock, the process's environment.
 
 mod bind_mounts;

@@ -16,6 +16,21 @@
 //! - An instance with a volume runs only on that volume's node, and only while it holds the
 //!   volume's file lock. Nothing but a user's request deletes a volume, or the source of a move.
 //!
+//! **Where to look**
+//! - `scheduler/`: the loop that commits the decisions of the job model.
+//! - `reconciler.rs`: the agent's loop. `task_runner.rs` runs one task, under a shim process that
+//!   the manual calls the *keeper* (`shim.rs`). `container.rs` prepares a task with an image.
+//! - `registration.rs`: registers tasks as service instances, and checks their health.
+//! - `cgroups.rs`, `disk_pressure.rs`, `memory_pressure.rs`: limit tasks.
+//! - `exec.rs`, `builtins.rs`, `attached.rs`: run commands in tasks.
+//! - `adopt.rs`: adopts tasks after a restart. `shutdown.rs` stops them with the machine, and
+//!   `rehearsal.rs` confines them in a rehearsal.
+//! - `volumes.rs`: this node's volumes. `volume_transfer.rs` copies them for backups and moves, and
+//!   `standby.rs` keeps copies of other nodes' volumes.
+//! - `task_runner/fence.rs`: renews the leases of tasks that can fail over.
+//! - `task_usage/`: observes the tasks' files, locks and limits for the diagnosis.
+//! - `network/`: the shell around `synod-jobs-network`.
+//!
 //! **Must not know**: consensus, the keyspace.
 
 mod adopt;

@@ -3,6 +3,11 @@
 //!
 //! **Why a crate**: the agent writes it and the job API reads it, and neither needs the other.
 //!
+//! **Where to look**
+//! - `files.rs`: the output on disk. `scan.rs` searches it.
+//! - `shipper.rs`, `segment.rs`: the segments for the log archive.
+//! - `counter.rs`: counts lines and errors.
+//!
 //! **Must not know**: how a task runs, or how the archive is reached.
 
 mod access;

@@ -12,6 +12,12 @@
 //! - The first blocked request gets a reserved start time, provided that the tasks in its way have
 //!   run time limits. Later requests never delay it.
 //!
+//! **Where to look**
+//! - `plan.rs`: one round, which gives tasks their nodes, GPUs and ports.
+//! - `ranking.rs`, `spread.rs`: which node a task prefers.
+//! - `fair_share.rs`, `preempt.rs`: which task goes first, and which makes way.
+//! - `explain.rs`: why a task is pending.
+//!
 //! **Must not know**: clocks, the keyspace.
 
 pub mod benchmark;

@@ -4,6 +4,20 @@
 //! All state lives in keys under `synod/job/`: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
+//! **Where to look**
+//! - `model/`: every decision about jobs. It is pure, and must not know the client.
+//! - `model/spec/`, `model/state/`: what a user asks for, and what the cluster stores.
+//! - `model/scheduling/`: which task runs where. Start at `model/scheduling/decide.rs`.
+//! - `model/services/`: rollouts and autoscaling. `model/periodic/` has the scheduled jobs.
+//! - `model/releases/`: the releases of whole applications (`docs/internals/releases.md`).
+//!   `model/history/` records who changed what.
+//! - `model/volumes/`: volumes, standbys and their failover, stored operations, and trials.
+//! - `model/status/`: reports.
+//! - `api.rs`, `client.rs`: the messages of the job API, and its client.
+//! - `logs/`: the search of log lines, and their errors.
+//!
+//! **Manual**: `docs/use/jobs.md` and `docs/use/deploy.md`.
+//!
 //! **Must not know**: consensus, the keyspace, how a task runs.
 
 mod aliases;

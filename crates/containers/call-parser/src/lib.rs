@@ -10,6 +10,12 @@
 //! - A database's calls do not depend on how the bytes are split.
 //! - A [`Call`] contains no value of a statement, no key, and no text of an error.
 //!
+//! **Where to look**
+//! - `http.rs`, `fastcgi.rs`, `postgres.rs`, `mysql.rs`, `redis.rs`: one for each protocol.
+//! - `sampler.rs`: finds calls in a sample of packets.
+//! - `lexer.rs`, `shape.rs`: reduce SQL to shapes without values.
+//! - `session.rs`: follows transactions. `handshakes.rs` follows outside connections.
+//!
 //! **Must not know**: sockets, clocks, series.
 
 mod attempts;

@@ -8,6 +8,15 @@
 //! - A task's mounts disappear when its last process exits, for whatever reason.
 //! - An isolated task's network needs only its shim and its node's router, and not the agent.
 //!
+//! **Where to look**
+//! - `unpack.rs`: unpacks layers. `layer_store.rs` shares them between images.
+//! - `rootfs.rs`, `mounts.rs`: a task's writable layer, and its mounts.
+//! - `runtime.rs`: starts the container.
+//! - `network/`: gives a container its names, and records its calls
+//!   (`docs/internals/container-networking.md`). `network/fence.rs` fences it for a failover.
+//!
+//! **Manual**: `docs/use/containers.md`.
+//!
 //! **Must not know**: jobs, the scheduler.
 
 mod exec_dir;

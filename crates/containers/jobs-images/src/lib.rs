@@ -3,6 +3,10 @@
 //! **Why a crate**: commands and the job API use the registry, and must not depend on the container
 //! runtime.
 //!
+//! **Where to look**
+//! - `registry.rs`: looks up, pulls and pushes images.
+//! - `content.rs`: packs mounted files.
+//!
 //! **Must not know**: jobs, how a container runs.
 
 mod content;

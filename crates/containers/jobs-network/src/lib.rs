@@ -9,6 +9,14 @@
 //! - A freed address goes to another application only after a quarantine.
 //! - Calls take the new path only between nodes that have reached each other on it.
 //!
+//! **Where to look**
+//! - `allocator.rs`, `leases.rs`: the addresses of nodes, names and containers.
+//! - `policy.rs`: what a router lets pass. `ruleset.rs` writes that as rules of nftables.
+//!
+//! The shell is the module `network` of `synod-jobs-agent`.
+//!
+//! **Manual**: `docs/use/network.md`.
+//!
 //! **Must not know**: jobs, sockets, the kernel.
 
 mod addresses;

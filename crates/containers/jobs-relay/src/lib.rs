@@ -1,10 +1,10 @@
 //! Encrypted connections to the relay of an isolated container: how an instance announces its relay,
 //! the keys, and both ends of the handshake.
 //!
-//! A connection is TLS 1.3 with raw public keys. Both ends derive both key pairs from a key that they
-//! share, and accept no other. Another relay then sends a container port, as two bytes in network
-//! order. The relay answers with one byte, and carries the programs' bytes from then on. Releases talk
-//! to each other, so none of this may change.
+//! A connection is TLS 1.3 with raw public keys. Both ends derive both key pairs from a key that
+//! they share, and accept no other. Another relay then sends a container port, as two bytes in
+//! network order. The relay answers with one byte, and carries the programs' bytes from then on.
+//! Different versions of Synod talk to each other, so none of this may change.
 //!
 //! **Why a crate**: balancers and monitors call relays, and must not depend on the container runtime.
 //!
@@ -12,6 +12,11 @@
 //! - No key of a TLS connection crosses the network, or follows from one that does.
 //! - A balancer names no container port. Its key leads only to the ports that the job offers to
 //!   balancers, and does not let it pose as the relay to a container.
+//!
+//! **Where to look**
+//! - `endpoint.rs`: a relay's address.
+//! - `keys.rs`: the keys.
+//! - `connection.rs`: both ends of a connection.
 //!
 //! **Must not know**: containers, jobs, what a connection carries.
 

@@ -9,6 +9,11 @@
 //! - The machine's own rules only let the uplink's traffic out. Losing them opens nothing.
 //! - Packets do not depend on the agent. A later agent finds the router, and takes it over.
 //!
+//! **Where to look**
+//! - `router.rs`: creates the router and its namespace, and applies the policy.
+//! - `wireguard.rs`, `tunnel.rs`: WireGuard in the kernel, and in a process.
+//! - `firewall.rs`: the way through the machine's firewall.
+//!
 //! **Must not know**: jobs, the cluster.
 
 mod attachment;

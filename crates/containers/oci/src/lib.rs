@@ -3,6 +3,10 @@
 //! **Why a crate**: the registry and the job agents share these formats, and neither depends on the
 //! other.
 //!
+//! **Where to look**
+//! - `reference.rs`, `manifest.rs`, `config.rs`: the formats of images.
+//! - `spec.rs`: the runtime spec. `seccomp.rs` has its filter of system calls.
+//!
 //! **Must not know**: files, sockets, where images are stored.
 
 mod config;

@@ -3,6 +3,8 @@
 //! By default, clients run in a closed loop. With `--rate`, requests are scheduled at fixed times
 //! and latency counts from the scheduled time, so that coordinated omission does not hide a server
 //! stall.
+//!
+//! **Must not know**: the server.
 
 mod conn;
 mod consul;

@@ -1,8 +1,13 @@
 //! `synod backup`: creates, checks, prunes and restores backups of a whole cluster. `synod volume` is here
 //! too, because it recovers volumes from backups. The work itself is in `synod-operations`.
 //!
-//! **Must not know**: the server, except in `restore` and `verify`, which build a node's files. The
-//! client has neither.
+//! **Where to look**
+//! - This file and `volume_command.rs`: the subcommands. Their other files have flags and output.
+//! - `submit.rs`: gives an operation to the cluster.
+//! - `operation.rs`: the child process in which a node runs a stored operation.
+//!
+//! **Must not know**: the server, except in `restore.rs`, `survey.rs` and `verify.rs`, which the
+//! client lacks.
 
 mod copies;
 mod create;

@@ -1,5 +1,10 @@
 //! Provides what every command needs: access to the cluster, questions, progress and messages.
 //!
+//! **Where to look**
+//! - `access.rs`, `connect.rs`: access to the cluster.
+//! - `input.rs`: questions, and the user's files.
+//! - `output.rs`, `table.rs`, `progress.rs`: what a command prints.
+//!
 //! **Must not know**: any command, or the server.
 
 pub mod access;

@@ -2,6 +2,10 @@
 //!
 //! **Why a crate**: the client commands and `setup` both move volumes, and neither knows the other.
 //!
+//! **Where to look**
+//! - `stored.rs`: submits an operation, and watches it.
+//! - `host.rs`: runs one in this process.
+//!
 //! **Must not know**: the other commands, or the server.
 
 pub mod host;

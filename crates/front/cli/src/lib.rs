@@ -1,5 +1,13 @@
 //! The commands that are clients of a running cluster.
 //!
+//! **Where to look**
+//! - `job/`: the commands for applications. `job/compose.rs` deploys a Compose file, and
+//!   `job/everyday.rs` has `ps`, `logs`, `exec` and the like.
+//! - `client/`: most other commands, in a file each, such as `client/routes.rs` and
+//!   `client/explain.rs`.
+//! - `object.rs`: `synod object`.
+//! - `mapreduce/`, `hadoop/`: MapReduce's commands and back ends.
+//!
 //! **Must not know**: the server, or how a task runs.
 
 pub mod client;

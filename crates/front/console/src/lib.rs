@@ -5,6 +5,13 @@
 //!   needed.
 //! - Pages load no external resources, and a Content Security Policy enforces this.
 //!
+//! **Where to look**
+//! - `../pages/`: the HTML, JavaScript and CSS, which `pages.rs` serves.
+//! - `actions.rs`: what the buttons call.
+//! - `host/`: the console's public host, and its sessions.
+//! - Grafana's dashboards are stored by `synod-api-records`, read by `../pages/grafana.js`,
+//!   transformed by `../pages/transformations.js` and drawn by `../pages/panels.js`.
+//!
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
 pub mod actions;

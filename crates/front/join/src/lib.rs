@@ -14,6 +14,13 @@
 //! - The cluster file is sent only to a member, and only for a token that was created for members.
 //! - Learners are promoted only if that makes three voters.
 //!
+//! **Where to look**
+//! - `token.rs`: the text of a token. `routes.rs` has the protocol's HTTP routes.
+//! - `service.rs`, `identity.rs`: the node's and the worker's side of a join.
+//! - `admission.rs`: decides which machines become members.
+//! - `scope.rs`: what a joined worker may use.
+//! - `issuing.rs`: signs the credentials of people and CI.
+//!
 //! **Must not know**: the node's settings, how a task runs.
 
 // Both sides share the records, tokens and messages, and the full build finds what neither uses.

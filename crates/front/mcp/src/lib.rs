@@ -7,6 +7,8 @@
 //! - Only the protocol writes to the server's stdout.
 //! - An answer is masked before it is cut, because a part of a secret is not recognised.
 //!
+//! **Manual**: `docs/operate/assistants.md`.
+//!
 //! **Must not know**: how a command works, and who may see what.
 
 mod answer;

@@ -1,5 +1,16 @@
 //! The node process: its settings, APIs and background services. Also the non-member processes
 //! `synod proxy` and `synod worker`.
+//!
+//! **Where to look**
+//! - `node.rs`, `proxy.rs`, `worker.rs`: start the three kinds of process.
+//! - `settings.rs`: a node's settings. `config/` reads and validates them.
+//! - `listeners.rs`: the addresses, and who may use them. `security/guard.rs` checks each request's
+//!   access.
+//! - `schemas.rs`: the tables whose unreadable records the leader reports.
+//! - `backup.rs`, `job_agent.rs`, `monitor.rs`, `notify.rs`, `object_store.rs` and the like: each
+//!   connects one part to the node.
+//!
+//! **Must not know**: the client commands.
 
 mod alerts;
 mod backup;

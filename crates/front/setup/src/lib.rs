@@ -1,11 +1,6 @@
 //! `synod init` and `synod join`: turn a machine with systemd into a part of a secure cluster, with a
 //! node, a container worker and a balancer.
 //!
-//! `inspect` gathers facts about the machine, `plan` turns them into the steps that are missing, and
-//! `apply` takes those steps. `plan`, `layout` and `report` are pure. `upgrade`, `removal` and `recovery` have
-//! pure plans too. `preflight` checks what lies between the machines.
-//! `context` holds the logins with which other computers reach the cluster.
-//!
 //! **Invariants**
 //! - Nothing changes before the plan is accepted.
 //! - Progress is read from the machine, never from a log of steps, and files appear whole. A run that
@@ -13,6 +8,17 @@
 //! - No step deletes data, or replaces a cluster file or settings that someone has edited.
 //! - Success means that the worker can run isolated containers, and that the balancer follows the
 //!   cluster.
+//!
+//! **Where to look**
+//! - `inspect.rs` gathers facts about the machine, `plan/` turns them into the steps that are
+//!   missing, and `apply.rs` takes those steps. `plan/`, `layout.rs` and `report.rs` are pure.
+//! - `ssh/`: does the same on other machines, and has the clients' tunnel.
+//! - `preflight/`: checks the paths between the machines, their firewalls and their clocks.
+//! - `upgrade/`, `reboot/`, `restore/`, `addition/`, `removal/`, `recovery/`: the other commands
+//!   for machines. `upgrade/`, `removal/` and `recovery/` have pure plans too.
+//! - `context/`: the logins with which other computers reach the cluster.
+//!
+//! **Manual**: `docs/operate/init.md`.
 //!
 //! **Must not know**: the server, or how a task runs.
 

@@ -2,6 +2,8 @@
 //!
 //! A process holds a lock, a leadership or a session. The program that relies on it is terminated,
 //! with all its descendants, before the cluster can grant it to another holder.
+//!
+//! **Must not know**: the server.
 
 pub mod guarded;
 pub mod heartbeats;

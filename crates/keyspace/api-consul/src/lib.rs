@@ -14,6 +14,14 @@
 //! - A check becomes critical or is removed in the same transaction that kills its sessions.
 //! - Unimplemented endpoints return 501, never 404, which clients take for an empty result.
 //!
+//! **Where to look**
+//! - `server.rs`: the HTTP API. `blocking.rs` has the blocking queries.
+//! - `kv.rs`, `session.rs`, `catalog/`: keys and locks, sessions, and the catalog.
+//! - `agent/`: the agent that runs checks.
+//! - `proxy/`: the part of the API that proxies serve.
+//!
+//! **Manual**: `docs/use/consul.md`.
+//!
 //! **Must not know**: consensus, the journal, the store, the other APIs.
 
 mod agent;

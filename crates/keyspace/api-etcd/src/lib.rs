@@ -14,6 +14,14 @@
 //! - Errors that clients match on use etcd's messages (`error`).
 //! - The memory that one client can tie up is bounded.
 //!
+//! **Where to look**
+//! - `server.rs`: routes each request. `fast_path.rs` has the most frequent calls, and
+//!   `services.rs` all others. Both translate for `synod-kv-services`.
+//! - `kv.rs`, `txn.rs`, `lease.rs`, `watch/`, `lock.rs`, `election.rs`, `auth.rs`, `cluster.rs`,
+//!   `maintenance.rs`: etcd's services.
+//! - `gateway.rs`: the JSON gateway. `pages.rs` has the health and metrics pages.
+//! - `synod_v1/`: Synod's own API.
+//!
 //! **Must not know**: journal, store, the other APIs.
 
 mod access;

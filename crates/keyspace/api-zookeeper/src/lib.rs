@@ -11,6 +11,12 @@
 //! - Unimplemented features are rejected, and each is logged once by name.
 //! - The memory that one client can tie up is bounded ([`Limits`], `budget`).
 //!
+//! **Where to look**
+//! - `connection.rs`: one client's session, requests and events.
+//! - `request.rs`, `response.rs`, `jute.rs`: the wire protocol.
+//! - `auth.rs`, `sasl.rs`: identities and ACLs.
+//! - `watches.rs`: the table of watches. `child_cache.rs` caches the lists of children.
+//!
 //! **Must not know**: consensus, journal, store.
 
 mod auth;

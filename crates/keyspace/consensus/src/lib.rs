@@ -14,6 +14,12 @@
 //! - Every queue and buffer is bounded by a field of [`Limits`].
 //! - Every decision emits an [`Event`] that carries its reason.
 //!
+//! **Where to look**
+//! - `contract.rs`: the interface between a protocol and its driver.
+//! - `raft/`, `paxos/`, `zab/`: the protocols.
+//! - `member/`, `parts/`: the code that all three share.
+//! - `event.rs`: the decisions and their reasons.
+//!
 //! **Must not know**: the meaning of commands (they are opaque bytes), files, sockets, clocks or
 //! threads. The protocols do not depend on each other.
 

@@ -27,6 +27,12 @@
 //! - A client's [`SessionClock`] never reports *safe* when the server may have ended the session,
 //!   provided their clock rates differ by less than [`DRIFT_MAX_PERCENT`].
 //!
+//! **Where to look**
+//! - `lock/`: locks, fencing and elections.
+//! - `file/`: small files and their caches.
+//! - `discovery/`: service discovery and failure detection.
+//! - `auth/`: authorization, and the table of reserved keys.
+//!
 //! **Must not know**: protobuf, clocks, sockets. Times are passed in as milliseconds.
 
 mod auth;

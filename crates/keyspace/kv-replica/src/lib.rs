@@ -11,6 +11,13 @@
 //! - A message is sent only after the journal writes that it depends on are durable.
 //! - All buffers are bounded by [`CellLimits`].
 //!
+//! **Where to look**
+//! - `cell.rs`: the inputs, the outputs and the turn that drives the protocol.
+//! - `propose.rs`, `read.rs`: pending writes and linearizable reads.
+//! - `apply.rs`, `background_apply.rs`: apply committed entries to the state machine.
+//! - `snapshot.rs`: the transfer of snapshots.
+//! - `leader_duties.rs`: the leases' clock and expiry, and alarms.
+//!
 //! **Must not know**: protobuf, HTTP, the underlying store or disk.
 
 mod apply;

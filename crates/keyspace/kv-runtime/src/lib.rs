@@ -12,6 +12,12 @@
 //! - A journal or store failure stops the member. A failed sync is never retried.
 //! - Frames between peers carry checksums, and a mismatch closes the connection.
 //!
+//! **Where to look**
+//! - `core_loop.rs`: the event loop of a cell. `cells.rs` has all cells of a node.
+//! - `bootstrap.rs`: startup. `storage/succession.rs` continues from a last survivor.
+//! - `storage/`: the data directory and the journal's thread.
+//! - `peer/`: the connections between members.
+//!
 //! **Must not know**: protobuf, HTTP, the client APIs.
 
 mod bootstrap;

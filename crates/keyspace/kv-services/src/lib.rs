@@ -13,6 +13,17 @@
 //! - Client writes go through [`Keyspace::write`], which protects reserved keys.
 //! - A [`LeaderJob`] runs only on the leader, and stops when leadership ends.
 //!
+//! **Where to look**
+//! - `write.rs`, `read.rs`, `transactions.rs`: writes, reads and cross-cell transactions.
+//! - `session.rs`, `lock.rs`, `election.rs`, `file/`, `registry.rs`: sessions, locks, elections,
+//!   small files and the service registry.
+//! - `members.rs`, `cells.rs`, `users.rs`: administration. Logins are in `login/`.
+//! - `leader_jobs.rs`: work that only the leader does.
+//! - `history.rs`: adds the entries of applications' histories to the transactions that they
+//!   describe.
+//! - `rare_writes.rs`: remembers who wrote keys that rarely change, for the timeline of
+//!   `synod-diagnose`.
+//!
 //! **Must not know**: protobuf, HTTP, the APIs.
 
 pub mod access;

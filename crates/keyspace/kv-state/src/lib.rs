@@ -9,6 +9,13 @@
 //! - A batch's changes and the applied index reach the store in one atomic [`Store::commit`].
 //! - A [`StateReader`] sees all of a batch or none of it.
 //!
+//! **Where to look**
+//! - `state.rs`: the state machine. `types.rs` has its commands and outcomes.
+//! - `kv/`: revisions, transactions and compaction. `lease.rs` has the leases.
+//! - `watch/`: the dispatch of events to watches.
+//! - `znode/`: ZooKeeper's tree.
+//! - `snapshot.rs`: the snapshot format.
+//!
 //! **Must not know**: consensus, protobuf, files, clocks. Lease time is a number that the leader
 //! stamps into commands ([`Command::LeaseRenew`]).
 

@@ -21,6 +21,11 @@
 //! - Each staged state is a generation with its own directory. The file `CURRENT` names the active
 //!   generation and is replaced atomically.
 //!
+//! **Where to look**
+//! - `memtable.rs`: the recent writes, in memory. `tables.rs` and `merge.rs` have the tree below
+//!   them.
+//! - `disk.rs`, `generation.rs`: the store's directories.
+//!
 //! **Must not know**: revisions, leases, consensus.
 
 mod btree;

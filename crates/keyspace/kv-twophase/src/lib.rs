@@ -16,6 +16,11 @@
 //! - Only the coordinator asks home to decide, and only once. A leader that finds an orphaned part
 //!   queries home for the decision. If there is none, the transaction is permanently aborted.
 //!
+//! **Where to look**
+//! - `split.rs`: splits a transaction into one part for each cell.
+//! - `coordinator.rs`: the two phases.
+//! - `recovery.rs`: takes over if the coordinator is lost.
+//!
 //! **Must not know**: clocks, the cells' consensus protocol, protobuf.
 
 mod coordinator;

@@ -1,9 +1,9 @@
 //! Deterministic simulation of a whole cluster in one thread. One seed drives a simulated network,
 //! disk and clock, along with faults, clients and invariant checkers.
 //!
-//! **Why a crate**: it runs the same cores as the host (`cell`, and below it consensus, `mvcc` and
-//! the journal with its recovery) on simulated machines, and adds a global view that product code
-//! must not have.
+//! **Why a crate**: it runs the same cores as the host (`synod-kv-replica`, and below it consensus,
+//! the state machine and the journal with its recovery) on simulated machines, and adds a global
+//! view that product code must not have.
 //!
 //! **Invariants**
 //! - A run depends only on its [`Scenario`]: the same scenario gives the same run, event by event,
@@ -12,6 +12,12 @@
 //!   not; clocks are monotonic.
 //! - A checker compares against what was promised (to a client, or by a rule), never against what
 //!   the code under test believes.
+//!
+//! **Where to look**
+//! - `run.rs`, `world.rs`: one run, and its event loop.
+//! - `faults/`, `clients/`: what happens to the cluster.
+//! - `invariants/`, `check/`: the checkers.
+//! - `shrink.rs`: reduces a failing run to a smaller one.
 //!
 //! **Must not know**: real time, files, threads, tokio, protobuf.
 //!

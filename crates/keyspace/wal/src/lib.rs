@@ -15,6 +15,10 @@
 //! - A missing, empty or truncated segment that held acknowledged records is also reported as
 //!   damaged. A mark file records how far the journal had reached.
 //!
+//! **Where to look**
+//! - `journal.rs`: appends, and recovery after a crash.
+//! - `format.rs`, `scan.rs`: segments and their checksums.
+//!
 //! **Must not know**: the meaning of records, consensus, threads, the underlying file system
 //! ([`Disk`]).
 

@@ -2,6 +2,11 @@
 //!
 //! **Why a crate**: the client builds without those servers.
 //!
+//! **Where to look**
+//! - `routes.rs`, `routes/options.rs`: routes and their options.
+//! - `dashboard.rs`, `dashboard_store.rs`: Grafana's dashboards.
+//! - `usage.rs`, `zones.rs`: the reports on services and zones.
+//!
 //! **Must not know**: any server.
 
 pub mod console;

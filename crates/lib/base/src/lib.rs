@@ -6,6 +6,10 @@
 //! **Invariants**: nothing here reads a clock, a file, a socket or the operating system's entropy;
 //! the same inputs give the same outputs on every machine.
 //!
+//! **Where to look**
+//! - `id.rs`, `rng.rs`, `checksum.rs`, `codec.rs`, `dates.rs`, `text.rs`: the utilities.
+//! - `feature_level.rs`: numbers what each version of Synod can do.
+//!
 //! **Must not know**: any other crate of the workspace.
 
 mod checksum;

@@ -9,6 +9,10 @@
 //! The keyspace and the tasks cannot claim space before they write. [`KeyspaceGauge`] and
 //! [`GrowthLedger`] decide from measurements when they must stop.
 //!
+//! **Where to look**
+//! - This file: the reserve, claims and eviction.
+//! - `keyspace.rs`, `growth.rs`: when the keyspace, or a task, must stop growing.
+//!
 //! **Must not know**: what the files hold.
 
 mod exhaustion;

@@ -3,6 +3,10 @@
 //! A [`Record`] is present, absent or unreadable. An [`Error`] has a kind, by which callers decide, and
 //! a message, which only people read. [`legacy`] finds the kind in the words of a peer that sends none.
 //!
+//! **Where to look**
+//! - `record.rs`, `table.rs`: stored records.
+//! - `error.rs`: errors and their kinds. `legacy.rs` has the sentences of older nodes.
+//!
 //! **Must not know**: how a key is read, how an error travels, or any particular record.
 
 mod error;

@@ -5,6 +5,11 @@
 //! - The outcome of an HTTP check never quotes a response's body. Anyone who can register a check
 //!   could otherwise read pages that only this machine can reach.
 //!
+//! **Where to look**
+//! - `check.rs`: the kinds of checks, and their rules.
+//! - `schedule.rs`: their timing.
+//! - `outcome.rs`: their typed outcome.
+//!
 //! **Must not know**: the cluster, or what a failed check causes.
 
 mod check;

@@ -6,6 +6,10 @@
 //!   crate that calls it, so futures are boxed, and generic functions only box their argument.
 //! - A request uses a proxy only if its dialer comes from [`Network`] or [`ProxyRules`].
 //!
+//! **Where to look**
+//! - `client.rs`, `dialer.rs`, `tls.rs`: pools, connections and TLS.
+//! - `network.rs`: the environment's proxies. `proxy_rules.rs` has the monitor's.
+//!
 //! **Must not know**: what a request is for, and whether to follow a redirect.
 
 mod body;

@@ -2,14 +2,22 @@
 //!
 //! **Adding an API**: write a function from a [`Request`] and its [`Caller`] to a response, and
 //! register it with its path prefix and required permission ([`Router::route`]). Both bodies are
-//! streams; [`read_body`] collects a small one, up to the API's limit. Register metrics with
-//! [`Router::register_metrics`].
+//! streams; [`read_body`] collects a small one, up to the API's limit. The server's guard checks
+//! the permission before your function runs. Register metrics with [`Router::register_metrics`].
+//! Answer 501 for a path of a replaced product that Synod does not implement, because clients would
+//! mistake 404 for an empty result.
 //!
 //! **Invariants**
 //! - A connection that is idle, stalls mid-request or stops reading is closed after a defined
 //!   timeout.
 //! - A request that the guard rejects reaches no API, and every path declares a permission.
 //! - Client connections never use up the file descriptors that the node itself needs.
+//!
+//! **Where to look**
+//! - `listen.rs`: listeners and their limits.
+//! - `router.rs`: dispatches HTTP and gRPC requests to the APIs. `body.rs` reads their bodies.
+//! - `slow.rs`: tracks slow requests.
+//! - `usage.rs`: counts each application's use of keys, locks and buckets.
 //!
 //! **Must not know**: the meaning of requests, and where state is stored.
 

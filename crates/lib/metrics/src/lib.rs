@@ -1,4 +1,4 @@
-//! Counters, gauges and histograms, and their Prometheus exposition.
+//! Counters, gauges and histograms, and their Prometheus exposition (`exposition.rs`).
 //!
 //! **Why a crate**: each subsystem defines its own metric families, and the metrics endpoint
 //! depends on none of them.

@@ -6,6 +6,11 @@
 //! - A program is signaled by PID only until it is reaped, so a reused PID is never signaled.
 //! - A running program is killed when it is dropped.
 //!
+//! **Where to look**
+//! - `program.rs`, `process_tree.rs`: a program, and its descendants.
+//! - `callers.rs`: finds the job behind a local connection.
+//! - `open_files.rs`: finds the files that programs have open for writing.
+//!
 //! **Must not know**: why a program is allowed to run, or until when.
 
 #[cfg(target_os = "linux")]

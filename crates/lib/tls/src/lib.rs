@@ -7,6 +7,11 @@
 //! - Session resumption is disabled, so every connection authenticates from scratch.
 //! - All listeners share one admission check: the CA, the revocation list and the allowed names.
 //!
+//! **Where to look**
+//! - `config.rs`, `stream.rs`: certificates, handshakes and streams.
+//! - `ca.rs`: the cluster's certificate authority.
+//! - `audit.rs`: the writer of the audit log.
+//!
 //! **Must not know**: the application protocol.
 
 pub mod audit;

@@ -11,6 +11,14 @@
 //! - Each attempt stores its output under a unique name. The job commits one attempt per task, so a
 //!   late attempt changes nothing.
 //!
+//! **Where to look**
+//! - `task.rs`: runs one map or reduce task.
+//! - `sorter.rs`, `merge.rs`: the external sort.
+//!
+//! The back ends are in the module `mapreduce` of `synod-cli`.
+//!
+//! **Manual**: `docs/use/mapreduce.md`.
+//!
 //! **Must not know**: the cluster, its jobs, Spark.
 //!
 //! Programs may exit before reading all their input, so the process that runs tasks must ignore

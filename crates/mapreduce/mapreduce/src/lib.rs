@@ -6,6 +6,13 @@
 //! - A line's partition and position depend only on the job and its input, not on the machine,
 //!   memory or timing. Every backend thus writes the same bytes.
 //! - Only one attempt of each task counts.
+//!
+//! **Where to look**
+//! - `split.rs`: the splits of the input.
+//! - `key.rs`, `key_field.rs`: keys and their sort order.
+//! - `tasks.rs`: which task runs next.
+//!
+//! **Must not know**: the cluster.
 
 mod command;
 mod diagnosis;

@@ -12,6 +12,12 @@
 //! - An alert fires only after its condition has held at every evaluation for its `for` duration.
 //! - A series that a rule stops producing is marked stale at the first evaluation that lacks it.
 //!
+//! **Where to look**
+//! - `file.rs`, `group.rs`: rule files, and the evaluation of a group.
+//! - `alert.rs`: the states of an alert.
+//! - `template/`: alert templates.
+//! - `unit/`: unit tests of rules.
+//!
 //! **Must not know**: HTTP, files, clocks.
 //!
 //! **Absences**: native histograms as template values (templates see 0); console templates.

@@ -16,6 +16,14 @@
 //! - Ingestion stops before it fills the disk shared with the keyspace ([`Settings::reserve`]).
 //! - Every request body, scraped page and response has a named size limit.
 //!
+//! **Where to look**
+//! - `scrape/`: scraping.
+//! - `ingest/`: pushed metrics, from remote write, OTLP, balancers and workers.
+//! - `traces/`: request metrics that are derived from traces.
+//! - `rules/`: rule evaluation and notifications.
+//! - `remote_write/`: outgoing remote write.
+//! - `api/`: Prometheus's HTTP API. `api/scope.rs` limits it to the caller's series.
+//!
 //! **Must not know**: consensus, the keyspace.
 //!
 //! **Not supported**: native histograms in text-format federation and in the Pushgateway API.

@@ -10,6 +10,11 @@
 //! - A query never uses more samples than [`Limits`] allows, and the parser bounds its recursion.
 //! - [`ABSENT`] never leaves the evaluator and is never used in arithmetic.
 //!
+//! **Where to look**
+//! - `lexer.rs`, `parse.rs`: the parser. `functions.rs` lists the functions.
+//! - `eval/`: the evaluator.
+//! - `native/`: native histograms.
+//!
 //! **Must not know**: HTTP, storage, scraping.
 //!
 //! Language reference: "Querying Prometheus" in the Prometheus documentation.

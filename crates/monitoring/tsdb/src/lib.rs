@@ -23,6 +23,14 @@
 //! - Everything in the spill files is also in the log, and is used only if it matches the log.
 //! - [`Limits`] bounds the number of series and the size of their labels and chunks.
 //!
+//! **Where to look**
+//! - `head.rs`, `wal.rs`: recent samples, in memory and in the log.
+//! - `spill.rs`: moves full chunks from memory to files.
+//! - `cut.rs`: writes older samples to blocks. `compact.rs` merges the blocks later, and
+//!   `block_set/pack.rs` packs them into a denser encoding.
+//!
+//! **Design**: `docs/internals/series.md`.
+//!
 //! **Must not know**: HTTP, scraping, clocks, threads.
 //!
 //! **Not supported**: out-of-order native histograms (they are rejected), and deleting series

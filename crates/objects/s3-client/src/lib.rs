@@ -7,6 +7,15 @@
 //! - Each request's signature covers the SHA-256 of its body, so corruption in transit is detected.
 //! - A reader gets the bytes of one version of an object, or an error.
 //! - An upload becomes visible atomically on [`S3Client::complete`].
+//!
+//! **Where to look**
+//! - `objects.rs`, `reader.rs`, `upload.rs`: requests for objects. `images.rs` copies images from
+//!   other registries.
+//! - `outbound.rs`: decides which failures are worth a retry.
+//! - `signing.rs`, `xml.rs`, `time.rs`: the formats that the server shares.
+//! - `admin.rs`, `backup.rs`: what commands and backups read from the server.
+//!
+//! **Must not know**: the object store.
 
 mod account;
 pub mod admin;

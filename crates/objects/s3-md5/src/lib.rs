@@ -1,6 +1,8 @@
-//! MD5, for a single stream or for eight streams in parallel with SIMD.
+//! MD5 for ETags, of a single stream or of eight streams in parallel with SIMD.
 //!
 //! Each MD5 step depends on the previous one, so eight digests take little longer than one.
+//!
+//! **Must not know**: what it hashes.
 
 pub use fearless_simd::Level;
 use fearless_simd::{Simd, dispatch, prelude::*, u8x32, u32x8};

@@ -8,6 +8,11 @@
 //! - Placement is deterministic: the same blob and nodes always give the same holders.
 //! - Holders are spread as evenly as possible over zones, and then over racks.
 //!
+//! **Where to look**
+//! - This file: which nodes hold an object, and what needs repair.
+//! - `spread.rs`: the spread over zones and racks.
+//! - `rebalance.rs`: what to move. `stray.rs` decides which surplus copies may go.
+//!
 //! **Must not know**: clocks, sockets, the keyspace.
 
 mod rebalance;

@@ -10,6 +10,16 @@
 //! - A file is deleted only with proof that it is dead. A file without a record is quarantined.
 //! - Memory use does not grow with object size.
 //!
+//! **Where to look**
+//! - `api/`: the S3 API. Start at `api/router.rs`.
+//! - `auth/`: signatures. `access/` has policies and ACLs.
+//! - `metadata/`: objects and their versions in the keyspace.
+//! - `replicas/`: reads and writes across nodes, with encryption (`replicas/cipher.rs`) and erasure
+//!   coding (`replicas/erasure.rs`). `disk/` has a node's own files.
+//! - `repair/`: background work, such as the repair of replicas and shards (`repair/repairer.rs`).
+//! - `workers/`: storage on workers.
+//! - `registry/`: the image registry.
+//!
 //! **Must not know**: consensus, how the keyspace is stored.
 
 mod access;

@@ -10,6 +10,11 @@
 //! - The last serving endpoint is never ejected.
 //! - A request is never sent to the same endpoint twice.
 //!
+//! **Where to look**
+//! - `policy.rs`: which instance gets a request.
+//! - `balancer.rs`: a service's instances, and the ejection of outliers.
+//! - `retry_budget.rs`: the limit on retries.
+//!
 //! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as a seed.
 
 mod balancer;

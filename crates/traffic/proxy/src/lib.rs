@@ -12,6 +12,18 @@
 //!   service.
 //! - While the registry is unavailable, the last table stays in use and its age is reported.
 //!
+//! **Where to look**
+//! - `exchange.rs`: forwards one request. `route.rs` finds its service, and `catalog.rs` has the
+//!   instances.
+//! - `gate/`: applies the options of a route.
+//! - `upstream/`: retries and connection pools. `upstream/hold.rs` holds requests during a restart.
+//! - `passthrough.rs`: TLS and TCP routes.
+//! - `access_log/`, `log_shipping.rs`: the access log.
+//! - `probe/`: the probes of routes.
+//! - `console/`: the console's public host, whose sessions are in `synod-console`.
+//! - `dns/`: service discovery by DNS.
+//! - `acme/`: certificates by ACME.
+//!
 //! **Must not know**: consensus, the keyspace.
 
 mod access_log;

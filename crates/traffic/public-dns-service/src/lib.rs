@@ -9,6 +9,10 @@
 //! - A status shows only records that were read back from the provider.
 //! - The rehearsal of a restore calls no provider.
 //!
+//! **Where to look**
+//! - `writer.rs`: the leader's writer.
+//! - `rfc2136.rs`, `cloudflare.rs`: the providers.
+//!
 //! **Must not know**: consensus, the node's settings.
 
 mod attempt;

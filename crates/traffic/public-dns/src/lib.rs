@@ -2,6 +2,12 @@
 //!
 //! **Why a crate**: the leader, the balancers and the commands share its records.
 //!
+//! **Where to look**
+//! - `roster.rs`: which machines are in the DNS.
+//! - `plan.rs`: which records change.
+//!
+//! **Manual**: `docs/operate/dns.md`.
+//!
 //! **Must not know**: a provider's protocol, how the cluster is reached.
 
 pub mod keys;
