@@ -9,8 +9,9 @@
 //! - `../pages/`: the HTML, JavaScript and CSS, which `pages.rs` serves.
 //! - `actions.rs`: what the buttons call.
 //! - `host/`: the console's public host, and its sessions.
-//! - Grafana's dashboards are stored by `synod-api-records`, read by `../pages/grafana.js`,
-//!   transformed by `../pages/transformations.js` and drawn by `../pages/panels.js`.
+//! - Grafana's dashboards are stored by the module `dashboard_store` of `synod-api-records`, read
+//!   by `../pages/grafana.js`, transformed by `../pages/transformations.js` and drawn by
+//!   `../pages/panels.js`.
 //!
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 

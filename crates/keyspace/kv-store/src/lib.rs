@@ -22,8 +22,7 @@
 //!   generation and is replaced atomically.
 //!
 //! **Where to look**
-//! - `memtable.rs`: the recent writes, in memory. `tables.rs` and `merge.rs` have the tree below
-//!   them.
+//! - `memtable.rs`: the recent writes, in memory. `tables.rs` reads the tree below them.
 //! - `disk.rs`, `generation.rs`: the store's directories.
 //!
 //! **Must not know**: revisions, leases, consensus.
