@@ -2,6 +2,14 @@
 //!
 //! **Why a crate**: it needs the keyspace and the HTTP server, which the format must not know.
 //!
+//! **Where to look**
+//! - `endpoint.rs`: the stream of the node's state.
+//! - `schedule.rs`: the schedule. `status.rs` has its metrics.
+//! - `operations.rs`: claims stored operations, and runs each in a child process.
+//! - `audit.rs`, `upkeep.rs`: the audits of the target, its locks and its copy.
+//! - `trials.rs`: cleans up after trials.
+//! - `wal_archive.rs`: pgBackRest's gateway.
+//!
 //! **Must not know**: the node's other settings.
 
 mod audit;

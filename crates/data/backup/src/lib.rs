@@ -1,5 +1,5 @@
-//! Backups of a whole cluster, in a directory or an S3 store. The stored format is described in
-//! `docs/internals/backup-format.md`.
+//! Encrypted, incremental backups of a whole cluster, in a directory or an S3 store. The stored
+//! format is described in `docs/internals/backup-format.md`.
 //!
 //! **Why a crate**: it reads the cluster only through [`ClusterSource`], so tests
 //! run it without one.
@@ -13,6 +13,16 @@
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs. It does
 //!   grow with the number of files in the largest volume.
+//!
+//! **Where to look**
+//! - `create.rs`, `restore.rs`: a backup and its restore.
+//! - `retention.rs`, `prune.rs`: which backups stay, and the deletion of the others.
+//! - `packed.rs`: copies of files. `wal_archive/` has PostgreSQL's archives.
+//! - `application.rs`: teams' backups. `trials.rs` has the results of trials.
+//! - `audit.rs`: notices losses in the target. `salvage.rs` undoes them, and `copy.rs` fills a
+//!   second target.
+//! - `editions.rs`: changes files that cannot be overwritten.
+//! - `bucket.rs`: reaches S3.
 //!
 //! **Must not know**: how the cluster is reached, consensus.
 

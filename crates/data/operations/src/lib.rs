@@ -8,6 +8,11 @@
 //!   session, and a later attempt knows only the cluster's state and the stored steps.
 //! - Messages and results leave only as [`Event`]s and return values.
 //!
+//! **Where to look**
+//! - `context.rs`: how an operation reports events and stores its steps.
+//! - `create.rs`, `trial.rs`, `volume_move.rs`, `recover.rs`: backups, trials, moves and restores.
+//! - `sequence.rs`: runs the steps that give a volume other data.
+//!
 //! **Must not know**: flags, terminals, the `cli` crates, or the server.
 
 pub mod archives;

@@ -11,6 +11,16 @@
 //!   stream contains.
 //! - A stream that is cut off or damaged is an error, and the caller then discards the directories.
 //!
+//! **Where to look**
+//! - `export.rs`, `extract.rs`: from a directory that is being written into a stream, and back.
+//! - `index.rs`, `walk.rs`: what the receiver has, and the pass that sends what it lacks.
+//! - `packs.rs`: the packs in which a backup stores a copy.
+//! - `extract/`: keeps a standby up to date.
+//! - `kernel/`: fanotify and clones.
+//! - `tar_reader.rs`: reads archives and image layers. `copy.rs` serves `synod cp`.
+//!
+//! Backups and moves use this crate through `crates/apps/jobs-agent/src/volume_transfer.rs`.
+//!
 //! **Must not know**: jobs, where a stream goes, how writers are paused.
 
 mod compare;

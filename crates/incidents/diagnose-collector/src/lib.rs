@@ -4,6 +4,11 @@
 //! **Invariants**
 //! - Signals come from this node's state and the other nodes' replies, so no quorum is needed.
 //!
+//! **Where to look**
+//! - `collector.rs`: collects the members' signals.
+//! - `recording.rs`: records incidents, and moves leadership away from an unhealthy node.
+//! - `viewer.rs`: decides whose data a caller sees.
+//!
 //! **Must not know**: how the diagnosis reaches a verdict, or how it is displayed.
 
 mod changes;

@@ -11,6 +11,8 @@
 //! - Records have consecutive sequence numbers and fill a file from its start. The first record
 //!   with a wrong number or checksum marks the start of stale data.
 //! - Reading modifies nothing and works on the files of a running node.
+//!
+//! **Must not know**: what it records.
 
 use std::fs::{File, OpenOptions};
 use std::io;

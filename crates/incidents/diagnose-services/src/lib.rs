@@ -2,6 +2,20 @@
 //! rank them, and reports their usage.
 //!
 //! **Must not know**: the node's settings, how a task runs.
+//!
+//! **Where to look**
+//! - `ranking.rs`: feeds the ranker with the signals of services (`service_signals.rs`), and with
+//!   those that programs export (`program_signals.rs`).
+//! - `bursts.rs`, `sparse.rs`, `activity.rs`: add harm that no ranking shows. `noise.rs` leaves out
+//!   what scanners cause.
+//! - `conclusion.rs`: completes a verdict with its origin (`placement.rs`), its errors
+//!   (`errors.rs`) and its cause (`causes.rs`).
+//! - `inspection.rs`: gathers the evidence that no log has (`docs/reference/evidence.md`), about
+//!   clients and pages (`demand.rs`), processes and commands (`interior.rs`), and files and limits
+//!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks.
+//! - `usage.rs`: finds slow instances.
+//! - `release_verdicts.rs`: the leader's loop that judges releases
+//!   (`docs/internals/release-verdicts.md`).
 
 mod activity;
 mod bursts;

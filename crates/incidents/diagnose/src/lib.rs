@@ -5,6 +5,14 @@
 //! - A verdict depends only on the signals and needs no quorum, so any node can compute it.
 //! - A verdict lists its evidence, and says so when that is inconclusive.
 //!
+//! **Where to look**
+//! - `diagnosis.rs`: derives incidents and warnings from the signals. `cause.rs` lists the causes.
+//!   Most other files have the rules for one subject, such as `links.rs` or `jobs.rs`.
+//! - `timeline.rs`: tracks changes. `correlation.rs` links them to incidents.
+//! - `recurrence.rs`: recognises incidents that recur.
+//! - `sites.rs`: judges the public hosts by their probes.
+//! - `audience.rs`: limits all this to what a caller may see.
+//!
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;

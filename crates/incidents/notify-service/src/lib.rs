@@ -6,7 +6,7 @@
 //! **Invariants**
 //! - With a quorum, only the leader of the first cell sends.
 //! - A team's silence mutes only the receivers of its application.
-//! - Passwords and known secrets are masked before a finding is stored or sent (`secrets.rs`).
+//! - Passwords and known secrets are masked before a finding is stored or sent.
 //! - A receiver that is limited to an application gets only what that application's team may see.
 //!
 //! **Must not know**: the node's settings, or how an incident is diagnosed.
