@@ -55,7 +55,7 @@ struct Run {
 #[derive(Default)]
 struct State {
     /// The running tasks by run name, each with the channel that kills it.
-    runs: BTreeMap<String, (Run, oneshot::Sender<String>)>,
+    runs: BTreeMap<String, (Run, oneshot::Sender<RunEnd>)>,
     /// The instances that were killed, by job and task, with the version that they ran. Each restart
     /// would write a little more, so that version waits until the cause is gone.
     held: BTreeMap<(String, u32), (u64, Verdict)>,
@@ -81,7 +81,9 @@ impl State {
         let Some((run, sender)) = self.runs.remove(&verdict.run) else { return };
         let (job, task, reason) = (&*run.job, run.task, &*verdict.reason);
         tracing::warn!(job, task, reason, "killing a task that uses too much disk space");
-        let _ = sender.send(verdict.reason.clone());
+
+        let is_own_limit = matches!(verdict.cause, Cause::Limit(..));
+        let _ = sender.send(RunEnd::killed(reason, is_own_limit));
         if run.is_service {
             self.held.insert((run.job, run.task), (run.version, verdict));
         }
@@ -112,7 +114,7 @@ impl DiskUsers {
 /// Keeps a run under observation until it is dropped.
 pub(crate) struct TrackedRun<'a> {
     runner: &'a TaskRunner,
-    killed: oneshot::Receiver<String>,
+    killed: oneshot::Receiver<RunEnd>,
 }
 
 pub(crate) fn track<'a>(runner: &'a TaskRunner, job: &Job) -> TrackedRun<'a> {
@@ -139,7 +141,7 @@ impl TrackedRun<'_> {
     /// writing. Cancel safe.
     pub async fn verdict(&mut self) -> RunOutcome {
         match (&mut self.killed).await {
-            Ok(reason) => RunOutcome::Ended { end: RunEnd::killed(&reason), stderr: String::new() },
+            Ok(end) => RunOutcome::Ended { end, stderr: String::new() },
             Err(_) => std::future::pending().await,
         }
     }

@@ -502,7 +502,7 @@ impl Observation {
             Some(Finding {
                 key: format!("volume/{volume}"),
                 details: vec![format!("{volume} takes {used}, and its limit is {limit}")],
-                remedy: "delete data, or deploy a larger size: above the limit, writing more kills the service. `synod volume list` shows the sizes".into(),
+                remedy: "deploy a larger size, or let the program remove its own data: above the limit, writing more kills the service. `synod volume list` shows the sizes".into(),
                 ..about(job, "full volume", "has a volume that is nearly full")
             })
         };

@@ -292,6 +292,9 @@ pub enum RunEnd {
     Unhealthy {
         /// The last check's error.
         error: String,
+        /// Whether it was killed at its volume's own limit, which harms no other application.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_own_limit: bool,
     },
     /// It could not be started.
     NotStarted {
@@ -304,13 +307,19 @@ impl RunEnd {
     /// The task was killed below its own limit, because its machine ran out of memory.
     pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
 
-    /// Describes a run that its node has killed, in a form that older releases can read.
-    pub fn killed(reason: &str) -> RunEnd {
-        RunEnd::Unhealthy { error: format!("{}{reason}", synod_facts::legacy::KILLED) }
+    /// Describes a run that its node has killed, in a form that older versions can read.
+    pub fn killed(reason: &str, is_own_limit: bool) -> RunEnd {
+        let error = format!("{}{reason}", synod_facts::legacy::KILLED);
+        RunEnd::Unhealthy { error, is_own_limit }
     }
 
-    pub(crate) fn is_killed(&self) -> bool {
-        matches!(self, RunEnd::Unhealthy { error } if synod_facts::legacy::is_kill(error))
+    /// Returns whether its node has killed it to keep space for other applications.
+    pub(crate) fn is_killed_for_others(&self) -> bool {
+        self.is_killed() && matches!(self, RunEnd::Unhealthy { is_own_limit: false, .. })
+    }
+
+    fn is_killed(&self) -> bool {
+        matches!(self, RunEnd::Unhealthy { error, .. } if synod_facts::legacy::is_kill(error))
     }
 
     /// Returns whether the task exited with code 0.
@@ -354,8 +363,10 @@ impl fmt::Display for RunEnd {
                 None => write!(f, "preempted by job {preemptor}"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
-            RunEnd::Unhealthy { error } if self.is_killed() => f.write_str(error),
-            RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
+            RunEnd::Unhealthy { error, .. } if self.is_killed() => f.write_str(error),
+            RunEnd::Unhealthy { error, .. } => {
+                write!(f, "restarted because it was unhealthy: {error}")
+            }
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
         }
     }

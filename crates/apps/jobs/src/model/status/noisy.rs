@@ -24,7 +24,8 @@ impl JobSnapshot {
             {
                 // A task that cannot exceed its reservation is a victim.
                 let can_exceed = job.memory_max.is_some_and(|max| max > job.memory);
-                if end.is_killed() || *end == RunEnd::MACHINE_OUT_OF_MEMORY && can_exceed {
+                if end.is_killed_for_others() || *end == RunEnd::MACHINE_OUT_OF_MEMORY && can_exceed
+                {
                     let entry = latest.entry(job.application_name()).or_default();
                     *entry =
                         entry.clone().max((at_ms, format!("{name}/{number} on {node}: {end}")));
@@ -36,5 +37,19 @@ impl JobSnapshot {
             .take(REPORTED_MAX)
             .map(|(name, (_, text))| (name.to_owned(), text))
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_kill_at_the_volumes_own_limit_is_no_noise() {
+        assert!(RunEnd::killed("the disk is full", false).is_killed_for_others());
+        assert!(!RunEnd::killed("db is over its limit", true).is_killed_for_others());
+
+        let failed_check = RunEnd::Unhealthy { error: "timed out".into(), is_own_limit: false };
+        assert!(!failed_check.is_killed_for_others());
     }
 }
