@@ -28,7 +28,8 @@
 //! - `volumes.rs`: this node's volumes. `volume_transfer.rs` copies them for backups and moves, and
 //!   `standby.rs` keeps copies of other nodes' volumes.
 //! - `task_runner/fence.rs`: renews the leases of tasks that can fail over.
-//! - `task_usage/`: observes the tasks' files, locks and limits for the diagnosis.
+//! - `task_usage/`: observes the tasks' files, locks and limits for the diagnosis, and surveys their
+//!   databases (`surveys.rs`).
 //! - `network/`: the shell around `synod-jobs-network`.
 //!
 //! **Must not know**: consensus, the keyspace.

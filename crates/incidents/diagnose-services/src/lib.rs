@@ -15,7 +15,8 @@
 //!   (`errors.rs`) and its cause (`causes.rs`).
 //! - `inspection.rs`: gathers the evidence that no log has (`docs/reference/evidence.md`), about
 //!   clients and pages (`demand.rs`), processes and commands (`interior.rs`), and files and limits
-//!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks.
+//!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks, and `databases.rs` what
+//!   databases know.
 //! - `usage.rs`: finds slow instances.
 //! - `release_verdicts.rs`: the leader's loop that judges releases
 //!   (`docs/internals/release-verdicts.md`).

@@ -12,7 +12,8 @@
 //!
 //! **Where to look**
 //! - `policy.rs`: which instance gets a request.
-//! - `balancer.rs`: a service's instances, and the ejection of outliers.
+//! - `balancer.rs`: a service's instances, and whether an outlier may be ejected.
+//! - `endpoint.rs`: an instance's failures, and how long its ejection lasts.
 //! - `retry_budget.rs`: the limit on retries.
 //!
 //! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as a seed.
