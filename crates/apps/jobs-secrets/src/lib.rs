@@ -180,8 +180,8 @@ pub fn mask_prose(value: &mut Value, known: &[&Secrets]) {
 }
 
 fn mask_field(value: &mut Value, field: &str, known: &[&Secrets]) {
-    let is_quote =
-        matches!(field, "message" | "reason" | "stderr" | "stdout" | "why" | "error" | "unwell");
+    let is_output = matches!(field, "message" | "reason" | "stderr" | "stdout" | "error");
+    let is_quote = is_output || matches!(field, "why" | "unwell" | "quote" | "rest" | "page");
     match value {
         _ if matches!(field, "cause" | "kind" | "blind_to") => {}
         Value::String(text) if is_quote || text.contains(char::is_whitespace) => {
@@ -218,6 +218,18 @@ mod tests {
 
         assert!(!known.mask_report(&mut masked, |_| true));
         assert!(known.of_job("blog-web").is_err() && known.of_job("gone").is_err());
+    }
+
+    #[test]
+    fn typed_evidence_is_masked_even_if_it_is_one_word() {
+        let mut known = KnownSecrets::default();
+        known.by_application.entry("shop".into()).or_default().add("sesame");
+        known.owners.insert("shop-web".into(), "shop".into());
+
+        let incident = |text: &str| json!({ "facts": [{ "quote": text, "rest": text }], "signature": { "page": text } });
+        let mut masked = incident("key=sesame");
+        assert!(known.mask_report(&mut masked, |_| true));
+        assert_eq!(masked, incident("key=***"));
     }
 
     #[test]

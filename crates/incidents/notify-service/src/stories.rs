@@ -54,7 +54,11 @@ pub(crate) fn cluster_story(diagnosis: &Diagnosis, incident: &Incident) -> Optio
 /// Returns whether a change replaces instances, or changes their number.
 pub(crate) fn is_intervention(entry: &Entry) -> bool {
     use Verb::{Changed, Restarted, RolledBack, Scaled, Started, Stopped};
-    matches!(entry.kind, Kind::Service | Kind::Instance)
+
+    // Autoscaling goes on throughout an incident, and would hold back every update.
+    let is_routine = entry.verb == Scaled && entry.author.is_synod;
+    !is_routine
+        && matches!(entry.kind, Kind::Service | Kind::Instance)
         && matches!(entry.verb, Changed | Restarted | RolledBack | Scaled | Started | Stopped)
 }
 

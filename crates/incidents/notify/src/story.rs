@@ -98,8 +98,11 @@ impl Story {
         if !is_told && head.is_some_and(|head| head.is_silenced) {
             return false;
         }
+
         // An update repeats the head's title, which must still be true.
-        if finding.is_event && head.is_none_or(|head| head.presence != Presence::Present) {
+        let presence = head.map_or(Presence::Absent, |head| head.presence);
+        let is_new_harm = known.is_none() && presence == Presence::Absent;
+        if is_new_harm || finding.is_event && presence != Presence::Present {
             return false;
         }
 
@@ -122,9 +125,13 @@ impl Story {
         self.0.values().filter_map(|part| part.finding.as_ref())
     }
 
-    /// Returns whether one of its harms has symptoms, so that the story is not over.
+    /// Returns whether one of its harms has symptoms, or may have, so that the story is not over.
     pub fn continues(&self) -> bool {
-        self.findings().any(|finding| !finding.is_event && finding.presence != Presence::Absent)
+        // A new leader has no finding for a harm that it has yet to see for itself.
+        self.0.values().any(|part| match &part.finding {
+            Some(finding) => !finding.is_event && finding.presence != Presence::Absent,
+            None => true,
+        })
     }
 
     /// Returns the lines of a first message, which names all present harms.

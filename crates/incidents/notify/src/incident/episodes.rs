@@ -54,7 +54,8 @@ impl Leader {
                 is_silenced: finding.key == self.silenced,
                 ..finding
             };
-            let findings = Vec::from_iter(self.tracker.open().into_iter().map(view));
+            let confirmed = self.tracker.open().into_iter().filter(|open| open.is_confirmed);
+            let findings = Vec::from_iter(confirmed.map(view));
             let harms = self.tracker.harms();
             self.outbox.observe(&findings, now_ms);
             self.outbox.resolve(|key, _| harms.contains(key), &self.tracker.endings, now_ms);
@@ -265,6 +266,30 @@ fn end_of_a_story_names_the_harms_that_await_their_recovery() {
 
     assert_eq!(leader.run(100..900, &[]), ["129 Resolved after 98 s: n2 is down"]);
     assert_eq!(leader.body(1), "not yet seen to work again: a-web lacks its machine");
+}
+
+#[test]
+fn harm_that_begins_after_its_head_has_ceased_gets_its_own_message() {
+    let mut leader = Leader::new();
+    leader.ending = |_| None;
+    leader.run(0..60, &[machine()]);
+    leader.run(60..120, &[]);
+
+    let sent = leader.run(120..180, &[victim("a-web")]);
+    assert!(sent.iter().any(|title| title.contains("a-web lacks its machine")), "{sent:?}");
+}
+
+#[test]
+fn successor_does_not_end_a_story_whose_part_it_has_yet_to_judge() {
+    let mut leader = Leader::new();
+    leader.run(0..100, &[machine(), victim("a-web")]);
+
+    let mut successor = leader.successor(100);
+    successor.ending = |record| (record.harm == "node/n2").then_some(Ending::Recovered);
+    assert_eq!(successor.run(100..400, &[]), NOTHING);
+
+    successor.ending = |_| Some(Ending::Recovered);
+    assert_eq!(successor.run(400..500, &[]).len(), 1);
 }
 
 #[test]
