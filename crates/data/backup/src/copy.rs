@@ -67,22 +67,31 @@ pub fn copy_archives(
     to: &Repository,
     cluster: &str,
 ) -> Result<BTreeMap<String, u64>> {
+    copy_wal(from, to, cluster, false)
+}
+
+fn copy_wal(
+    from: &Repository,
+    to: &Repository,
+    cluster: &str,
+    is_thorough: bool,
+) -> Result<BTreeMap<String, u64>> {
     to.initialize()?;
+    let archives = WalArchive::all(from, "archives", cluster)?;
+    let plans = Vec::from_iter(archives.iter().map(|archive| archive.plan_copy(to, is_thorough)));
 
-    // One database's damage must not cost the others their copies.
-    let mut pending = Vec::new();
-    let mut outcome = Ok(());
-    for archive in WalArchive::all(from, "archives", cluster)? {
-        outcome = outcome.and(archive.copy_to(to).map(|series| pending.extend(series)));
-    }
-
-    // A restore must know of each release whose migrations it may replay.
+    // A restore must know of each release whose migrations it may replay, and it replays even the WAL
+    // beyond the catalog. So the notes are listed after the WAL, and copied before it.
     copy_records(from, to, &format!("releases/{cluster}"), false)?;
 
+    // One database's damage must not cost the others their copies.
     let mut moments = BTreeMap::new();
-    for series in pending {
-        moments.insert(series.service().to_owned(), series.until_ms);
-        series.publish()?;
+    let mut outcome = Ok(());
+    for (archive, plan) in archives.iter().zip(plans) {
+        match plan.and_then(|plan| plan.run()) {
+            Ok(until_ms) => moments.extend(until_ms.map(|ms| (archive.service().to_owned(), ms))),
+            Err(e) => outcome = outcome.and(Err(e)),
+        }
     }
     outcome.map(|()| moments)
 }
@@ -154,7 +163,7 @@ pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result
     sync()?;
 
     for cluster in BTreeSet::from_iter(backups.iter().map(Manifest::cluster_id)) {
-        report.archives.extend(copy_archives(from, to, cluster)?);
+        report.archives.extend(copy_wal(from, to, cluster, true)?);
     }
 
     // This comes last, so that a forged manifest keeps no good backup from being copied.

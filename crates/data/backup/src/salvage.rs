@@ -339,6 +339,13 @@ impl Repair {
             }
         }
 
+        // A running database may have replaced a forged file since the listing.
+        for name in std::mem::take(&mut report.unusable) {
+            if !repository.is_intact(&name)? {
+                report.unusable.push(name);
+            }
+        }
+
         // A key that may not delete must still bring all backups and catalogs back.
         let hidden = target.delete(&report.unusable).map_err(BackupError::Target);
         for (_, catalog) in catalogs {

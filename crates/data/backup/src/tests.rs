@@ -3,6 +3,7 @@
 mod archive_costs;
 mod audits;
 mod blind_spots;
+mod interruptions;
 mod overwrites;
 mod protected;
 mod pruning;

@@ -9,6 +9,7 @@ use super::request::{Call, field, is_truncated, time_field};
 use crate::BackupKey;
 use crate::repository::is_authentic;
 use crate::target::{FILE_BYTES_MAX, Page, if_exists};
+use http::StatusCode;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -100,7 +101,7 @@ impl Past {
 impl Bucket {
     /// Lists the versions of all files up to a time, or nothing if the bucket keeps none. Later ones take no
     /// memory, so a flood cannot hide what came before it. Too many are [`ErrorKind::OutOfMemory`],
-    /// and a store that shows none to this key is [`ErrorKind::Unsupported`].
+    /// and a store that has no such listing is [`ErrorKind::Unsupported`].
     pub(crate) fn versions(&self, until_ms: u64) -> io::Result<Option<Versions>> {
         let prefix = self.url.join("").key;
         let mut versions = Versions::new();
@@ -163,20 +164,19 @@ impl Bucket {
         Ok(is_versioned.then_some(versions))
     }
 
-    /// Tells a refusal from other failures, which whoever can write to the bucket might cause.
+    /// Tells a store without versions from a refusal or another failure, behind which backups may be hidden.
     fn first_page(&self, call: &Call<'_>) -> io::Result<Element> {
         let response = self.send(call)?;
-        let is_listing = String::from_utf8_lossy(response.body()).contains(LISTING);
-        if !response.status().is_success() || !is_listing {
-            let reason = format!(
-                "cannot list the versions in {}: {}",
-                self.url,
-                describe_response(&response).1
-            );
-            return Err(io::Error::new(ErrorKind::Unsupported, reason));
+        let status = response.status();
+        if status.is_success() && String::from_utf8_lossy(response.body()).contains(LISTING) {
+            return xml::parse_document(response.body(), LISTING).map_err(io::Error::other);
         }
 
-        xml::parse_document(response.body(), LISTING).map_err(io::Error::other)
+        let is_unknown = status.is_success()
+            || [StatusCode::NOT_IMPLEMENTED, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
+        let (kind, reason) = describe_response(&response);
+        let kind = if is_unknown { ErrorKind::Unsupported } else { kind };
+        Err(io::Error::new(kind, format!("cannot list the versions in {}: {reason}", self.url)))
     }
 
     fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {

@@ -7,7 +7,7 @@ use crate::lineage::Origin;
 use crate::wal_archive::WalArchive;
 use crate::wal_archive::tests::{push, push_tail, put_base, segment, set_bases};
 
-fn delete(store: &Store, text: &str) {
+pub(super) fn delete(store: &Store, text: &str) {
     let names = Vec::from_iter(store.state().files.keys().cloned());
     for name in names.iter().filter(|name| name.contains(text)) {
         store.state().change(name, None);
@@ -21,7 +21,7 @@ fn salvaged(store: &Store) -> Repository {
 }
 
 /// Returns the latest moment of the archive and the files of its replay, all of which it has read.
-fn replay(repository: &Repository) -> (u64, Vec<String>) {
+pub(super) fn replay(repository: &Repository) -> (u64, Vec<String>) {
     let archive = WalArchive::new(repository, "0", "shop", "db").unwrap();
     let window = archive.windows().unwrap().pop().expect("the archive has a moment");
 
@@ -179,4 +179,28 @@ fn file_that_is_added_to_a_running_base_backup_stops_no_replay() {
         overwrite(&store, needed);
         assert!(window.read(needed).is_err(), "{needed}");
     }
+}
+
+#[test]
+fn only_a_store_without_versions_passes_for_one() {
+    let (store, _, _) = archive_with_tails(true);
+
+    for (status, is_unsupported) in [(501, true), (405, true), (403, false), (400, false)] {
+        store.state().hides_versions = Some(status);
+        let Err(BackupError::Target(error)) = salvage_time(store.target(), &key()) else {
+            panic!("{status} has passed for a listing");
+        };
+        assert_eq!(error.kind() == io::ErrorKind::Unsupported, is_unsupported, "{status}");
+    }
+}
+
+#[test]
+fn repair_keeps_a_file_that_the_database_has_written_over_a_forged_one() {
+    let (store, archive, series) = archive_with_tails(true);
+    store.state().change(&format!("{}/{}", series.root(), segment(1, 3)), Some("forged".into()));
+    let repair = Repair::begin(store.target(), key()).unwrap();
+
+    push(&series, 1, 3);
+    repair.run(0).unwrap();
+    assert_eq!(replay(&archive.repository).0, 3_000);
 }

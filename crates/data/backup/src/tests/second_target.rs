@@ -8,7 +8,7 @@ use crate::wal_archive::tests::{push, push_tail, put_base, segment, set_bases};
 use crate::wal_archive::{WalArchive, Window};
 
 /// Returns the spans that can be restored, after a check of all their files.
-fn spans(repository: &Repository) -> Vec<(u64, u64)> {
+pub(super) fn spans(repository: &Repository) -> Vec<(u64, u64)> {
     assert_eq!(wal_archive::check(repository, "0", &no_progress).unwrap(), []);
     Window::spans(&WalArchive::new(repository, "0", "shop", "db").unwrap().windows().unwrap())
 }
@@ -101,4 +101,52 @@ fn copy_replaces_what_the_second_target_has_lost() {
     push(&series, 1, 3);
     copy_archives(&archive.repository, &second, "0").unwrap();
     assert_eq!(spans(&second), [(1_000, 3_000)]);
+}
+
+#[test]
+fn file_that_both_targets_have_lost_fails_the_copy() {
+    for lost in [segment(1, 2).as_str(), "bundle/1", "archive.info"] {
+        let (first_store, archive, series) = archive_with_tails(true);
+        let (store, second) = Store::start(Policy::Open);
+        series.put("archive/db/archive.info", "info".into()).unwrap();
+        copy(&archive.repository, &second, None).unwrap();
+
+        push(&series, 1, 3);
+        overwrite(&first_store, lost);
+        overwrite(&store, lost);
+        assert!(copy_archives(&archive.repository, &second, "0").is_err(), "{lost}");
+    }
+}
+
+#[test]
+fn whole_copy_mends_an_archive_that_stands_still() {
+    let (_, archive, series) = archive_with_tails(true);
+    let (store, second) = Store::start(Policy::Open);
+    series.put("archive/db/archive.info", "info".into()).unwrap();
+    copy(&archive.repository, &second, None).unwrap();
+
+    overwrite(&store, &segment(1, 2));
+    copy(&archive.repository, &second, None).unwrap();
+    assert_eq!(spans(&second), [(1_000, 2_009)]);
+}
+
+#[test]
+fn both_targets_show_a_series_that_has_no_base_backup_yet() {
+    let (_, archive, _) = archive_with_tails(true);
+    let (_, second) = Store::start(Policy::Open);
+    let copied = WalArchive::new(&second, "0", "shop", "db").unwrap();
+    let ends = || {
+        copy_archives(&archive.repository, &second, "0").unwrap();
+        [&archive, &copied].map(|archive| archive.superseded_end_ms().unwrap())
+    };
+    assert_eq!(ends(), [None, None]);
+
+    let next = archive.series("12-7").unwrap();
+    next.put("archive/db/archive.info", "info".into()).unwrap();
+    assert_eq!(ends(), [Some(2_009), Some(2_009)]);
+
+    put_base(&next, 3);
+    set_bases(&next, &[3]);
+    push(&next, 1, 3);
+    assert_eq!(ends(), [None, None]);
 }

@@ -17,13 +17,17 @@ pub enum Policy {
     NoAccess,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct State {
     pub policy: Policy,
     pub night: u64,
     /// Whether each write arrives twice, as after a lost response.
     pub repeats_writes: bool,
     pub requests: usize,
+    /// The number of requests after which all fail, with a status that the client does not retry.
+    pub fails_after: Option<usize>,
+    /// The status with which a listing of versions is refused.
+    pub hides_versions: Option<u16>,
     /// Whether a conditional write is answered with "not implemented".
     pub lacks_conditions: bool,
     /// The names of the files that requests have overwritten.
@@ -76,7 +80,10 @@ impl State {
     fn query(&self, query: &str) -> (u16, Vec<u8>) {
         match query.split_once('=').unwrap() {
             ("object-lock", _) => (404, Vec::new()),
-            ("versions", _) => (200, self.versions()),
+            ("versions", _) => match self.hides_versions {
+                Some(status) => (status, Vec::new()),
+                None => (200, self.versions()),
+            },
             ("versionId", id) => {
                 (200, self.changes[id.parse::<usize>().unwrap()].1.clone().unwrap())
             }
@@ -121,6 +128,7 @@ impl State {
         self.requests += 1;
         let name = path.trim_start_matches("/b/");
         let status = match (method, self.policy, self.files.get(name)) {
+            _ if self.fails_after.is_some_and(|last| self.requests > last) => 400,
             (_, Policy::NoAccess, _) | ("DELETE", Policy::NoDelete, _) => 403,
             ("PUT" | "DELETE", Policy::Locked(nights), Some((written, _)))
                 if self.night - written < nights =>
@@ -184,6 +192,24 @@ impl Store {
 
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap()
+    }
+
+    /// Runs `attempt` from the present state, with an outage after 0, 1, 2… requests, until it needs no more.
+    /// `judge` gets each result once the store is back.
+    pub fn interrupt_each<T>(&self, attempt: impl Fn() -> T, judge: impl Fn(T)) {
+        let start = self.state().clone();
+
+        for last in 0.. {
+            *self.state() = State { requests: 0, fails_after: Some(last), ..start.clone() };
+            let result = attempt();
+            let was_interrupted = self.state().requests > last;
+            self.state().fails_after = None;
+
+            judge(result);
+            if !was_interrupted {
+                return;
+            }
+        }
     }
 
     /// Counts the files whose names contain a text.

@@ -327,6 +327,12 @@ impl WalArchive {
         Ok(windows)
     }
 
+    /// Returns the latest moment, if the database has gone on in a later series that restores nothing.
+    pub fn superseded_end_ms(&self) -> Result<Option<u64>> {
+        let Some(latest) = self.recent_windows(None)?.pop() else { return Ok(None) };
+        Ok(latest.series.has_successor()?.then_some(latest.mark.time_ms))
+    }
+
     /// Returns the windows of all series, oldest first.
     pub fn windows(&self) -> Result<Vec<Window>> {
         let mut windows: Vec<Window> = Vec::new();
