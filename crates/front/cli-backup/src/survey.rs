@@ -188,6 +188,33 @@ fn stale_volumes(
     stale
 }
 
+/// Finds the volumes whose database has gone on beyond the end of its archive, each with its gap.
+fn superseded_volumes(
+    repository: &Repository,
+    backup: &Manifest,
+    saved: &JobSnapshot,
+) -> CliResult<BTreeMap<String, String>> {
+    let mut superseded = BTreeMap::new();
+
+    for job in saved.jobs.values().map(|stored| &stored.record.job).filter(|job| job.archives_wal())
+    {
+        let archive =
+            WalArchive::new(repository, &backup.cluster, job.application_name(), &job.name);
+        let end_ms = archive.and_then(|archive| archive.superseded_end_ms());
+        let Some(end_ms) = end_ms.map_err(|e| e.to_string())? else { continue };
+
+        let gap = format!(
+            "database {} has begun a new WAL archive after {}, which has no base backup: its later commits are \
+             lost. If you had just restored it, repeat that with `--cluster {}`",
+            job.name,
+            synod_base::format_timestamp_ms(end_ms),
+            backup.cluster
+        );
+        superseded.extend(job.own_volumes().map(|mount| (mount.name.clone(), gap.clone())));
+    }
+    Ok(superseded)
+}
+
 pub(super) fn unseals(
     repository: &Repository,
     backup: &Manifest,
@@ -219,6 +246,8 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
     let (stale, stale_gaps): (Vec<_>, Vec<_>) =
         stale_volumes(context, repository, &history, backup, &saved).into_iter().unzip();
     gaps.extend(stale_gaps);
+    let superseded = superseded_volumes(repository, backup, &saved)?;
+    gaps.extend(superseded.values().cloned());
 
     let missing = missing_releases(repository, backup)?;
     let mut outdated = ReleaseStandings::of(&saved);
@@ -227,6 +256,7 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
     let survey = serde_json::json!({
         "outdated": outdated,
         "stale": stale,
+        "superseded": Vec::from_iter(superseded.keys()),
         "gaps": gaps,
         "unseals": unseals(repository, backup, file)?,
         "workers": Vec::from_iter(workers),

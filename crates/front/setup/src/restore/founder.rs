@@ -318,7 +318,8 @@ impl Record {
 
             let now = wait_for(async || Ok(view(jobs).await)).await?;
             let current = ReleaseStandings::of(&now);
-            mismatch::check(&now, &current, outdated, &self.progress.stale)
+            mismatch::check_archives(&now, &self.progress.superseded)
+                .and_then(|()| mismatch::check(&now, &current, outdated, &self.progress.stale))
                 .map_err(Error::Cluster)?;
         }
 

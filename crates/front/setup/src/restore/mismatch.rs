@@ -1,4 +1,4 @@
-//! Judges whether each restored application runs on data of its own release. It is pure.
+//! Judges whether each restored application runs on data of its own release, and on its latest data. It is pure.
 //!
 //! A restore cannot settle a mismatch by itself. To end a replay before a lost release would discard
 //! acknowledged writes, and only the user can run a migration again.
@@ -69,6 +69,21 @@ pub fn check(
     ))
 }
 
+/// Fails while one of the `superseded` volumes has the end of its archive, which may be the very data that a
+/// restore had replaced.
+pub fn check_archives(view: &JobSnapshot, superseded: &[String]) -> Attempt<()> {
+    for ((name, _), volume) in &view.volumes {
+        if superseded.contains(name) && volume.record.loaded_from.ends_with(ROLLED_FORWARD) {
+            return Err(format!(
+                "the cluster runs, but volume {name} has rolled forward in a WAL archive that its database had left, \
+                 and lacks the later commits. If you had just restored it, it has the replaced data: restore it again, \
+                 and repeat this command. To keep the data as it is, add --accept-mismatch"
+            ));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,6 +122,15 @@ mod tests {
 
         assert!(check(&replayed, &shop(2, RunState::Succeeded), &old, &[]).is_ok());
         assert!(check(&restored("1"), &old, &old, &[]).is_ok());
+    }
+
+    #[test]
+    fn replay_of_a_superseded_archive_fails_until_the_volume_is_restored_again() {
+        let replayed = restored(&format!("1{ROLLED_FORWARD}"));
+
+        assert!(check_archives(&replayed, &["data".into()]).is_err());
+        assert!(check_archives(&replayed, &["other".into()]).is_ok());
+        assert!(check_archives(&restored("1"), &["data".into()]).is_ok());
     }
 
     #[test]

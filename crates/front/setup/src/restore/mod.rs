@@ -4,7 +4,8 @@
 //! - It begins only on empty machines, and all of its runs use the backup that the first has chosen.
 //! - The new cluster makes no backup before it has all volumes, because the next restore would take that.
 //! - A rehearsal is marked before its node first starts, and never becomes a real cluster.
-//! - It does not succeed while an application runs on data of another release, unless the user accepts that.
+//! - It does not succeed while an application runs on data of another release or of a superseded archive,
+//!   unless the user accepts that.
 //! - The data goes from the bucket to the first machine, and never through the user's computer.
 
 mod bucket;
@@ -46,7 +47,8 @@ pub struct RestoreArgs {
     /// Restore although a machine of the original still answers
     #[arg(long, requires = "from_backup", conflicts_with = "rehearse")]
     despite_original: bool,
-    /// Succeed although an application's data is from another release than its code
+    /// Succeed although an application's data is from another release than its code, or from a superseded
+    /// WAL archive
     #[arg(long, requires = "from_backup")]
     accept_mismatch: bool,
     /// Only do the part of a restore that standard input describes
@@ -114,6 +116,9 @@ pub struct Progress {
     outdated: ReleaseStandings,
     #[serde(default)]
     stale: Vec<StaleVolume>,
+    /// The volumes whose database has gone on beyond the end of its WAL archive.
+    #[serde(default)]
+    superseded: Vec<String>,
     /// The addresses at which the original answered when the restore was planned.
     #[serde(default)]
     original_machines: Vec<String>,
@@ -194,9 +199,9 @@ impl Restore {
                 )));
             }
         }
-        // The machines may have got an older release, which would ignore the request.
+        // The machines may have got an older version, which would ignore the request.
         if progress.is_rehearsal != self.is_rehearsal {
-            return Err(first.error("its release of Synod cannot rehearse".into()));
+            return Err(first.error("its version of Synod cannot rehearse".into()));
         }
         if self.as_of_ms.is_some() && progress.as_of_ms != self.as_of_ms {
             return Err(first.error("its version of Synod has no --as-of".into()));

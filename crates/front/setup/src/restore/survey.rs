@@ -32,6 +32,8 @@ struct Survey {
     outdated: ReleaseStandings,
     #[serde(default)]
     stale: Vec<StaleVolume>,
+    #[serde(default)]
+    superseded: Vec<String>,
     unseals: bool,
     /// The addresses of the original's workers.
     workers: Vec<String>,
@@ -63,17 +65,15 @@ fn salvage_time(file: &RecoveryFile, has_named_backup: bool) -> Result<Option<u6
             Ok(parse_iso(&time))
         }
         Ok(Value::Bool(false)) => {
-            note(
-                "the bucket's earlier versions cannot be read, so only its current files count. \
-                 If you have replaced its access key, add --new-access-key",
-            );
+            note("the store keeps no earlier versions, so only its current files count");
             Ok(None)
         }
         _ if has_named_backup => Ok(None),
         // Whoever has hidden the newest backup may also have caused this failure.
         _ => Err(Error::BadArgument(
-            "cannot tell whether backups in the bucket are hidden. If that persists, pass --as-of with a time \
-             before an attack, or --backup to use only the current files"
+            "cannot tell whether backups in the bucket are hidden. Its access key needs s3:ListBucketVersions \
+             and s3:GetObjectVersion, and --new-access-key takes another. Or pass --as-of with a time before an \
+             attack, or --backup ID to use only the current files, which `synod backup list` shows"
                 .into(),
         )),
     }
@@ -135,8 +135,10 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
     let (id, path) = (&backup.id, cluster_file.path());
     let output =
         read_backups(file, as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
-    let Survey { gaps, outdated, stale, unseals, workers } = serde_json::from_slice(&output.stdout)
-        .map_err(|_| Error::System(format!("cannot read backup {id}: --backup chooses another")))?;
+    let Survey { gaps, outdated, stale, superseded, unseals, workers } =
+        serde_json::from_slice(&output.stdout).map_err(|_| {
+            Error::System(format!("cannot read backup {id}: --backup chooses another"))
+        })?;
     if !unseals {
         return Err(Error::BadArgument(format!(
             "the recovery file's cluster file cannot unseal the secrets in backup {id}. Use the recovery \
@@ -155,6 +157,7 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
         gaps,
         outdated,
         stale,
+        superseded,
         original_machines,
     })
 }
