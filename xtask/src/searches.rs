@@ -9,6 +9,7 @@ pub const TARGETS: [&str; 4] = ["cells", "explore", "random", "seeds"];
 /// The searches among other tests: the package, the target, and the start of the name.
 const TESTS: &[&str] = &[
     "synod quick mutations::",
+    "synod-backup lib tests::interruptions::",
     "synod-backup lib tests::protected::thirty_nights",
     "synod-call-parser it captures::fuzz",
     "synod-jobs lib model::releases::verdict::simulation::",

@@ -101,7 +101,7 @@ impl Past {
 impl Bucket {
     /// Lists the versions of all files up to a time, or nothing if the bucket keeps none. Later ones take no
     /// memory, so a flood cannot hide what came before it. Too many are [`ErrorKind::OutOfMemory`],
-    /// and a store that has no such listing is [`ErrorKind::Unsupported`].
+    /// and a store that shows none to this key is [`ErrorKind::Unsupported`].
     pub(crate) fn versions(&self, until_ms: u64) -> io::Result<Option<Versions>> {
         let prefix = self.url.join("").key;
         let mut versions = Versions::new();
@@ -164,7 +164,7 @@ impl Bucket {
         Ok(is_versioned.then_some(versions))
     }
 
-    /// Tells a store without versions from a refusal or another failure, behind which backups may be hidden.
+    /// Tells a refusal from other failures, which whoever can write to the bucket might cause.
     fn first_page(&self, call: &Call<'_>) -> io::Result<Element> {
         let response = self.send(call)?;
         let status = response.status();
@@ -172,8 +172,11 @@ impl Bucket {
             return xml::parse_document(response.body(), LISTING).map_err(io::Error::other);
         }
 
-        let is_unknown = status.is_success()
-            || [StatusCode::NOT_IMPLEMENTED, StatusCode::METHOD_NOT_ALLOWED].contains(&status);
+        // A key that was made for version 0.4 may lack this right, and must still restore.
+        let refusals =
+            [StatusCode::NOT_IMPLEMENTED, StatusCode::METHOD_NOT_ALLOWED, StatusCode::FORBIDDEN];
+        let is_unknown = status.is_success() || refusals.contains(&status);
+
         let (kind, reason) = describe_response(&response);
         let kind = if is_unknown { ErrorKind::Unsupported } else { kind };
         Err(io::Error::new(kind, format!("cannot list the versions in {}: {reason}", self.url)))

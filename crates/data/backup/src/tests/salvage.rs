@@ -182,10 +182,10 @@ fn file_that_is_added_to_a_running_base_backup_stops_no_replay() {
 }
 
 #[test]
-fn only_a_store_without_versions_passes_for_one() {
+fn only_a_refusal_passes_for_a_store_without_versions() {
     let (store, _, _) = archive_with_tails(true);
 
-    for (status, is_unsupported) in [(501, true), (405, true), (403, false), (400, false)] {
+    for (status, is_unsupported) in [(501, true), (405, true), (403, true), (400, false)] {
         store.state().hides_versions = Some(status);
         let Err(BackupError::Target(error)) = salvage_time(store.target(), &key()) else {
             panic!("{status} has passed for a listing");

@@ -65,15 +65,18 @@ fn salvage_time(file: &RecoveryFile, has_named_backup: bool) -> Result<Option<u6
             Ok(parse_iso(&time))
         }
         Ok(Value::Bool(false)) => {
-            note("the store keeps no earlier versions, so only its current files count");
+            note(
+                "the bucket's earlier versions cannot be read, so only its current files count, and a deleted \
+                 backup would go unnoticed. After an attack, pass --new-access-key with a key that has \
+                 s3:ListBucketVersions and s3:GetObjectVersion",
+            );
             Ok(None)
         }
         _ if has_named_backup => Ok(None),
         // Whoever has hidden the newest backup may also have caused this failure.
         _ => Err(Error::BadArgument(
-            "cannot tell whether backups in the bucket are hidden. Its access key needs s3:ListBucketVersions \
-             and s3:GetObjectVersion, and --new-access-key takes another. Or pass --as-of with a time before an \
-             attack, or --backup ID to use only the current files, which `synod backup list` shows"
+            "cannot tell whether backups in the bucket are hidden. If that persists, pass --as-of with a time \
+             before an attack, or --backup ID to use only the current files, which `synod backup list` shows"
                 .into(),
         )),
     }
