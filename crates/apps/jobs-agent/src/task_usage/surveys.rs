@@ -127,7 +127,7 @@ impl Subject {
         match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::info!(run = self.run_name, %error, "cannot survey a database");
+                tracing::info!(application = self.application, %error, "cannot survey a database");
                 state.due_ms = now_ms + FAILURE_PAUSE_MS;
                 state.findings = vec![Finding::Unreadable];
             }
