@@ -44,6 +44,7 @@ pub(super) struct Wanted {
 /// The database of a run.
 #[derive(Debug)]
 pub(super) struct Subject {
+    job: String,
     application: String,
     engine: Engine,
     run_name: String,
@@ -79,6 +80,7 @@ impl Subject {
 
         let surveyor = Surveyor::new(engine);
         Some(Subject {
+            job: job.name.clone(),
             application: job.application_name().to_owned(),
             engine,
             run_name,
@@ -127,7 +129,7 @@ impl Subject {
         match outcome {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::info!(application = self.application, %error, "cannot survey a database");
+                tracing::info!(job = self.job, %error, "cannot survey a database");
                 state.due_ms = now_ms + FAILURE_PAUSE_MS;
                 state.findings = vec![Finding::Unreadable];
             }

@@ -4,7 +4,7 @@ import json
 from collections import Counter
 from typing import Any
 
-from scenarios.harness.base import Machine, main, run, start_cluster, synod, wait_for
+from scenarios.harness.base import Machine, main, run, start_cluster, synod
 from scenarios.incidents.site import SMALL, Chat
 
 #: With one more than there are machines, two must share one.
