@@ -76,14 +76,19 @@ struct Hold {
 }
 
 /// The state between rounds.
+#[derive(Default)]
 pub struct Tracker {
     signals: Vec<Signal>,
+    /// The time of the last round.
+    round_ms: u64,
     /// By signal, owner and instance.
     tracks: BTreeMap<(usize, String, Option<String>), Track>,
     /// The time each call was last seen.
     calls: BTreeMap<(String, String), u64>,
     /// The time at which each service's clients were first affected.
     onsets: BTreeMap<String, u64>,
+    /// The last time at which each of these services was in a verdict.
+    reported_ms: BTreeMap<String, u64>,
     holds: BTreeMap<String, Hold>,
     origins: BTreeSet<String>,
     deviations: BTreeMap<String, Vec<Evidence>>,
@@ -93,8 +98,7 @@ pub struct Tracker {
 impl Tracker {
     /// Creates a tracker with no history.
     pub fn new(signals: Vec<Signal>) -> Tracker {
-        let (tracks, calls, onsets, holds, origins, deviations) = Default::default();
-        Tracker { signals, tracks, calls, onsets, holds, origins, deviations, ties: Ties::new() }
+        Tracker { signals, ..Tracker::default() }
     }
 
     /// Sets the ties. Two services that have ties, but none in common, share no incident merely because
@@ -163,6 +167,17 @@ impl Tracker {
                 self.calls.insert(call, at_ms);
             }
         }
+
+        // Requests can stay somewhat slow after an incident. The next one must not inherit its start,
+        // or the changes before that would be blamed again.
+        let has_ended = |_: &String, reported_ms: &mut u64| {
+            *reported_ms < self.round_ms && at_ms > *reported_ms + NOW_ROUNDS as u64 * ROUND_MS
+        };
+        for (owner, _) in self.reported_ms.extract_if(.., has_ended) {
+            self.onsets.remove(&owner);
+        }
+        self.round_ms = at_ms;
+
         // The ties of an earlier incident must not pass to the next.
         self.ties.retain(|owner, _| self.onsets.contains_key(owner));
         self.advance(at_ms);
@@ -310,7 +325,11 @@ impl Tracker {
         let involved: Vec<String> = involved.into_iter().map(String::from).collect();
         self.onsets = onsets.into_iter().map(|(owner, ms)| (owner.into(), ms)).collect();
         self.origins = report.verdicts.iter().map(|verdict| verdict.origin.clone()).collect();
-        involved.iter().for_each(|owner| self.hold(owner, at_ms));
+        for owner in involved {
+            self.hold(&owner, at_ms);
+            self.reported_ms.insert(owner, at_ms);
+        }
+        self.reported_ms.retain(|owner, _| self.onsets.contains_key(owner));
         report
     }
 }

@@ -192,6 +192,33 @@ impl Activity {
         (usual >= RATE_MIN).then(|| (now / usual).min(1.0))
     }
 
+    fn is_worker(&self, service: &str, graph: &CallGraph<'_>) -> bool {
+        // A balancer has counters for every service, even if it never gets a request.
+        let requests = self.track(service, Measure::Requests).into_iter();
+        let is_served =
+            requests.flat_map(|track| track.past.iter().chain(&track.now)).any(|rate| *rate > 0.0);
+
+        !is_served && graph.callers(service).is_empty() && self.absent_ms(service) == Some(0)
+    }
+
+    /// Describes a worker that has stopped its calls, and keeps waiting for a peer that usually answers.
+    /// That shows a hang at rates whose pauses alone could be chance.
+    fn describe_stall(&self, key: &Key, track: &Track, graph: &CallGraph<'_>) -> Option<String> {
+        let (service, Measure::WaitingFor(peer)) = key else { return None };
+
+        let is_stuck = track.now.len() == NOW_ROUNDS && track.lowest() >= 1.0;
+        let is_usual = track.quantile(80).is_some_and(|waiting| waiting >= 1.0);
+        if !is_stuck || is_usual || !self.is_worker(service, graph) {
+            return None;
+        }
+
+        let has_stopped = graph.callees(service).into_iter().any(|other| {
+            let calls = Measure::CallsTo(other.into());
+            self.latest(service, calls.clone()) == 0.0 && self.has_fallen(service, calls)
+        });
+        has_stopped.then(|| format!("{service} has stopped its work, and waits for {peer}"))
+    }
+
     /// Describes a silence, and says whether there is known to be work.
     fn describe_silence(
         &self,
@@ -199,17 +226,16 @@ impl Activity {
         track: &Track,
         graph: &CallGraph<'_>,
     ) -> Option<(String, bool)> {
+        if let Some(description) = self.describe_stall(key, track, graph) {
+            return Some((description, true));
+        }
+
         let (service, measure) = key;
         let (usual, now) = (track.quantile(50)?, track.highest());
         let minimum = if *measure == Measure::Cores { CORES_MIN } else { RATE_MIN };
         // A service that works in batches is often idle.
         let is_steady = usual >= minimum && track.quantile(20)? >= usual / 3.0;
-        let is_worker = || {
-            graph.callers(service).is_empty()
-                && self.track(service, Measure::Requests).is_none()
-                && self.absent_ms(service) == Some(0)
-        };
-        if !is_steady || now > SILENT_SHARE * usual || !is_worker() {
+        if !is_steady || now > SILENT_SHARE * usual || !self.is_worker(service, graph) {
             return None;
         }
         let what = match measure {
@@ -270,6 +296,7 @@ mod tests {
         let graph = CallGraph::new([("web", "queue"), ("worker", "queue"), ("worker", "db")]);
         let values = [
             ("web", Measure::Requests, requests),
+            ("worker", Measure::Requests, 0.0),
             ("worker", Measure::Cores, 0.001),
             ("worker", Measure::CallsTo("db".into()), calls),
         ];
@@ -307,6 +334,31 @@ mod tests {
         let expected =
             "worker calls db 0.0 times a second, usually 2.0; it hangs, or has run out of work";
         assert_eq!(run(&mut activity, 100, 0.0, 0.0), [expected]);
+    }
+
+    #[test]
+    fn quiet_worker_that_waits_for_one_response_is_silent() {
+        let silences = |usual_waiting: f64| {
+            let graph = CallGraph::new([("worker", "db"), ("worker", "carrier:443")]);
+            let mut activity = Activity::default();
+            for round in 0..24 {
+                let is_hung = round >= 20;
+                let waiting = if is_hung { 1.0 } else { usual_waiting };
+                let values = [
+                    (Measure::Cores, 0.001),
+                    (Measure::CallsTo("db".into()), if is_hung { 0.0 } else { 0.2 }),
+                    (Measure::WaitingFor("carrier:443".into()), waiting),
+                ];
+                let values = values.map(|(measure, value)| (("worker".into(), measure), value));
+                activity.observe(&values.into());
+            }
+
+            let (harms, _) = activity.silences(&graph, 0);
+            Vec::from_iter(harms.into_iter().map(|harm| harm.description))
+        };
+
+        assert_eq!(silences(0.0), ["worker has stopped its work, and waits for carrier:443"]);
+        assert!(silences(1.0).is_empty(), "a long poll always waits");
     }
 
     #[test]

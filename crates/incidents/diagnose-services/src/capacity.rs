@@ -39,7 +39,16 @@ fn hang(verdict: &ServiceVerdict, facts: &Facts<'_>, has_queue: bool) -> Option<
     let is_blocked = verdict.facts.iter().any(|fact| {
         matches!(fact.kind, EvidenceKind::Outage | EvidenceKind::Obstacle) && fact.is_about(origin)
     });
-    if is_blocked || time.awaited.is_some() || time.is_busy || time.is_bottleneck {
+    if is_blocked || time.awaited.is_some() {
+        return None;
+    }
+
+    // Other facts name the process that spins.
+    if time.is_busy {
+        let advice = Evidence::new(EvidenceKind::Context, origin, "");
+        return Some(advice.with_remedy(facts.restart_advice(origin)));
+    }
+    if time.is_bottleneck {
         return None;
     }
 

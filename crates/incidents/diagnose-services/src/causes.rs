@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
-use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot};
+use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RunEnd};
 
 /// A change is a prime suspect if harm follows within this time, ms.
 pub(crate) const PROMPT_MS: u64 = 60_000;
@@ -48,6 +48,8 @@ pub struct JobFacts {
     pub(crate) earlier_ms: Vec<u64>,
     /// What the latest release has changed. It has the names of variables, but no values.
     pub(crate) changes: String,
+    /// The time and the node, if the last runs of all instances were lost with their nodes.
+    pub(crate) last_loss: Option<(u64, String)>,
 }
 
 pub(crate) type Jobs = BTreeMap<String, JobFacts>;
@@ -104,6 +106,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
             application: job.application_name().into(),
             is_service: job.is_service,
             is_stopped: record.stopped,
+            last_loss: last_loss(view, job),
             is_running: started.contains_key(name),
             period_ms: schedule.and_then(|stored| {
                 let schedule = stored.record.job.schedule.as_ref()?;
@@ -134,6 +137,30 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
         }
     };
     view.jobs.iter().map(|(name, stored)| (name.clone(), facts(name, &stored.record))).collect()
+}
+
+fn last_loss(view: &JobSnapshot, job: &Job) -> Option<(u64, String)> {
+    let loss = |number| {
+        let run = view.task(&job.name, number)?.attempts.last()?;
+        (run.end == RunEnd::NodeLost).then(|| (run.at_ms, run.node.clone()))
+    };
+    let count = if job.is_service { job.count } else { 0 };
+    (0..count).map(loss).collect::<Option<Vec<_>>>()?.into_iter().min()
+}
+
+/// Describes a service that had to start anew, because its node was out of contact for too long. No
+/// incident tells of that node once it is back.
+fn describe_loss(name: &str, job: &JobFacts, onset: Onset) -> Option<Evidence> {
+    let (at_ms, node) = job.last_loss.as_ref().filter(|_| job.is_running)?;
+    if !onset.window(PROMPT_MS).contains(at_ms) {
+        return None;
+    }
+
+    let words = format!("{name} was restarted, because {node} had lost contact with the cluster");
+    let remedy =
+        format!("wait until {name} has started, and check the load and the network of {node}");
+    let fact = Evidence::new(EvidenceKind::Outage, name, words).since(*at_ms);
+    Some(fact.with_label("a lost node").with_remedy(remedy))
 }
 
 /// Returns the keys of two JSON objects whose values differ.
@@ -294,7 +321,9 @@ pub(crate) fn explain(
     }
     Evidence::rank(&mut suspects, None, verdict.since_ms);
 
-    verdict.add(change.into_iter().chain(suspects.into_iter().take(JOBS_MAX)));
+    let loss = service.and_then(|job| describe_loss(origin, job, onset));
+
+    verdict.add(loss.into_iter().chain(change).chain(suspects.into_iter().take(JOBS_MAX)));
 }
 
 #[cfg(test)]
@@ -328,6 +357,26 @@ mod tests {
         };
         assert!(advice(208_000).starts_with("wait a minute: web was released 8 s ago"));
         assert_eq!(advice(300_000), "");
+    }
+
+    #[test]
+    fn restart_after_a_lost_session_is_the_cause_of_the_harm_that_follows() {
+        let evidence = |lost_ms, is_running| {
+            let last_loss = Some((lost_ms, "n1".to_owned()));
+            let web = JobFacts { is_service: true, is_running, last_loss, ..JobFacts::default() };
+            let jobs = [("web".to_owned(), web)].into();
+
+            let mut verdict = ServiceVerdict { origin: "web".into(), ..ServiceVerdict::default() };
+            let onset = Onset { noticed_ms: 900_000, began_ms: 900_000 };
+            explain(&mut verdict, &jobs, &[], onset, (PROMPT_MS, 930_000));
+            verdict.write();
+            verdict.evidence
+        };
+
+        let expected = "web was restarted, because n1 had lost contact with the cluster";
+        assert_eq!(evidence(880_000, true), [expected]);
+        assert!(evidence(100_000, true).is_empty());
+        assert!(evidence(880_000, false).is_empty(), "the node's own incident says that");
     }
 
     #[test]

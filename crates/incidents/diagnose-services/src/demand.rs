@@ -87,6 +87,16 @@ fn noun(facet: Facet) -> &'static str {
     }
 }
 
+/// Returns the advice against a group's requests. A page's visitors may all be welcome.
+fn limit_advice(facet: Facet) -> &'static str {
+    match facet {
+        Facet::Client | Facet::Agent => {
+            "if these requests are unwanted, give the route a `rate_limit`, which applies to each client"
+        }
+        Facet::Page | Facet::Statement | Facet::All => "",
+    }
+}
+
 /// Describes how the responses of a group differ from its past.
 fn describe_change(facet: Facet, now: &Tally, past: &Tally) -> Option<String> {
     let requests = now.requests;
@@ -194,7 +204,7 @@ impl Demand {
                 let fact =
                     Evidence::quoting(EvidenceKind::Behaviour, noun(key.0), service, &key.1, &rest);
                 let fact = fact.with_surprise(surprise(now.requests / usual));
-                found.push(fact.with_label("a surge of requests"));
+                found.push(fact.with_label("a surge of requests").with_remedy(limit_advice(key.0)));
             }
         }
         if is_flood && found.is_empty() {
@@ -205,6 +215,26 @@ impl Demand {
             found.push(Evidence::new(EvidenceKind::Context, service, line));
         }
         found
+    }
+
+    /// Names a user agent that has come with slowness. If it waits for each answer, as a crawler does, it
+    /// makes no surge, and its requests take no longer than those that queue behind them.
+    pub fn newcomer(&self, service: &str) -> Option<Evidence> {
+        let all = total(&self.now);
+        let is_new = |key: &(Facet, String)| key.0 == Facet::Agent && !self.past.contains_key(key);
+        let new = self.now.iter().filter(|(key, _)| is_new(key));
+        let ((_, agent), now) = new.max_by(|a, b| a.1.ms.total_cmp(&b.1.ms))?;
+
+        // It must keep several requests open all the time, which no single visitor does.
+        let open = now.ms / TRAFFIC_WINDOW_MS as f64;
+        let is_notable = open >= REQUESTS_MIN && now.ms >= DOMINANT_SHARE / 2.0 * all.ms;
+        if !is_notable || self.rounds < PAST_ROUNDS_MIN {
+            return None;
+        }
+
+        let rest = format!("is new, and keeps {open:.0} requests open at a time");
+        let fact = Evidence::quoting(EvidenceKind::Change, "a user agent", service, agent, &rest);
+        Some(fact.with_label("a new client").with_remedy(limit_advice(Facet::Agent)))
     }
 
     /// Names a new page whose requests last far longer than the others, which may wait for their workers.

@@ -353,6 +353,7 @@ impl Inspector {
             let demand = self.demand.get(name).filter(|_| involved.contains(name));
             requests.extend(demand.into_iter().flat_map(|one| one.surges(name)));
             requests.extend(demand.and_then(|demand| demand.long_requests(name)));
+            requests.extend(demand.filter(|_| verdict.is_slow).and_then(|one| one.newcomer(name)));
             found.extend(self.interior.consumers(name, facts.activity));
             found.extend(self.interior.command_before_harm(name, verdict.since_ms, rate));
             found.extend(self.interior.queue(name));

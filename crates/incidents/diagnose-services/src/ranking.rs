@@ -370,7 +370,6 @@ fn complete(
                     verdict.add(advice.into_iter().chain([backlog.clone()]));
                 }
             }
-            verdict.add(ties::shared_machine(verdict, &ties));
             ties::name_lost_machine(verdict, &jobs, &ties, tracker.ties());
         }
 

@@ -93,9 +93,10 @@ fn replay(rounds: &[Round]) -> BTreeMap<u64, Vec<Incident>> {
     incidents
 }
 
-fn outline(Incident { summary, impact, remedy, context, .. }: &Incident) -> String {
+fn outline(Incident { summary, impact, remedy, context, since_ms, .. }: &Incident) -> String {
     let facts = context.top_facts.join("\n  ");
-    format!("{summary}\n  {facts}\n  harm: {impact}\n  do: {remedy}")
+    let since_s = since_ms.unwrap_or(0) / 1_000;
+    format!("{summary} (since {since_s})\n  {facts}\n  harm: {impact}\n  do: {remedy}")
 }
 
 #[test]

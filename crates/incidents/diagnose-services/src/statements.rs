@@ -14,6 +14,7 @@ use synod_promql::{Matcher, NAME, Sample, Series, SeriesSource};
 pub const STATEMENT_CALLS: &str = "synod_service_statements_total";
 pub const STATEMENT_SECONDS: &str = "synod_service_statement_seconds_total";
 pub const STATEMENT_ERRORS: &str = "synod_service_statement_errors_total";
+const REQUEST_SECONDS: &str = "synod_service_request_seconds_sum";
 
 /// The window of a service's lists, ms, and their length.
 const WINDOW_MS: i64 = 300_000;
@@ -27,6 +28,9 @@ const MORE_PER_SECOND_MIN: f64 = 10.0;
 const FAILURES_MIN: f64 = 3.0;
 /// A new statement that is not frequent is quoted if it takes this long.
 const NEW_SLOW_SECS: f64 = 0.05;
+/// A statement explains nothing if its additional time is below this share both of its caller's requests
+/// and of one worker.
+const NEGLIGIBLE_SHARE: f64 = 0.05;
 const QUOTES_MAX: usize = 3;
 
 /// A period without its start, in Unix milliseconds.
@@ -101,16 +105,19 @@ impl<const N: usize> Periods<'_, N> {
         Ok(all)
     }
 
+    /// Returns the increases of one of a service's counters.
+    fn total(&self, name: &str, service: &str) -> Result<[f64; N], String> {
+        let series = self.select(name, SERVICE, service)?;
+        let sum = |period| series.iter().map(|one| increase(&one.samples, period)).sum::<f64>();
+        Ok(self.periods.map(sum))
+    }
+
     /// Returns the requests that each caller of these statements has served.
     fn served<'k>(
         &self,
         keys: impl Iterator<Item = &'k Key>,
     ) -> Result<BTreeMap<String, [f64; N]>, String> {
-        let served = |caller: &String| {
-            let series = self.select(REQUESTS, SERVICE, caller)?;
-            let sum = |period| series.iter().map(|one| increase(&one.samples, period)).sum::<f64>();
-            Ok((caller.clone(), self.periods.map(sum)))
-        };
+        let served = |caller: &String| Ok((caller.clone(), self.total(REQUESTS, caller)?));
         BTreeSet::from_iter(keys.map(|[caller, ..]| caller)).into_iter().map(served).collect()
     }
 }
@@ -307,13 +314,25 @@ pub(crate) fn quote(
     };
     let blocked = BTreeSet::from_iter(comparisons.iter().filter(came_first).map(|new| &new.key[1]));
 
-    let (mut failures, mut slowdowns) = (Vec::new(), Vec::new());
+    // Requests that queue take far longer than the statement for which their workers wait.
+    let mut negligible_seconds = BTreeMap::new();
+    for caller in served.keys() {
+        let [seconds] = Periods { source, periods: [current] }.total(REQUEST_SECONDS, caller)?;
+        let worker_seconds = (current.1 - current.0) as f64 / 1e3;
+        negligible_seconds.insert(caller, NEGLIGIBLE_SHARE * seconds.min(worker_seconds));
+    }
+
+    let mut failures = Vec::new();
+    let mut slowdowns = Vec::new();
     for comparison in &comparisons {
         if let Some(failure) = comparison.failure() {
             failures.push(failure);
         } else if let Some((cost, mut fact)) = comparison.slowdown() {
-            if comparison.history.calls > 0.0 && blocked.contains(&comparison.key[1]) {
+            let [caller, database, _] = comparison.key;
+            let is_aside = blocked.contains(database) || cost < negligible_seconds[caller];
+            if comparison.history.calls > 0.0 && is_aside {
                 fact.kind = EvidenceKind::Context;
+                fact.label.clear();
             }
             slowdowns.push((cost, fact));
         }
@@ -414,6 +433,27 @@ mod tests {
         let evidence = counters.evidence("db");
         assert_eq!(evidence[0], "a statement of web (KEYS ?) is new, and takes 2.0 s in db");
         assert_eq!(evidence.len(), QUOTES_MAX);
+    }
+
+    #[test]
+    fn statement_that_takes_a_trifle_of_the_time_is_no_cause() {
+        let kind = |statement_ms| {
+            let mut counters =
+                Counters::busy().with("web", "SELECT stars", [0.3, 0.3], [4.0, statement_ms]);
+            let request_seconds = Labels::new([(NAME, REQUEST_SECONDS), (SERVICE, "web")]);
+            counters.0.push((request_seconds, [0.2, 25.0]));
+
+            let mut verdict = ServiceVerdict {
+                origin: "web".into(),
+                since_ms: SINCE_MS as u64,
+                ..ServiceVerdict::default()
+            };
+            quote(&counters, &mut verdict, NOW_MS).unwrap();
+            verdict.facts[0].kind
+        };
+
+        assert_eq!(kind(34.0), EvidenceKind::Context);
+        assert_eq!(kind(2_000.0), EvidenceKind::Behaviour);
     }
 
     #[test]

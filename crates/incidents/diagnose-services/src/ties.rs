@@ -7,14 +7,11 @@ use std::collections::BTreeSet;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{CallGraph, Ties, Tracker};
 
-/// A service lacks CPU on a machine if it waits for this many cores, unless its own limit throttles it.
-const CPU_WAIT_MIN: f64 = 0.5;
-const THROTTLED_MAX: f64 = 0.1;
-const MACHINE: &str = "machine ";
 const LOST: &str = "lost ";
 
-/// Returns each service's application, its deviating or stopped dependencies, and its saturated or lost
-/// machines.
+/// Returns each service's application, its deviating or stopped dependencies, and its lost machines.
+/// A saturated machine is no tie: all its services wait for a CPU, and the strongest deviation of one
+/// application would be blamed for the harm of the others.
 pub(crate) fn read(
     reader: &mut Reader<'_>,
     jobs: &Jobs,
@@ -32,15 +29,7 @@ pub(crate) fn read(
         own.insert(format!("application {}", job.application));
         ties.insert(name.clone(), own);
     }
-    let [waiting, throttled] = ["waiting", "throttled"].map(|state| {
-        format!("sum by ({SERVICE}, node) (rate(synod_task_cpu_{state}_seconds_total[1m]))")
-    });
-    let starved = format!("({waiting} > {CPU_WAIT_MIN}) unless ({throttled} > {THROTTLED_MAX})");
-    for (labels, _) in reader.query(&starved) {
-        if let Some(own) = ties.get_mut(labels.get(SERVICE)) {
-            own.insert(format!("{MACHINE}{}", labels.get("node")));
-        }
-    }
+
     let [earlier, now] = ["2m", "20s"].map(|window| {
         format!("sum by ({SERVICE}, node) (count_over_time(synod_task_threads[{window}]))")
     });
@@ -76,15 +65,4 @@ pub(crate) fn name_lost_machine(
     verdict.add([Evidence::new(EvidenceKind::Outage, &verdict.origin, words)]);
     verdict.is_probable = false;
     verdict.lost_machine = machine.into();
-}
-
-/// Describes a saturated machine that is all that the origin and an affected service share.
-pub(crate) fn shared_machine(verdict: &ServiceVerdict, ties: &Ties) -> Option<Evidence> {
-    let (origin, own) = (&verdict.origin, ties.get(&verdict.origin)?);
-    verdict.affected.iter().find_map(|name| {
-        let shared = own.intersection(ties.get(name)?).map(|tie| tie.strip_prefix(MACHINE));
-        let machine = shared.collect::<Option<Vec<&str>>>()?.pop()?;
-        let words = format!("{origin} and {name} both wait for the CPUs of {machine}");
-        Some(Evidence::new(EvidenceKind::Context, origin, words).naming(name))
-    })
 }

@@ -195,6 +195,8 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
     }
     evidence.extend(recurrence::evidence(verdict));
+
+    let is_error_first = verdict.cause().is_some_and(|cause| cause.kind == EvidenceKind::Error);
     let action = match verdict.errors.first() {
         _ if !verdict.lost_machine.is_empty() => {
             format!("check the machine {}, and the network on the way to it", verdict.lost_machine)
@@ -203,6 +205,10 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         _ if verdict.is_refusal => "look for `refused_by` in the access log".to_owned(),
         _ if is_outside(origin) => {
             format!("check {origin}, which Synod does not run, and the network on the way to it")
+        }
+        // Errors that only accompany slowness are timeouts, and no log says where the time goes.
+        _ if verdict.is_slow && !is_error_first => {
+            format!("{} shows its calls and its slowest statements", synod_advice::top(origin))
         }
         Some(QuotedError { service, id, .. }) if id.chars().all(|c| c.is_ascii_hexdigit()) => {
             format!(

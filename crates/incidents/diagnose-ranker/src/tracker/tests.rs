@@ -106,6 +106,19 @@ fn slow_callee_is_blamed_until_it_recovers() {
 }
 
 #[test]
+fn second_incident_has_its_own_start_although_requests_have_stayed_slower() {
+    let mut app = Application::new(&[]);
+    app.run(30, &[(LATENCY, "shop", 0.2)]);
+    let first = app.run(10, &[(LATENCY, "shop", 9.0)]).verdicts.remove(0);
+
+    assert_eq!(app.run(8, &[(LATENCY, "shop", 0.27)]).verdicts, []);
+    let recovered_ms = app.now_ms - 5 * ROUND_MS;
+
+    let second = app.run(3, &[(LATENCY, "shop", 9.0)]).verdicts.remove(0);
+    assert!(first.since_ms < recovered_ms && recovered_ms < second.since_ms, "{second:?}");
+}
+
+#[test]
 fn caller_that_multiplies_its_calls_goes_before_the_service_that_it_overloads() {
     let mut app = Application::new(&[("shop", "db")]);
     let state = |latency, cpu, calls| {

@@ -311,7 +311,7 @@ fn only_firing_alerts_are_listed() {
 }
 
 #[test]
-fn applications_share_a_verdict_only_on_a_saturated_machine() {
+fn applications_share_no_verdict_even_on_a_saturated_machine() {
     let verdicts = |applications: [&str; 2], nodes: [&str; 2]| {
         let (mut counters, mut jobs) = (Vec::new(), Jobs::new());
         for (index, name) in ["web", "wiki"].into_iter().enumerate() {
@@ -331,8 +331,7 @@ fn applications_share_a_verdict_only_on_a_saturated_machine() {
     };
     assert_eq!(verdicts(["shop", "shop"], ["n1", "n2"]).len(), 1);
     assert_eq!(verdicts(["shop", "blog"], ["n1", "n2"]).len(), 2);
-    let shared = verdicts(["shop", "blog"], ["n1", "n1"]);
-    assert!(shared[0].evidence.last().unwrap().ends_with("the CPUs of n1"), "{shared:?}");
+    assert_eq!(verdicts(["shop", "blog"], ["n1", "n1"]).len(), 2);
 }
 
 /// Counters of which the second ones end a minute before [`NOW_MS`].

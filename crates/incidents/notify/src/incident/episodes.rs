@@ -192,6 +192,26 @@ fn fault_that_outlasts_an_intervention_is_news_but_not_the_stored_cause() {
 }
 
 #[test]
+fn news_that_a_repair_overtakes_is_not_sent() {
+    let mut leader = Leader::new();
+    leader.run(1..300, &[fault("/order", "KeyError", "a-web")]);
+
+    let second = fault("/cart", "TypeError", "a-web");
+    assert_eq!(leader.run(300..330, std::slice::from_ref(&second)), NOTHING);
+    assert_eq!(leader.run(330..400, &[after_restart(330, second)]), NOTHING);
+}
+
+#[test]
+fn origin_that_is_found_after_the_first_message_joins_the_incident() {
+    let mut leader = Leader::new();
+    leader.run(1..40, &[fault("", "", "")]);
+
+    let explained = fault("", "KeyError", "a-db");
+    assert_eq!(leader.run(40..60, std::slice::from_ref(&explained)), ["40 Update: KeyError a-db"]);
+    assert_eq!(leader.run(60..300, &[explained, symptom("a-db", "a-db")]), NOTHING);
+}
+
+#[test]
 fn change_before_an_incident_may_be_its_cause() {
     let mut leader = Leader::new();
     leader.run(1..40, &[after_restart(20, fault("", "", "a-web"))]);

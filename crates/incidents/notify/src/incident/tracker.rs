@@ -2,7 +2,7 @@
 
 use super::record::Criteria;
 use super::{Ending, Endings, IncidentRecord};
-use crate::{Finding, Presence};
+use crate::{Finding, Presence, Signature};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
@@ -69,6 +69,10 @@ impl Symptom {
         [&self.finding.key, &self.link].into_iter().filter(|key| !key.is_empty())
     }
 
+    fn findings_mut(&mut self) -> impl Iterator<Item = &mut Finding> {
+        self.team_view.iter_mut().chain([&mut self.finding])
+    }
+
     /// Returns it with a warning that an intervention may have caused its evidence.
     fn after(&self, intervention: &Intervention) -> Symptom {
         let note = format!(
@@ -77,7 +81,7 @@ impl Symptom {
         );
 
         let mut symptom = self.clone();
-        for finding in symptom.team_view.iter_mut().chain([&mut symptom.finding]) {
+        for finding in symptom.findings_mut() {
             finding.notes.push(note.clone());
             if intervention.is_futile {
                 finding.signature = finding.signature.outlasting(intervention.at_ms);
@@ -159,8 +163,8 @@ struct Tracked {
     /// The speaker of the last round that had one, unless an intervention had just disturbed it.
     latest: Option<Symptom>,
     is_confirmed: bool,
-    /// The keys by which new harms may join. They are those of its first message, because a later
-    /// guess must not hide a new harm behind an old message.
+    /// The keys by which new harms may join. They are those of its first message and of its first cause,
+    /// because a later guess must not hide a new harm behind an old message.
     links: BTreeSet<String>,
     /// How it ends if its symptoms stay away, or `None` while it awaits a recovery.
     ending: Option<Ending>,
@@ -229,10 +233,17 @@ impl Tracked {
         });
         match intervention {
             None => {
+                if record.worst.lacks_cause && !symptom.finding.lacks_cause {
+                    self.links.extend(symptom.links().cloned());
+                }
                 record.revise_cause(symptom);
                 self.latest = Some(symptom.clone());
             }
-            Some(change) if now_ms < change.at_ms + AFTERMATH_MS => {}
+            // What was about to be news is outdated, and its advice may just have been followed.
+            Some(change) if now_ms < change.at_ms + AFTERMATH_MS => {
+                let views = self.latest.iter_mut().flat_map(Symptom::findings_mut);
+                views.for_each(|finding| finding.signature = Signature::default());
+            }
             Some(change) => self.latest = Some(symptom.after(change)),
         }
     }
