@@ -463,6 +463,7 @@ fn prune_finished_jobs(view: &JobSnapshot) -> Vec<Transaction> {
 mod tests {
     use super::*;
     use crate::model::tests::fake_keyspace::FakeKeyspace;
+    use crate::model::tests::seed_count;
     use crate::{JobRecord, NodeOffer};
     use synod_base::Rng;
 
@@ -533,7 +534,7 @@ mod tests {
     #[test]
     fn resources_and_tasks_are_never_allocated_twice() {
         let (mut given, mut late, mut lost, mut preempted) = (0, 0, 0, 0);
-        for seed in 0..30 {
+        for seed in 0..seed_count(30) {
             let (rng, mut keys) = (&mut Rng::new(seed), FakeKeyspace::default());
             (0..NODES).for_each(|node| offer(&mut keys, node, 100 + node));
             let (mut old, mut txns, mut session) = (keys.clone(), Vec::new(), 1_000);
@@ -597,7 +598,7 @@ mod tests {
             assert_eq!(open, None, "seed {seed}");
         }
         let seen = [given, late, lost, preempted];
-        assert!(seen.iter().all(|count| *count > 30), "{seen:?}");
+        assert!(seen.iter().all(|count| *count > seed_count(30) as u32), "{seen:?}");
     }
 
     /// A node that repeatedly stalls past its session TTL returns as the same process, so its task

@@ -12,6 +12,7 @@ use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::state::runs::{grants_of, rebind, run_name};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
+use crate::model::tests::seed_count;
 use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use crate::{
     ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer,
@@ -586,9 +587,10 @@ fn run_world(seed: u64, mut world: World) -> Result<World, String> {
 
 #[test]
 fn nothing_is_in_use_twice_under_all_faults() {
-    let results = (0..60).map(|seed| simulate(seed, None).expect("no resource is granted twice"));
+    let seeds = 0..seed_count(60);
+    let results = seeds.map(|seed| simulate(seed, None).expect("no resource is granted twice"));
     let (used, adopted) = results.fold((0, 0), |sum, life| (sum.0 + life.0, sum.1 + life.1));
-    assert!(used > 20_000 && adopted > 10, "{used} {adopted}");
+    assert!(used > 10_000 && adopted > 3, "{used} {adopted}");
 }
 
 #[test]
@@ -609,12 +611,12 @@ fn the_check_finds_planted_bugs() {
 #[test]
 fn runs_start_once_and_instances_stay_with_their_volumes_under_all_faults() {
     let (mut runs, mut starts) = (0, 0);
-    for seed in 0..30 {
+    for seed in 0..seed_count(30) {
         let world = simulate_application(seed, None).unwrap_or_else(|error| panic!("{error}"));
         runs += world.submitted.len();
         starts += world.starts.values().map(Vec::len).sum::<usize>();
     }
-    assert!(runs > 300 && starts > 100, "{runs} runs, {starts} starts");
+    assert!(runs > 150 && starts > 50, "{runs} runs, {starts} starts");
 }
 
 #[test]

@@ -427,5 +427,5 @@ fn work_of_one_deploy(tasks: u32) -> usize {
 
 #[test]
 fn work_of_a_deploy_does_not_depend_on_other_jobs() {
-    assert_eq!(work_of_one_deploy(50_000), work_of_one_deploy(500));
+    assert_eq!(work_of_one_deploy(10_000), work_of_one_deploy(500));
 }

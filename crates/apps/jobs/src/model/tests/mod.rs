@@ -21,6 +21,6 @@ mod volume;
 mod volume_load;
 
 /// Returns the number of seeds for a random search, which `TEST_SHORT` halves.
-fn seed_count(full: u64) -> u64 {
+pub(crate) fn seed_count(full: u64) -> u64 {
     if std::env::var_os("TEST_SHORT").is_some() { full / 2 } else { full }
 }

@@ -12,9 +12,12 @@ pub fn paired() -> Vec<&'static Operation> {
     OPERATIONS.iter().filter(|operation| operation.class != Class::Variant).collect()
 }
 
-fn pairs(operations: &[&Operation], part: usize, parts: usize) {
+/// With `TEST_SHORT`, each half plays every second of its stories.
+fn pairs(half: usize) {
+    let parts = 4 / seed_count(2) as usize;
+
     let mut search = Search::default();
-    search.pairs(&Moment::beginning(), operations, part, parts);
+    search.pairs(&Moment::beginning(), &paired(), half, parts);
     search.assert_passed();
 }
 
@@ -27,12 +30,12 @@ fn random_stories(count: u64) {
 
 #[test]
 fn all_pairs_first_half() {
-    pairs(&paired(), 0, 2);
+    pairs(0);
 }
 
 #[test]
 fn all_pairs_second_half() {
-    pairs(&paired(), 1, 2);
+    pairs(1);
 }
 
 #[test]
