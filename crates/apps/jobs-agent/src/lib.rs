@@ -32,7 +32,7 @@
 //!   databases (`surveys.rs`).
 //! - `network/`: the shell around `synod-jobs-network`.
 //!
-//! **Must not know**: consensus, the keyspace.
+//! **Must not know**: consensus, how the keyspace is stored.
 
 mod adopt;
 mod attached;

@@ -14,7 +14,7 @@
 //!
 //! **Manual**: `docs/use/jobs.md` and `docs/use/deploy.md`.
 //!
-//! **Must not know**: consensus, the keyspace, how a task runs.
+//! **Must not know**: consensus, how the keyspace is stored, how a task runs.
 
 mod aliases;
 pub mod model;

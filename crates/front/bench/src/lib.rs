@@ -4,6 +4,12 @@
 //! and latency counts from the scheduled time, so that coordinated omission does not hide a server
 //! stall.
 //!
+//! **Where to look**
+//! - `kv.rs`, `watch.rs`, `session.rs`: workloads for etcd's API, on the client in `conn.rs`.
+//! - `zookeeper.rs`, `consul.rs`, `objects.rs`, `series.rs`: workloads for the other APIs.
+//! - `failover.rs`, `service.rs`, `detector.rs`: the time that failures take.
+//! - `process_stats.rs`: the CPU time and memory of the servers.
+//!
 //! **Must not know**: the server.
 
 mod conn;

@@ -3,8 +3,8 @@
 //! **Where to look**
 //! - `job/`: the commands for applications. `job/compose.rs` deploys a Compose file, and
 //!   `job/everyday.rs` has `ps`, `logs`, `exec` and the like.
-//! - `client/`: most other commands, in a file each, such as `client/routes.rs` and
-//!   `client/explain.rs`.
+//! - `client/`: most other commands, which `client/mod.rs` declares. `client/explain.rs` has `explain`
+//!   and `doctor`.
 //! - `object.rs`: `synod object`.
 //! - `mapreduce/`, `hadoop/`: MapReduce's commands and back ends.
 //!

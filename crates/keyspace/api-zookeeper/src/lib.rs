@@ -15,6 +15,7 @@
 //! - `connection.rs`: one client's session, requests and events.
 //! - `request.rs`, `response.rs`, `jute.rs`: the wire protocol.
 //! - `auth.rs`, `sasl.rs`: identities and ACLs.
+//! - `four_letter.rs`: `ruok`, `mntr` and the other four-letter commands.
 //! - `watches.rs`: the table of watches. `child_cache.rs` caches the lists of children.
 //!
 //! **Must not know**: consensus, journal, store.

@@ -14,7 +14,7 @@
 //!
 //! **Where to look**
 //! - `exchange.rs`: forwards one request. `route.rs` finds its service, and `catalog.rs` has the
-//!   instances.
+//!   instances. `headers.rs` rewrites the headers of requests and responses.
 //! - `gate/`: applies the options of a route.
 //! - `front_proxy.rs`, `forwarding.rs`: who the visitor is, behind another proxy.
 //! - `upstream/`: retries and connection pools. `upstream/hold.rs` holds requests during a restart.
@@ -25,7 +25,7 @@
 //! - `dns/`: service discovery by DNS.
 //! - `acme/`: certificates by ACME.
 //!
-//! **Must not know**: consensus, the keyspace.
+//! **Must not know**: consensus, how the keyspace is stored.
 
 mod access_log;
 mod acme;

@@ -11,7 +11,8 @@
 //!
 //! **Where to look**
 //! - `writer.rs`: the leader's writer.
-//! - `rfc2136.rs`, `cloudflare.rs`: the providers.
+//! - `rfc2136.rs`, `cloudflare.rs`: the providers. A new one also needs arms in `provider.rs`, a `Provider`
+//!   in `synod-public-dns`, and its flags in `client/dns/settings.rs` of `synod-cli`.
 //!
 //! **Must not know**: consensus, the node's settings.
 
