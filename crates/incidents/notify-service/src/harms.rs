@@ -149,11 +149,11 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
 /// Gives the message about a lost machine the advice for its volumes, because the services that wait
 /// for those get no message of their own.
 fn add_volume_advice(symptoms: &mut [Symptom]) {
-    let mut advice = BTreeMap::<String, BTreeMap<String, String>>::new();
+    let mut advice = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
     for Symptom { finding, .. } in symptoms.iter() {
         if finding.cause == Cause::ServiceDown.as_str() && !finding.machine.is_empty() {
             let by_machine = advice.entry(finding.part_of.clone()).or_default();
-            by_machine.entry(finding.machine.clone()).or_insert_with(|| finding.remedy.clone());
+            by_machine.entry(finding.machine.clone()).or_default().push(finding.remedy.clone());
         }
     }
 
@@ -175,7 +175,13 @@ fn add_volume_advice(symptoms: &mut [Symptom]) {
         finding.signature = Signature::new("", &machines.join(" "), "");
 
         // The diagnosis gives this advice itself for a member that is down.
-        for (machine, remedy) in by_machine {
+        for (machine, remedies) in by_machine {
+            let mut remedy = remedies[0].clone();
+            if remedies.iter().any(|other| *other != remedy) {
+                remedy +=
+                    ". `synod explain` has the commands for the volumes of its other services";
+            }
+
             if *machine != finding.machine {
                 finding.remedy += &format!(". For the volumes of {machine}: {remedy}");
             } else if finding.cause == Cause::WorkerLost.as_str() {

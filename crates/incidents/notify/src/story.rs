@@ -117,6 +117,8 @@ impl Story {
             return false;
         }
 
+        // A member answers again before its tasks run, and its victims do not become news by that.
+        let is_told = is_told || finding.is_foretold;
         let part = Part { finding: Some(finding.clone()), joined_ms, explained_ms, is_told };
         self.0.insert(finding.key.clone(), part);
         true
@@ -156,8 +158,7 @@ impl Story {
     /// Returns the next update, once a part has waited for long enough. Its events leave the story.
     pub fn tell_more(&mut self, now_ms: u64) -> Option<Chapter> {
         let is_due = |part: &Part| {
-            let is_news =
-                |finding: &Finding| finding.presence == Presence::Present && !finding.is_foretold;
+            let is_news = |finding: &Finding| finding.presence == Presence::Present;
             !part.is_told
                 && part.finding.as_ref().is_some_and(is_news)
                 && now_ms >= part.joined_ms + GATHER_MS

@@ -260,6 +260,17 @@ fn part_that_the_first_message_has_foretold_makes_no_update() {
 }
 
 #[test]
+fn foretold_part_is_no_news_while_its_machine_returns() {
+    let mut stranded = victim("a-db");
+    stranded.finding.is_foretold = true;
+
+    let mut leader = Leader::new();
+    leader.run(1..50, &[machine()]);
+    assert_eq!(leader.run(50..300, &[machine(), stranded]), NOTHING);
+    assert_eq!(leader.run(300..320, &[machine(), victim("a-db")]), NOTHING);
+}
+
+#[test]
 fn slowness_that_lingers_in_a_window_stays_in_its_story() {
     let mut slow = victim("a-web");
     slow.finding.cause = "clients suffer".into();
