@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import Machine, main, run, start_cluster, synod
+from scenarios.harness.base import Machine, main, run, start_cluster, synod, wait_for
 from scenarios.harness.cases import run_cases
 from scenarios.incidents.site import SMALL, Chat
 
@@ -40,14 +40,19 @@ def lose_machine(machines: list[Machine], chat: Chat) -> None:
         chat.wait(f"node/{name}", victim, 150)
     chat.wait(f"node/{name}", "synod volume recover", 90)
 
+    # The first message foretells the victims, whose own incidents begin only once the worker's session has expired.
+    def are_recorded() -> bool:
+        recorded = {harm for incident in query("incidents") for harm in incident["harms"]}
+        return {f"job/{victim}" for victim in victims} <= recorded
+
+    wait_for("the victims' incidents", are_recorded, 120)
+
     run("ip", "link", "set", name, "up")
     machine.node.wait()
     machine.boot()
     chat.wait(f"node/{name}", "Resolved", 180)
 
     assert not chat.about("job/") and len(chat.about("node/")) <= 3, chat.about("")
-    recorded = {harm for incident in query("incidents") for harm in incident["harms"]}
-    assert {f"job/{victim}" for victim in victims} <= recorded, recorded
 
 
 def restart_hung_services(chat: Chat) -> None:
