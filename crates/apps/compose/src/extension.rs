@@ -63,8 +63,10 @@ pub(crate) fn apply(
             .extend(findings.check(&section.path_of("every_machine"), range));
     }
     for value in section.list("proxy_protocol") {
-        let port = findings.check(&section.path_of("proxy_protocol"), port_number(&value));
-        service.job.isolation.get_or_insert_default().proxy_protocol.extend(port);
+        if let Some(port) = findings.check(&section.path_of("proxy_protocol"), port_number(&value))
+        {
+            service.job.add_proxy_protocol(port);
+        }
     }
     let job = &service.job;
     if port.is_some()

@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 use synod_jobs::model::releases::POINTS_ATTRIBUTE;
 use synod_jobs::model::spec::features::{
-    ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE, UPLOAD_ATTRIBUTE,
+    ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE, PROXY_PROTOCOL_ATTRIBUTE,
+    UPLOAD_ATTRIBUTE,
 };
 use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
 use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
@@ -119,6 +120,7 @@ pub(crate) async fn build_offer(
         HOST_ATTRIBUTE,
         ATTACH_ATTRIBUTE,
         UPLOAD_ATTRIBUTE,
+        PROXY_PROTOCOL_ATTRIBUTE,
         (LEVEL_ATTRIBUTE, &level),
     ]);
     let builtin = builtin.chain(overrides.task_user.as_ref().map(|_| ISOLATED_ONLY_ATTRIBUTE));

@@ -49,8 +49,10 @@ pub(crate) struct IsolatedTask {
     /// Whether that setting has moved its first port to the loopback address.
     #[serde(default)]
     has_private_port: bool,
+    /// The public ports that expect a PROXY protocol header, each with the number by which the relay
+    /// knows it.
     #[serde(default)]
-    proxy_protocol: Vec<u16>,
+    proxied_ports: Vec<(u16, u16)>,
 }
 
 impl IsolatedTask {
@@ -78,6 +80,7 @@ impl IsolatedTask {
         // `PORT` normally holds the job's first port, but is unset if that port maps to a container
         // port, which the image chooses.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
+        let mut proxied_ports = Vec::new();
         for (index, port) in job.extras.ports.iter().enumerate() {
             let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
             let host = host.ok_or_else(|| {
@@ -99,8 +102,15 @@ impl IsolatedTask {
             let target = target.unwrap_or(host);
             network.published.push((host, target));
             if let Some(public) = port.routed_number() {
-                network.routed.push((public, target));
-                network.addresses.extend((index > 0).then_some((host, Ipv4Addr::LOCALHOST.into())));
+                // A client that arrives without a header can write its own. A balancer of version 0.4
+                // sends none, and asks for the public number, so the relay must not know that number.
+                let is_proxied = isolation.proxy_protocol.contains(&public);
+                network.routed.push((if is_proxied { host } else { public }, target));
+                proxied_ports.extend(is_proxied.then_some((public, host)));
+
+                if index > 0 || is_proxied {
+                    network.addresses.push((host, Ipv4Addr::LOCALHOST.into()));
+                }
             }
             // A port that the job keeps on loopback is not for balancers.
             if index == 0 && !isolation.addresses.get(&port.name).is_some_and(IpAddr::is_loopback) {
@@ -126,7 +136,7 @@ impl IsolatedTask {
             relay_id,
             requires_tls,
             has_private_port,
-            proxy_protocol: isolation.proxy_protocol.clone(),
+            proxied_ports,
             has_host_network: job.has_host_network(),
             check: ContainerCheck::for_job(job, &image.health_check()),
         })
@@ -328,8 +338,9 @@ impl IsolatedInstance {
         let address = task.network.membership.as_ref().map(|one| one.attachment.address);
         let address_tag = address.map(|address| format!("{ADDRESS_TAG}{address}"));
         let tags = [tag].into_iter().chain(task.tls_support().tag()).chain(address_tag);
-        let proxied = task.proxy_protocol.iter();
-        let tags = tags.chain(proxied.map(|port| format!("{PROXY_PROTOCOL_TAG}{port}")));
+        let proxied = task.proxied_ports.iter();
+        let tags =
+            tags.chain(proxied.map(|(public, own)| format!("{PROXY_PROTOCOL_TAG}{public}/{own}")));
         let tags = tags.filter(|_| !task.has_host_network).collect();
         let runtime = shared.containers.as_ref()?.runtime().clone();
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
@@ -421,6 +432,31 @@ mod tests {
         assert_eq!(exposure("p80", None, true), (TlsSupport::Required, vec![]));
         assert_eq!(exposure("p80", Some(loopback), true), (TlsSupport::Calls, vec![loopback]));
         assert_eq!(exposure(RELAY_PORT, None, true), (TlsSupport::Calls, vec![]));
+    }
+
+    /// A balancer of version 0.4 asks the relay for the public number, or dials the first host port.
+    #[test]
+    fn port_with_the_proxy_protocol_is_out_of_reach_for_a_balancer_without_it() {
+        let ports = [Port::routed(25), Port::routed(2222)];
+        let mut env = BTreeMap::from_iter(
+            ports.iter().zip(["20001", "20002"]).map(|(port, host)| (port.variable(), host.into())),
+        );
+        let isolation = Isolation {
+            published: ports.iter().map(|port| port.name.clone()).zip([25, 22]).collect(),
+            proxy_protocol: vec![25],
+            ..Isolation::default()
+        };
+        let mut job = Job::service("mail");
+        job.extras.ports = ports.into();
+
+        let image = ImageConfig::parse(b"{}").unwrap();
+        let node = NodeSettings::default();
+        let task = IsolatedTask::new(&job, &isolation, &image, "/b".as_ref(), &node, "s", &mut env);
+        let task = task.unwrap();
+
+        assert_eq!(task.network.routed, [(20_001, 25), (2_222, 22)]);
+        assert_eq!(task.proxied_ports, [(25, 20_001)]);
+        assert!(task.network.addresses.contains(&(20_001, Ipv4Addr::LOCALHOST.into())));
     }
 
     #[test]

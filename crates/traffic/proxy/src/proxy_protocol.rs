@@ -2,6 +2,7 @@
 //! address. A peer must send it on all connections or none. Auto-detection would let the clients of
 //! a balancer that does not send it spoof their address.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use synod_jobs_relay::PROXY_PROTOCOL_TAG;
@@ -33,9 +34,17 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("no PROXY protocol: {reason}"))
 }
 
-/// Returns the public ports at which an instance with these tags expects a header.
-pub(crate) fn requested_ports(tags: &[String]) -> Vec<u16> {
-    tags.iter().filter_map(|tag| tag.strip_prefix(PROXY_PROTOCOL_TAG)?.parse().ok()).collect()
+/// The public ports at which an instance expects a header, each with the number by which its relay
+/// knows that port. The relay refuses the public number, for which a balancer without headers asks.
+pub(crate) type ProxiedPorts = BTreeMap<u16, u16>;
+
+/// Reads those ports from an instance's tags.
+pub(crate) fn requested_ports(tags: &[String]) -> ProxiedPorts {
+    let parse = |tag: &String| {
+        let (public, own) = tag.strip_prefix(PROXY_PROTOCOL_TAG)?.split_once('/')?;
+        public.parse().ok().zip(own.parse().ok())
+    };
+    tags.iter().filter_map(parse).collect()
 }
 
 /// Returns a header of version 1, which every receiver reads.

@@ -9,6 +9,8 @@ use synod_oci::Content;
 pub const ATTACH_ATTRIBUTE: (&str, &str) = ("synod.attach", "1");
 /// The attribute by which a node advertises support for [`Job::upload`].
 pub const UPLOAD_ATTRIBUTE: (&str, &str) = ("synod.upload", "1");
+/// The attribute by which a node advertises support for [`crate::Isolation::proxy_protocol`].
+pub const PROXY_PROTOCOL_ATTRIBUTE: (&str, &str) = ("synod.proxy-protocol", "1");
 /// The attribute by which a worker says that it runs no container without isolation.
 pub const ISOLATED_ONLY_ATTRIBUTE: (&str, &str) = ("synod.isolated-only", "1");
 /// The variable that describes a job's upload.
@@ -67,6 +69,12 @@ impl Job {
     /// See [`Job::is_attached`].
     pub fn set_attached(&mut self) {
         self.require(ATTACH_ATTRIBUTE);
+    }
+
+    /// Makes the balancers begin the connections to a public port with a PROXY protocol header.
+    pub fn add_proxy_protocol(&mut self, port: u16) {
+        self.isolation.get_or_insert_default().proxy_protocol.push(port);
+        self.require(PROXY_PROTOCOL_ATTRIBUTE);
     }
 
     /// Returns the archive that fills the working directory of a task without an image.

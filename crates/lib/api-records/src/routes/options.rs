@@ -365,6 +365,56 @@ impl RouteOptions {
 mod tests {
     use super::*;
 
+    /// The route of version 0.4, with the fields and attributes that decide what it reads.
+    #[derive(Deserialize, PartialEq, Debug, Default)]
+    #[serde(default, deny_unknown_fields)]
+    struct OldTarget {
+        service: String,
+        strip: bool,
+        probe: Option<String>,
+        options: OldOptions,
+    }
+
+    #[derive(Deserialize, PartialEq, Debug, Default)]
+    #[serde(default, deny_unknown_fields)]
+    struct OldOptions {
+        passthrough: bool,
+        is_default: bool,
+        no_access_log: bool,
+        timeout_ms: Option<u64>,
+        redirect_to: Option<String>,
+        allow: Vec<String>,
+        basic_auth: Vec<String>,
+        rate_limit: Option<String>,
+        compress: bool,
+        maintenance_s: Option<u64>,
+        maintenance_page: Option<String>,
+        error_page: Option<String>,
+    }
+
+    /// Such a balancer keeps an unreadable route in its table, where it leads to no service.
+    #[test]
+    fn balancer_of_version_0_4_cannot_read_a_route_whose_restriction_it_would_ignore() {
+        let known = RouteOptions {
+            basic_auth: vec!["ann:hash".into()],
+            maintenance_s: Some(60),
+            ..RouteOptions::default()
+        };
+        let is_readable = |options: RouteOptions| {
+            let target = RouteTarget { service: "web".into(), options, ..RouteTarget::default() };
+            serde_json::from_value::<OldTarget>(serde_json::json!(target)).is_ok()
+        };
+
+        assert!(is_readable(known.clone()));
+        for later in [
+            RouteOptions { basic_auth_paths: vec!["/admin".into()], ..known.clone() },
+            RouteOptions { max_body: Some(1), ..known.clone() },
+            RouteOptions { maintenance_allow: vec!["192.0.2.7".into()], ..known.clone() },
+        ] {
+            assert!(!is_readable(later.clone()), "{later:?}");
+        }
+    }
+
     #[test]
     fn only_options_after_version_0_4_need_a_current_balancer() {
         for (options, expected) in [

@@ -3,6 +3,7 @@
 use crate::body::RequestBody;
 use crate::error::{AttemptFailure, FailureKind};
 use crate::metrics::ServerCounters;
+use crate::proxy_protocol::ProxiedPorts;
 use crate::request_series::RequestCounters;
 use crate::settings::{Clock, to_millis};
 use crate::upstream::connection::Http1Connection;
@@ -86,8 +87,7 @@ pub(crate) struct InstancePool {
     pub name: String,
     address: String,
     relay: Mutex<Option<Arc<RelayRoute>>>,
-    /// The public ports at which the instance expects a PROXY protocol header.
-    proxied_ports: Mutex<Vec<u16>>,
+    proxied_ports: Mutex<ProxiedPorts>,
     clock: Clock,
     idle: Mutex<Vec<(Box<Http1Connection>, Tick)>>,
     /// Locked while connecting, so that concurrent callers share the new connection.
@@ -184,12 +184,16 @@ impl InstancePool {
         }
     }
 
-    pub fn set_proxied_ports(&self, ports: Vec<u16>) {
+    pub fn set_proxied_ports(&self, ports: ProxiedPorts) {
         *self.proxied_ports.lock().unwrap_or_else(PoisonError::into_inner) = ports;
     }
 
     pub fn expects_proxy_header(&self, port: u16) -> bool {
-        self.proxied_ports.lock().unwrap_or_else(PoisonError::into_inner).contains(&port)
+        self.proxied_port(port).is_some()
+    }
+
+    fn proxied_port(&self, port: u16) -> Option<u16> {
+        self.proxied_ports.lock().unwrap_or_else(PoisonError::into_inner).get(&port).copied()
     }
 
     fn unreachable(&self, reason: &str) -> AttemptFailure {
@@ -220,6 +224,8 @@ impl InstancePool {
 
     async fn dial(&self, routed: Option<u16>) -> std::io::Result<Stream> {
         let route = self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let routed = routed.map(|port| self.proxied_port(port).unwrap_or(port));
+
         // Boxed, because a handshake's state would enlarge the future of every tunnel.
         if let Some(route) = route
             && let Some(stream) = Box::pin(route.connect(routed)).await?

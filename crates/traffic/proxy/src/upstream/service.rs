@@ -151,7 +151,7 @@ impl Service {
         let mut relays: BTreeMap<String, Announcement> =
             instances.iter().filter_map(relay).collect();
         let proxied = |i: &Instance| (i.instance.clone(), requested_ports(&i.record.tags));
-        let mut proxied_ports: BTreeMap<String, Vec<u16>> = instances.iter().map(proxied).collect();
+        let mut proxied_ports: BTreeMap<String, _> = instances.iter().map(proxied).collect();
         let now = self.clock.now();
         self.update(|state| {
             state.named_targets.clear();
