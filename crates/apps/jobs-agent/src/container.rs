@@ -8,7 +8,7 @@ use crate::network::{AddressGuard, NetworkHandle};
 use crate::shim::{LaunchSpec, Stdin};
 use crate::task_runner::{AgentContext, TaskCommand};
 use crate::volumes::DATA_DIR;
-use crate::{NodeSettings, load_gate};
+use crate::{NodeSettings, load_gate, visitor_gate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -126,6 +126,10 @@ impl ContainerSupport {
             Some(Membership { attachment, networks, apis, resolves_directly });
         // The instances of a replicated service need each other's ports to become ready.
         task.network.closed_while = load_gate::closed_marker(run_dir).filter(|_| job.count == 1);
+        if !task.network.published.is_empty() {
+            let marker = visitor_gate::close(shared, job.application_name(), run_dir).await?;
+            task.network.closed_while = marker.or(task.network.closed_while);
+        }
         Ok((task, peers, Some(guard)))
     }
 
@@ -144,18 +148,24 @@ impl ContainerSupport {
         &self.runtime
     }
 
-    /// Keeps an isolated container's keys and its way to the cluster's APIs current, until the result is dropped.
+    /// Keeps an isolated container's keys, its gate and its way to the cluster's APIs current, until the
+    /// result is dropped.
     fn publish_names(
         &self,
         shared: &AgentContext,
         job: &Job,
-        bundle: &Path,
+        run_dir: &Path,
     ) -> Option<JoinSet<()>> {
+        let bundle = &bundle_dir(run_dir);
         let isolation = job.isolation.as_ref().filter(|_| !job.has_host_network())?;
         let mut tasks = self.directory.publish(&shared.client, isolation, bundle);
         if let Some(gateway) = GatewayWriter::new(shared, job, bundle) {
             tasks.spawn(synod_task::boxed(gateway.refresh()));
         }
+
+        let application = job.application_name().to_owned();
+        let gate = visitor_gate::open_in_time(shared.client.clone(), application, run_dir.into());
+        tasks.spawn(synod_task::boxed(gate));
         Some(tasks)
     }
 }
@@ -304,7 +314,7 @@ impl Container {
         if let Some(gateway) = GatewayWriter::new(shared, job, &dir) {
             gateway.prepare().await?;
         }
-        let _names = containers.publish_names(shared, job, &dir);
+        let _names = containers.publish_names(shared, job, &spec.dir);
         let path_string = |path: &Path| path.display().to_string();
         let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
         let paths = [path_string(&cached_image.dir), path_string(&dir), "--".into()];
@@ -334,7 +344,7 @@ impl Container {
         let cached_image = containers.image(shared, image.digest.as_ref()?).await.ok();
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         let (name, dir) = (run_name(run_dir), bundle_dir(run_dir));
-        let _names = containers.publish_names(shared, job, &dir);
+        let _names = containers.publish_names(shared, job, run_dir);
         let _address = containers.network.as_ref().map(|network| network.guard(&name));
         Some(Container { runtime, name, image, dir, _image: cached_image, _names, _address })
     }

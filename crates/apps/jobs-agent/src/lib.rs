@@ -74,6 +74,7 @@ mod task_health;
 mod task_runner;
 mod task_usage;
 mod upload;
+mod visitor_gate;
 mod volume_transfer;
 mod volumes;
 mod wakeups;

@@ -185,6 +185,9 @@ pub struct Target {
     pub rotations: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub points: super::RestorePoints,
+    /// Whether the containers refuse visitors. The transaction in which a release succeeds ends this.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_closed: bool,
     /// Whether the archive may have keys that no kept release needs.
     pub needs_sweep: bool,
     /// Set by a restore. The original cluster may have taken further steps.

@@ -78,6 +78,9 @@ pub struct Deployment {
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]
     pub restore_points: super::PointSettings,
+    /// Whether to set [`super::Target::is_closed`]. The application must not be serving.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub starts_closed: bool,
     /// Whether to accept services for which there is no room now.
     pub anyway: bool,
     /// Whether to replace services, and mount volumes, of other applications.

@@ -144,7 +144,8 @@ impl Round<'_> {
 
             let content = self.archive.release(number)?.content;
             let mut changes = self.cluster.route_changes(application, target, &content)?;
-            changes.retain(|change| !change.is_in_use);
+            changes
+                .retain(|change| !change.is_in_use && (!target.is_closed || change.to.is_none()));
             if !changes.is_empty() {
                 routes::apply(changes, &content.routes, target, self.txn);
                 return Ok(());
@@ -185,6 +186,9 @@ impl Round<'_> {
         }
         if run.failures().next().is_some() {
             self.fail(run);
+
+            // The user may have started the original meanwhile, so a late recovery must not open a copy.
+            run.resumes_until_ms.take_if(|_| target.is_closed);
         } else if run.steps.iter().all(|step| step.state != StepState::Healthy) {
             match self.verify(run, target)? {
                 Verdict::Wait => {}

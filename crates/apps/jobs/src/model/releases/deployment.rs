@@ -165,6 +165,7 @@ impl Draft<'_> {
             }
         }
 
+        self.plan_closure(deployment, &content)?;
         self.report_replaced(&content, &selected)?;
         let mut wanted = self.following(ReleaseKind::Deployment, content, selected);
         wanted.stop.extend(deployment.stop.iter().cloned());

@@ -15,6 +15,7 @@
 //! - A rollback runs nothing that runs to completion, and lifts no restriction of a route.
 
 mod advance;
+mod closure;
 mod deployment;
 mod finish;
 mod migrations;

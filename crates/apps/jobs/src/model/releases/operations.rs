@@ -65,6 +65,12 @@ impl Draft<'_> {
                 changes: Vec::new(),
             });
         }
+        if self.target.is_closed {
+            self.notice(format!(
+                "warning: {} gets no visitors until it is deployed, because its adoption has not succeeded",
+                self.archive.application
+            ));
+        }
         self.operate(kind, steps.all);
         Ok(())
     }

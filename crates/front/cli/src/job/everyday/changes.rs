@@ -6,7 +6,7 @@ use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::deploy::{self, POLL_INTERVAL};
-use crate::job::follow::print_state;
+use crate::job::follow::{print_notices, print_state};
 use crate::job::logs::{wait_ended, watch_views};
 use crate::job::scaling::{InstanceCount, parse_count, scaled};
 use crate::job::with_timeout;
@@ -67,7 +67,10 @@ async fn change_in_order(
         let plan =
             if jobs.len() > 1 { application.try_submit(intent(names), false).await? } else { None };
         match plan {
-            Some(plan) => application.follow(&plan, true).await?,
+            Some(plan) => {
+                print_notices(&plan);
+                application.follow(&plan, true).await?;
+            }
             None => rest.extend(jobs),
         }
     }

@@ -1,6 +1,7 @@
 //! Releases of an application with a database, a migration, a seed, two services and a schedule.
 
 mod access;
+mod closure;
 mod history;
 mod ports;
 mod probes;
