@@ -80,6 +80,12 @@ pub struct Inventory {
     pub refusals: Vec<String>,
 }
 
+/// Returns the advice that makes Docker's containers match the file. The project need not be named after
+/// its directory.
+pub fn compose_up(project: &str) -> String {
+    format!("`docker compose --project-name {project} up --detach`")
+}
+
 fn is_within(inner: &str, outer: &str) -> bool {
     Path::new(inner).starts_with(outer)
 }
@@ -87,6 +93,13 @@ fn is_within(inner: &str, outer: &str) -> bool {
 impl Inventory {
     pub fn new(project: &Project, containers: &[Container]) -> Inventory {
         let mut inventory = Inventory::default();
+        if containers.iter().all(|container| container.service.is_none()) {
+            inventory.refusals.push(format!(
+                "Docker has no containers of a project {}. Name the project with --project-name, or create them with {}",
+                project.name,
+                compose_up(&project.name)
+            ));
+        }
 
         // After a change of scale or an interrupted update, stopped containers may have older data.
         let mut adopted: BTreeMap<&str, &Container> = BTreeMap::new();
@@ -100,8 +113,8 @@ impl Inventory {
 
         for service in &project.services {
             if let Some(container) = adopted.remove(service.name.as_str()) {
-                inventory.add_image(service, container);
-                inventory.add_volumes(service, container);
+                inventory.add_image(&project.name, service, container);
+                inventory.add_volumes(&project.name, service, container);
                 inventory.check_other_mounts(service, container);
             }
         }
@@ -117,7 +130,7 @@ impl Inventory {
         inventory
     }
 
-    fn add_image(&mut self, service: &Service, container: &Container) {
+    fn add_image(&mut self, project: &str, service: &Service, container: &Container) {
         let Some(image) = &service.job.image else { return };
 
         // A copy would have another digest, so such an image is pulled.
@@ -138,13 +151,15 @@ impl Inventory {
             self.images.entry(image.name.clone()).or_insert_with(|| container.image_id.clone());
         if *id != container.image_id {
             self.refusals.push(format!(
-                "the services run two versions of {}: run `docker compose up --detach` first",
-                image.name
+                "the services run two versions of {}: run {} first",
+                image.name,
+                compose_up(project)
             ));
         }
     }
 
-    fn add_volumes(&mut self, Service { name, job, .. }: &Service, container: &Container) {
+    fn add_volumes(&mut self, project: &str, service: &Service, container: &Container) {
+        let Service { name, job, .. } = service;
         for volume in &job.volumes {
             // The directory of one service may lie inside that of another.
             let around = container.mounts.iter().filter(|it| is_within(&volume.path, &it.target));
@@ -156,7 +171,7 @@ impl Inventory {
                 MountKind::RemoteVolume => "has a driver or options, so it cannot be read while its containers are stopped. List it under `x-synod.host_paths`".to_owned(),
                 MountKind::File => format!("is the file {source} under Docker: copy it into this directory first"),
                 _ if job.count > 1 && !volume.shared => "is a separate volume in each replica: adopt the service with one replica".to_owned(),
-                _ if *known != source => format!("is {source} under Docker, but another service has {known} for volume {}: run `docker compose up --detach` first", volume.name),
+                _ if *known != source => format!("is {source} under Docker, but another service has {known} for volume {}: run {} first", volume.name, compose_up(project)),
                 _ => continue,
             };
             self.refusals.push(format!("{name}: {} {problem}", volume.path));
@@ -211,7 +226,7 @@ impl Inventory {
         for mount in other.mounts.iter().filter(|mount| mount.is_writable) {
             if self.volumes.values().any(|source| is_within(&mount.source, source)) {
                 self.refusals.push(format!(
-                    "container {} is no service of the project, and can write to {}: stop it first",
+                    "container {0} is no service of the project, and can write to {1}: stop it first, with `docker stop {0}`",
                     other.name, mount.source
                 ));
             }

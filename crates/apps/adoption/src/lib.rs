@@ -5,14 +5,20 @@
 //! **Where to look**
 //! - `steps.rs`: the next step, from the journal and from what Docker and the cluster show.
 //! - `inventory.rs`: which of Docker's directories and images become the cluster's.
+//! - `unpacking.rs`: the jobs that prepare the nodes. `ending.rs`: what the command reports and advises.
 //! - `crates/front/cli/src/job/compose/adopt.rs` takes the steps.
 //!
 //! **Manual**: `docs/use/moving-in.md`.
 //!
 //! **Must not know**: files, sockets, the clock, Docker's commands.
 
+mod ending;
 mod inventory;
 mod steps;
+pub mod unpacking;
 
-pub use inventory::{Container, Inventory, Mount, MountKind, Tier, dormant, stop_order};
-pub use steps::{Cluster, Ending, Journal, Observation, Phase, Progress, Step, VolumeCopy, next};
+pub use ending::{Ending, UNCHANGED};
+pub use inventory::{
+    Container, Inventory, Mount, MountKind, Tier, compose_up, dormant, stop_order,
+};
+pub use steps::{Cluster, Journal, Observation, Phase, Progress, Step, VolumeCopy, next};

@@ -4,17 +4,16 @@
 //! - No step starts one side while the other runs.
 //! - The journal says [`Phase::Starting`] before the cluster can run anything. From then on, nothing is
 //!   copied unless the cluster's services have been stopped as failed, and Docker has taken over again.
+//! - The services start closed to visitors, and the cluster opens them in the transaction in which their
+//!   release succeeds. That commits the adoption. Docker takes over only from a copy that was never open.
 //! - A copy replaces only volumes that the journal lists, and that no service has used since.
 //! - A run switches only to its own copy, which it has completed after it saw Docker stop.
 
-use crate::Tier;
+use crate::{Ending, Tier};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use synod_base::feature_level;
 use synod_jobs_records::JobSnapshot;
-
-/// After this time, visitors may have relied on a copy that was never healthy as a whole. A later
-/// run then leaves the choice between the two sides to the user.
-const RETURN_WINDOW_MS: u64 = 600_000;
 
 /// The name of a volume, and the creation time of its directory.
 pub type VolumeCopy = (String, u64);
@@ -46,8 +45,13 @@ pub struct Journal {
     pub revision: i64,
     /// [`Cluster::healthy_release`] at that time.
     pub healthy_release: u64,
-    /// The time at which the phase began.
-    pub since_ms: u64,
+}
+
+impl Journal {
+    /// Returns whether Docker's containers may start without a look at the cluster.
+    pub fn may_resume(&self) -> bool {
+        self.phase == Phase::Paused
+    }
 }
 
 /// The application, as the cluster has it.
@@ -61,8 +65,14 @@ pub struct Cluster {
     pub revision: i64,
     /// The number of its newest successful release, or 0.
     pub healthy_release: u64,
+    /// Whether no visitor has reached it since it was last without active jobs.
+    pub is_closed: bool,
     /// The volumes that it owns, or that the adoption would fill.
     pub volumes: BTreeSet<VolumeCopy>,
+    /// The names of those that it does not own.
+    pub foreign_volumes: BTreeSet<String>,
+    /// A node that is down, and has one of the volumes. A release would wait for it without a limit.
+    pub lost_node: Option<String>,
 }
 
 impl Cluster {
@@ -74,15 +84,23 @@ impl Cluster {
         let target = view.targets.get(application).map(|stored| &stored.record);
         let release = target.and_then(|target| target.release.as_ref());
 
-        let volumes = view.volumes.iter().filter(|((name, _), stored)| {
-            targets.contains(name) || stored.record.application_name() == application
-        });
+        // An older node does not keep visitors away.
+        let can_close = view.feature_level() >= feature_level::REMEDIES;
+
+        let mut volumes = Vec::from_iter(view.volumes.iter().map(|(key, it)| (&key.0, &it.record)));
+        volumes.retain(|(name, it)| targets.contains(name) || it.application_name() == application);
+        let foreign = volumes.iter().filter(|(_, it)| it.application_name() != application);
+        let mut nodes = volumes.iter().map(|(_, it)| &it.node);
+
         Cluster {
             has_jobs: jobs.iter().any(|stored| !view.has_ended(&stored.record)),
             is_releasing: release.is_some_and(|run| run.state.is_active()),
             revision: jobs.iter().map(|stored| stored.modified).max().unwrap_or(0),
             healthy_release: target.and_then(|target| target.last_success()).unwrap_or(0),
-            volumes: volumes.map(|(key, it)| (key.0.clone(), it.record.created_ms)).collect(),
+            is_closed: can_close && target.is_some_and(|target| target.is_closed),
+            volumes: volumes.iter().map(|(name, it)| (name.to_string(), it.created_ms)).collect(),
+            foreign_volumes: foreign.map(|(name, _)| name.to_string()).collect(),
+            lost_node: nodes.find(|node| !view.offers.contains_key(*node)).cloned(),
         }
     }
 
@@ -117,7 +135,13 @@ pub struct Observation {
     /// See [`crate::dormant`].
     pub dormant: Tier,
     pub cluster: Cluster,
-    pub now_ms: u64,
+}
+
+impl Observation {
+    /// Returns whether neither side takes over unless a run goes on.
+    pub fn is_starting(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.phase == Phase::Starting)
+    }
 }
 
 /// What this run has achieved.
@@ -131,10 +155,7 @@ pub enum Progress {
     Switched,
     Healthy,
     /// The release has not succeeded.
-    Unhealthy {
-        /// Whether an earlier run may have started the services.
-        was_resumed: bool,
-    },
+    Unhealthy,
     ClusterStopped,
     /// A step has failed before the cluster could start anything.
     Failed,
@@ -153,28 +174,15 @@ pub enum Step {
     /// Copy the last changes, and give the copies to the volumes. Leads to [`Progress::Switched`].
     Switch,
     /// Deploy the file. Leads to [`Progress::Healthy`] or [`Progress::Unhealthy`].
-    Release,
+    Release {
+        /// Whether visitors have to wait for its success.
+        starts_closed: bool,
+    },
     /// Stop the application, and wait for that. Leads to [`Progress::ClusterStopped`].
     StopCluster,
     /// Start the journal's containers with their restart policies, and record [`Phase::Resumed`].
     ResumeDocker,
     End(Ending),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
-    Adopted,
-    AlreadyAdopted,
-    /// The adoption has failed, and Docker runs as before.
-    Returned,
-    /// The cluster has services or data of the application that no adoption may replace.
-    Occupied,
-    /// The project has moved to a cluster, and this one lacks its volumes.
-    Elsewhere,
-    /// The command has lost sight of a release that goes on.
-    Unfinished,
-    /// Both sides may have data that the other lacks.
-    Undecided,
 }
 
 /// Decides the next step.
@@ -194,8 +202,8 @@ pub fn next(progress: &Progress, seen: &Observation) -> Step {
     }
 }
 
-fn enter(phase: Phase, seen: &Observation, journal: &Journal) -> Step {
-    Step::Record(Journal { phase, since_ms: seen.now_ms, ..journal.clone() })
+fn enter(phase: Phase, journal: &Journal) -> Step {
+    Step::Record(Journal { phase, ..journal.clone() })
 }
 
 /// Makes Docker's data the current one.
@@ -211,7 +219,6 @@ fn pause(
         copies,
         revision: seen.cluster.revision,
         healthy_release: seen.cluster.healthy_release,
-        since_ms: seen.now_ms,
     })
 }
 
@@ -241,46 +248,57 @@ fn hand_over(progress: &Progress, seen: &Observation, journal: &Journal) -> Step
             Step::StopDocker(journal.stopped.iter().chain(dormant).cloned().collect())
         }
         Progress::DockerStopped if seen.running.is_empty() => Step::Switch,
-        Progress::Switched if seen.running.is_empty() => enter(Phase::Starting, seen, journal),
+        Progress::Switched if seen.running.is_empty() => enter(Phase::Starting, journal),
         // A new run has to copy everything again, so the site comes back first.
         _ => Step::ResumeDocker,
     }
 }
 
-/// Decides while the cluster may have newer data, but has not been seen healthy.
+/// Decides while the cluster may run the services, but has not been seen healthy.
 fn start(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
     let Observation { cluster, running, .. } = seen;
-    if *progress == Progress::Healthy || cluster.healthy_release > journal.healthy_release {
-        return enter(Phase::Adopted, seen, journal);
+    let has_succeeded =
+        *progress == Progress::Healthy || cluster.healthy_release > journal.healthy_release;
+    if has_succeeded && !cluster.is_closed {
+        return enter(Phase::Adopted, journal);
     }
 
+    let is_unvisited = cluster.is_closed || cluster.is_untouched(journal);
     let give_back = || pause(seen, (&journal.stopped, &journal.dormant), cluster.volumes.clone());
-    let is_recent = seen.now_ms.saturating_sub(journal.since_ms) < RETURN_WINDOW_MS;
     match progress {
-        Progress::ClusterStopped if cluster.is_active() => Step::End(Ending::Undecided),
-        Progress::ClusterStopped => give_back(),
-        Progress::Unhealthy { .. } if cluster.is_releasing => Step::End(Ending::Unfinished),
-        Progress::Unhealthy { was_resumed } if is_recent || !was_resumed => Step::StopCluster,
-        Progress::Unhealthy { .. } => Step::End(Ending::Undecided),
+        Progress::ClusterStopped if is_unvisited && !cluster.is_active() => give_back(),
+        Progress::Unhealthy if cluster.is_releasing && cluster.lost_node.is_none() => {
+            Step::End(Ending::Unfinished)
+        }
+        Progress::Unhealthy if is_unvisited => Step::StopCluster,
+        Progress::ClusterStopped | Progress::Unhealthy | Progress::Healthy => {
+            Step::End(Ending::Undecided)
+        }
 
         // The user has gone back to Docker by hand.
         _ if !running.is_empty() && cluster.is_untouched(journal) => give_back(),
-        _ if !running.is_empty() && is_recent => Step::StopCluster,
-        _ if !running.is_empty() => Step::End(Ending::Undecided),
+        _ if !running.is_empty() && is_unvisited => Step::StopCluster,
+        _ if !running.is_empty() && cluster.is_active() => Step::End(Ending::Undecided),
+        _ if !running.is_empty() => Step::End(Ending::Occupied),
 
         _ if !cluster.has_volumes_of(journal) => Step::End(Ending::Elsewhere),
-        _ => Step::Release,
+        _ => Step::Release { starts_closed: is_unvisited },
     }
 }
 
 /// Decides after the adoption. The cluster's data is the current one.
 fn confirm(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
-    match (progress, seen.running.is_empty()) {
-        _ if !seen.cluster.has_volumes_of(journal) => Step::End(Ending::Elsewhere),
+    let Observation { cluster, running, .. } = seen;
+    let has_volumes = cluster.has_volumes_of(journal);
+
+    match (progress, running.is_empty()) {
+        (_, true) if !has_volumes => Step::End(Ending::Elsewhere),
         (Progress::Healthy, true) => Step::End(Ending::Adopted),
-        (_, true) => Step::End(Ending::AlreadyAdopted),
+        (_, true) if cluster.is_active() => Step::End(Ending::AlreadyAdopted),
+        (_, true) => Step::End(Ending::Stopped),
+
         (Progress::DockerStopped, false) => Step::End(Ending::Undecided),
-        (_, false) if seen.cluster.is_active() => Step::StopStrays(seen.running.clone()),
+        (_, false) if has_volumes && cluster.is_active() => Step::StopStrays(running.clone()),
         (_, false) => Step::End(Ending::Occupied),
     }
 }

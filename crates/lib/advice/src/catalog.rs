@@ -26,6 +26,7 @@ commands! {
     alarm_disarm() = "keyspace alarm disarm";
     alarm_list() = "keyspace alarm list";
     application_forget(application) = "application forget {application}";
+    application_remove_with_volumes(application) = "application remove {application} --volumes";
     application_set(application) = "application set {application}";
     application_show(application) = "application show {application}";
     backup_operation(id) = "backup operations {id}";
@@ -95,6 +96,7 @@ commands! {
     volume_adopt(node, volume, created) = "volume adopt {node} {volume} --created {created}";
     volume_adopt_replacing(node, volume, created) = "volume adopt {node} {volume} --created {created} --replace";
     volume_cancel_load(volume) = "volume cancel-load {volume}";
+    volume_export(volume, file) = "volume export {volume} {file}";
     volume_export_orphan(volume, created) = "volume export {volume} orphan.tar --orphan {created}";
     volume_forget(volume) = "volume remove {volume} --forget";
     volume_move(volume, node) = "volume move {volume} {node}";

@@ -12,8 +12,10 @@ struct World {
     docker_data: Vec<u32>,
     cluster: Cluster,
     cluster_data: Vec<u32>,
-    /// Whether a release succeeds. Otherwise its services run, but answer nobody.
+    /// Whether a release succeeds. Its web server takes writes in any case, unless it is closed.
     is_sound: bool,
+    /// Whether it has a way in that the cluster cannot close.
+    has_side_door: bool,
     acknowledged: Vec<u32>,
     now_ms: u64,
     /// The number of moments after which the command is killed.
@@ -36,7 +38,7 @@ impl World {
         if self.is_docker_running {
             self.docker_data.push(write);
             self.acknowledged.push(write);
-        } else if self.cluster.has_jobs && self.is_sound {
+        } else if self.cluster.has_jobs && !self.cluster.is_closed {
             self.cluster_data.push(write);
             self.acknowledged.push(write);
         }
@@ -52,7 +54,6 @@ impl World {
             running: Vec::from_iter(self.is_docker_running.then_some(tier)),
             dormant: Tier::new(),
             cluster: self.cluster.clone(),
-            now_ms: self.now_ms,
         }
     }
 
@@ -60,6 +61,7 @@ impl World {
     fn finish_release(&mut self) {
         if std::mem::take(&mut self.cluster.is_releasing) && self.is_sound {
             self.cluster.healthy_release += 1;
+            self.cluster.is_closed = false;
         }
     }
 
@@ -93,7 +95,8 @@ impl World {
                     self.cluster.volumes = copies.clone();
                     progress = Progress::Switched;
                 }
-                Step::Release => {
+                Step::Release { starts_closed } => {
+                    self.cluster.is_closed = starts_closed && !self.has_side_door;
                     self.cluster.is_releasing = true;
                     self.moment()?;
                     self.cluster.has_jobs = true;
@@ -101,11 +104,7 @@ impl World {
                     self.moment()?;
                     self.finish_release();
 
-                    let was_resumed = progress != Progress::Switched;
-                    progress = match self.is_sound {
-                        true => Progress::Healthy,
-                        false => Progress::Unhealthy { was_resumed },
-                    };
+                    progress = if self.is_sound { Progress::Healthy } else { Progress::Unhealthy };
                 }
                 Step::StopCluster => {
                     self.cluster.has_jobs = false;
@@ -231,12 +230,43 @@ fn killed_while_starting(is_sound: bool) -> World {
 }
 
 #[test]
-fn copy_that_has_run_for_long_is_not_abandoned() {
-    let mut world = killed_while_starting(false);
-    world.now_ms += RETURN_WINDOW_MS;
+fn copy_that_visitors_may_have_reached_is_not_abandoned() {
+    let with_side_door = World { has_side_door: true, ..World::new(false) };
 
-    assert_eq!(world.complete(), Ending::Undecided);
-    assert!(world.cluster.has_jobs && !world.is_docker_running);
+    // Someone has deployed the file without `--adopt`, and perhaps stopped it again.
+    let mut opened = killed_while_starting(false);
+    opened.cluster.is_closed = false;
+    let mut stopped = opened.clone();
+    stopped.cluster.has_jobs = false;
+
+    for mut world in [with_side_door, opened, stopped] {
+        for _ in 0..2 {
+            assert_eq!(world.complete(), Ending::Undecided);
+            world.assert_adopted();
+        }
+    }
+}
+
+#[test]
+fn release_that_succeeds_just_before_its_stop_has_committed() {
+    let mut world = killed_while_starting(true);
+    world.finish_release();
+    world.cluster.has_jobs = false;
+
+    let Step::Record(journal) = next(&Progress::ClusterStopped, &world.observe()) else {
+        panic!("the adoption is not recorded");
+    };
+    assert!(!journal.may_resume());
+    assert_eq!(world.complete(), Ending::Stopped);
+}
+
+#[test]
+fn running_release_is_given_up_only_for_a_lost_node() {
+    let mut seen = killed_while_starting(true).observe();
+    assert_eq!(next(&Progress::Unhealthy, &seen), Step::End(Ending::Unfinished));
+
+    seen.cluster.lost_node = Some("n1".into());
+    assert_eq!(next(&Progress::Unhealthy, &seen), Step::StopCluster);
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     if args.down {
         return down(application, &project, args.dry_run).await;
     }
-    match prepare(application, &mut project, deploy, file, &outside_files).await? {
+    match prepare(application, &mut project, deploy, (file, &outside_files), false).await? {
         Some(intent) => release(application, &project, intent, deploy.detach).await,
         None => Ok(()),
     }
@@ -71,8 +71,8 @@ async fn prepare(
     application: Application<'_>,
     project: &mut Project,
     deploy: &DeployArgs,
-    file: &Path,
-    outside_files: &BTreeSet<String>,
+    (file, outside_files): (&Path, &BTreeSet<String>),
+    starts_closed: bool,
 ) -> CliResult<Option<Intent>> {
     let DeployArgs { compose: args, min_healthy_time, .. } = deploy;
     let Application { connect, jobs, name } = application;
@@ -116,6 +116,7 @@ async fn prepare(
         commit: load::git_commit(file),
         anyway: deploy.anyway,
         take_over: deploy.take_over,
+        starts_closed,
         ..project.deployment(&view)
     };
 

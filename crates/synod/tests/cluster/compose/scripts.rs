@@ -59,7 +59,17 @@ fn adoption_from_docker_survives_kills_and_questions() {
 
 #[test]
 fn unhealthy_adoption_returns_to_docker() {
-    adopt(&["unhealthy"]);
+    adopt(&["unhealthy", "side_door"]);
+}
+
+#[test]
+fn silent_adoption_returns_to_docker_only_before_its_services_start() {
+    adopt(&["silent"]);
+}
+
+#[test]
+fn adoption_with_too_few_rights_or_a_lost_machine_leaves_the_site_on_docker() {
+    adopt(&["few_rights", "lost_machine"]);
 }
 
 #[test]

@@ -54,6 +54,7 @@ OPTIONS, sys.argv[3:] = PARSER.parse_known_args(sys.argv[3:])
 DOWNTIME_MAX = 30
 #: Each site has its own, so that a failed case does not spoil the next.
 PORTS = itertools.count(8080)
+BALANCER = "198.18.0.100:80"
 #: The cluster's machines, and last Docker's.
 MACHINES: list[Machine] = []
 
@@ -87,8 +88,10 @@ class Site:
         self.name, self.project, self.path, self.uploads = name, project, path, uploads
         self.directory, self.port = Path(name).resolve(), next(PORTS)
         project["services"]["web"]["ports"] = [f"{self.port}:80"]
-        #: The number, the time and the machine of each acknowledged write.
-        self.acknowledged: list[tuple[int, float, Machine]] = []
+        #: The addresses that the visitor tries. The last is Docker's.
+        self.addresses = [f"{machine.address}:{self.port}" for machine in MACHINES]
+        #: The number, the time and the address of each acknowledged write.
+        self.acknowledged: list[tuple[int, float, str]] = []
         self.sent = 0
         self.sums = fill(self.directory / "uploads", OPTIONS.megabytes)
         self.write_file()
@@ -105,24 +108,26 @@ class Site:
     def docker_states(self) -> set[tuple[bool, str]]:
         return {(it["State"]["Running"], it["HostConfig"]["RestartPolicy"]["Name"]) for it in self.containers()}
 
-    def await_return(self) -> None:
+    def phase(self) -> str:
+        return str(json.loads(Path(f"/var/lib/synod-adopt/{self.name}.json").read_text())["phase"])
+
+    def await_return(self, seconds: float = 90) -> None:
         """Waits until the agent of a command that has ended has brought the site back by itself."""
-        journal = Path(f"/var/lib/synod-adopt/{self.name}.json")
-        wait_for("the way back", lambda: json.loads(journal.read_text())["phase"] == "resumed", 90)
+        wait_for("the way back", lambda: self.phase() == "resumed", seconds)
         assert self.docker_states() == {(True, "always")}
         self.check_data(is_on_docker=True)
 
-    def write(self, machine: Machine) -> bool:
+    def write(self, address: str) -> bool:
         self.sent += 1
         try:
-            is_stored = get(f"{machine.address}:{self.port}", f"{self.path}?{self.sent}", "site").strip() == "stored"
+            is_stored = get(address, f"{self.path}?{self.sent}", "site").strip() == "stored"
         except (AssertionError, OSError, http.client.HTTPException):
             return False
         if is_stored:
-            self.acknowledged.append((self.sent, time.monotonic(), machine))
+            self.acknowledged.append((self.sent, time.monotonic(), address))
         return is_stored
 
-    def await_write(self) -> Machine:
+    def await_write(self) -> str:
         count = len(self.acknowledged)
         wait_for("a write", lambda: len(self.acknowledged) > count + 1, 60)
         return self.acknowledged[-1][2]
@@ -133,8 +138,8 @@ class Site:
 
         def visit() -> None:
             while not has_ended.wait(0.2 * SCALE):
-                for machine in MACHINES:
-                    self.write(machine)
+                for address in list(self.addresses):
+                    self.write(address)
 
         visitor = threading.Thread(target=visit)
         visitor.start()
@@ -147,10 +152,10 @@ class Site:
 
     def check_data(self, is_on_docker: bool) -> None:
         """Fails unless that side serves, and has every acknowledged write and every file."""
-        machine = self.await_write()
-        assert (machine is MACHINES[-1]) == is_on_docker, f"{machine.name} answers"
+        address = self.await_write()
+        assert (address == self.addresses[-1]) == is_on_docker, f"{address} answers"
         expected = {str(number) for number, _, _ in list(self.acknowledged)}
-        rows = set(get(f"{machine.address}:{self.port}", self.path, "site").split())
+        rows = set(get(address, self.path, "site").split())
         assert expected <= rows, f"the database has lost {expected - rows}"
 
         script = ["sh", "-c", f"cd {self.uploads} && ls && sha256sum media/*"]
@@ -161,6 +166,10 @@ class Site:
         missing = (expected | self.sums) - set(listed.split())
         assert not missing, f"./uploads has lost {missing}"
 
+    def check_unvisited(self) -> None:
+        """Fails if the cluster has acknowledged a write."""
+        assert {address for _, _, address in self.acknowledged} == {self.addresses[-1]}
+
     def downtime(self, since: float) -> float:
         """Returns the longest time between two acknowledged writes."""
         times = [at for _, at, _ in self.acknowledged]
@@ -168,11 +177,13 @@ class Site:
 
     def check_downtime(self, since: float) -> None:
         downtime = self.downtime(since)
-        print(f"{self.name}: down for {downtime:.1f} s with {OPTIONS.megabytes} MiB; {len(self.acknowledged)} writes")
+        writes = sum(at > since for _, at, _ in self.acknowledged)
+        print(f"{self.name}: down for {downtime:.1f} s with {OPTIONS.megabytes} MiB")
+        print(f"{writes} writes in {time.monotonic() - since:.0f} s; load average {os.getloadavg()[0]:.1f}")
         assert downtime < DOWNTIME_MAX * SCALE
 
     def start_adoption(self, *options: str, **variables: str) -> subprocess.Popen[str]:
-        command = [str(SYNOD), "deploy", "--yes", "--min-healthy-time=2s", *(options or ["--adopt"])]
+        command = [str(SYNOD), "deploy", "--yes", *(options or ["--adopt", "--min-healthy-time=2s"])]
         pipes: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         return subprocess.Popen(command, cwd=self.directory, env=os.environ | variables, text=True, **pipes)
 
@@ -184,6 +195,12 @@ class Site:
         print(said)
         assert (command.wait() == 0) == succeeds and re.search(expected, said), expected
         return said
+
+    def paste(self, said: str, words: str, more: str = "") -> None:
+        """Runs the one advised command that contains these words, outside the project if it is Docker's."""
+        [command] = [one for one in re.findall("`([^`]+)`", said) if words in one]
+        directory = "/" if command.startswith("docker") else self.directory
+        run("sh", "-c", re.sub("^synod", str(SYNOD), command) + more, cwd=directory)
 
     def remove(self) -> None:
         self.compose("down", "--volumes", "--timeout=1")
@@ -223,6 +240,18 @@ def docker_files(site: Site) -> str:
     return run("find", *sources, "-printf", "%p %s %C@\n")
 
 
+def read_up_to(command: subprocess.Popen[str], words: str) -> None:
+    assert command.stdout
+    assert any(words in line for line in command.stdout), f"the command has ended before {words!r}"
+
+
+def read_rest(command: subprocess.Popen[str], expected: str, succeeds: bool) -> None:
+    assert command.stdout
+    said = command.stdout.read()
+    print(said)
+    assert (command.wait() == 0) == succeeds and expected in said, expected
+
+
 def kill_after(site: Site, words: str, delay: float, with_agent: bool) -> None:
     """Kills an adoption some time after it has printed these words, unless it ends first."""
     command = site.start_adoption()
@@ -260,12 +289,16 @@ def killed() -> None:
     site = start_shop("killed")
     with site.traffic():
         plan = synod("deploy", "--dry-run", cwd=site.directory, check=False)
+        unknown = synod("deploy", "--dry-run", cwd=site.directory, check=False, env=os.environ | {"DOCKER_HOST": "unix:///dev/null"})
+        assert "unknown whether Docker has data" in unknown, unknown
         assert "data in killed_data, but on Synod" in plan and "--adopt" in plan, plan
         plan = site.adopt("volume killed_data on n. gets Docker's /", "--adopt", "--dry-run")
         assert re.search("volume killed-web_cache on n. gets", plan) and "killed" not in synod("volume", "list")
 
         kill_after(site, "copying image", random.Random(OPTIONS.seed).uniform(0, 0.5), with_agent=False)
         kill_five_times(site)
+
+        assert "unpack" not in synod("job", "list") + synod("application", "list")
 
         before = docker_files(site)
         site.adopt("adopted already")
@@ -377,18 +410,172 @@ def move_out(site: Site) -> None:
     run("sh", "-c", "rm -r *.tar uploads.old", cwd=site.directory)
 
 
+def add_failing_worker(site: Site) -> None:
+    """Adds a service that starts once the site is healthy, writes, and fails."""
+    worker = box("echo sent >>/notes/log; sleep 3; exit 1", "./uploads:/notes", image="box:1", restart="always")
+    site.project["services"]["worker"] = worker | {"healthcheck": check("false"), "depends_on": after(web="healthy")}
+    site.write_file()
+
+
 def unhealthy() -> None:
+    """The copy's site and database are healthy, and its worker is not."""
     site = start_shop("broken")
+    STOP_AT_EXIT.append(start("balancer", SYNOD, "proxy", "--listen=127.0.0.1:8079", f"--public-listen={BALANCER}"))
+    synod("route", "set", "site", "broken-web")
+    site.addresses.insert(0, BALANCER)
+    site.project["services"]["web"]["x-synod"] = {"hosts": ["www.site.test"], "port": 80}
+    add_failing_worker(site)
+
     with site.traffic():
-        web = site.project["services"]["web"]
-        site.project["services"]["web"] = web | {"command": ["false"]}
+        said = site.adopt("is back under Docker", succeeds=False)
+        assert re.search("broken-web: .*healthy", said)
+        site.await_return()
+        site.check_unvisited()
+
+        # The worker's write is kept, and has not reached Docker's directory.
+        site.paste(said, "volume export broken_uploads")
+        [archive] = site.directory.glob("broken_uploads*.tar")
+        assert re.search("log$", run("tar", "-tf", archive), re.MULTILINE)
+        assert not (site.directory / "uploads/log").exists()
+
+        # Without its command, the copy stays closed, and nothing starts the original.
+        kill_after(site, "the cluster carries out", 0, with_agent=False)
+        wait_for("the failure", lambda: json.loads(synod("get", "--print-value-only", "synod/job/target/broken"))["release"]["state"] == "failed", 90)
+        assert synod("job", "exec", "broken-web", "--", "wget", "-qO-", "127.0.0.1/cgi-bin/ledger", input="")
+        assert not any(site.write(address) for address in site.addresses)
+        assert site.docker_states() == {(False, "no")}
+        site.adopt("is back under Docker", succeeds=False)
+        site.await_return()
+        site.check_unvisited()
+
+        # The cluster commits the adoption without the command.
+        del site.project["services"]["worker"]
         site.write_file()
-        for _ in range(2):
-            site.adopt("is back under Docker", succeeds=False)
-            assert site.docker_states() == {(True, "always")}
-        assert "nothing is running" in synod("deploy", "--down", "--dry-run", cwd=site.directory)
-        site.check_data(is_on_docker=True)
+        kill_after(site, "the cluster carries out", 0, with_agent=False)
+        site.check_data(is_on_docker=False)
+        wait_for("the hand-made route", lambda: site.acknowledged[-1][2] == BALANCER or site.acknowledged[-2][2] == BALANCER)
+        wait_for("the file's route", lambda: get(BALANCER, site.path, "www.site.test"))
+
+        # From then on, even a broken application stays on Synod.
+        synod("stop", "db", cwd=site.directory)
+        site.adopt("adopted already")
+        synod("deploy", "--down", cwd=site.directory)
+        said = site.adopt("does not run on Synod", succeeds=False)
+        assert site.docker_states() == {(False, "no")}
+        site.paste(said, "synod deploy", " --min-healthy-time=2s")
+        site.check_data(is_on_docker=False)
+
+    listed = synod("volume", "list")
+    assert len(re.findall("broken_uploads.*orphan", listed)) == 2, listed
     site.remove()
+
+
+def side_door() -> None:
+    """Synod cannot close a UDP port, so it does not return to Docker by itself. The user does, by its advice."""
+    site = start_shop("door")
+    site.project["services"]["db"]["ports"] = ["5353:53/udp"]
+    add_failing_worker(site)
+
+    said = site.adopt("(?s)door-db publishes a UDP port.*you have to choose", succeeds=False)
+    assert site.docker_states() == {(False, "no")}
+    site.paste(said, "deploy --down")
+    site.paste(said, "docker start")
+    assert site.docker_states() == {(True, "always")}
+
+    del site.project["services"]["worker"]
+    site.write_file()
+    with site.traffic():
+        said = site.adopt("may be newer than Docker's", succeeds=False)
+        site.paste(said, "application remove", " --yes")
+        site.adopt("runs on Synod")
+        site.check_data(is_on_docker=False)
+    site.remove()
+
+
+def silent() -> None:
+    """Two commands fall silent, one before its services may start and one after."""
+    early, late = start_shop("early"), start_shop("late")
+    with early.traffic(), late.traffic():
+        after_start = late.start_adoption()
+        read_up_to(after_start, "the cluster carries out")
+        after_start.send_signal(signal.SIGSTOP)
+
+        before_start = early.start_adoption()
+        read_up_to(before_start, "stopping early under Docker")
+        before_start.send_signal(signal.SIGSTOP)
+        early.await_return(150)
+        assert late.docker_states() == {(False, "no")}
+
+        for command in (before_start, after_start):
+            command.send_signal(signal.SIGCONT)
+        read_rest(before_start, "lost the connection", succeeds=False)
+        read_rest(after_start, "runs on Synod", succeeds=True)
+        early.check_data(is_on_docker=True)
+        early.check_unvisited()
+        late.check_data(is_on_docker=False)
+
+    early.compose("down", "--volumes", "--timeout=1")
+    late.remove()
+
+
+def few_rights() -> None:
+    """Each caller is refused while Docker's containers still run."""
+    site = start_shop("rights")
+    site.project["services"]["web"]["x-synod"] = {"hosts": ["rights.test"], "port": 80}
+    site.write_file()
+    images_prefix = "synod/s3/synod-images/"
+    grants = {
+        "team": [["grant-application", "team", "rights"]],
+        "reader": [["grant-permission", "reader", "read", "synod/", "--prefix"]],
+        "pusher": [["grant-permission", "pusher", *grant, "--prefix"] for grant in (("read", "synod/"), ("readwrite", images_prefix))],
+        "unrouted": [["grant-permission", "unrouted", "readwrite", prefix, "--prefix"] for prefix in ("synod/job/", images_prefix)],
+    }
+    synod("user", "add", "root", input="root\n")
+    for user, commands in grants.items():
+        synod("user", "add", user, input=f"{user}\n")
+        synod("role", "add", user)
+        synod("user", "grant-role", user, user)
+        for command in commands:
+            synod("role", *command)
+
+    started = [container["State"]["StartedAt"] for container in site.containers()]
+    synod("auth", "enable")
+    try:
+        for user in grants:
+            said = site.adopt("administrator|[Pp]ermission|[Dd]enied|may not", succeeds=False, SYNOD_USER=f"{user}:{user}")
+            assert "stopping" not in said
+    finally:
+        synod("auth", "disable", "--user=root:root")
+    assert [container["State"]["StartedAt"] for container in site.containers()] == started
+    site.compose("down", "--volumes", "--timeout=1")
+
+
+def lost_machine() -> None:
+    """The machine with the database is lost before the last copy, and then while the services start."""
+    site = start_shop("lost")
+    with site.traffic():
+        for words in ("stopping lost under Docker", "the cluster carries out"):
+            command = site.start_adoption("--adopt", "--min-healthy-time=60s")
+            assert command.stdout
+            node = next(found[1] for line in command.stdout if (found := re.search("volume lost_data on (n.)", line)))
+            [machine] = [one for one in MACHINES if one.name == node]
+            read_up_to(command, words)
+
+            began = time.monotonic()
+            site.addresses.remove(f"{machine.address}:{site.port}")
+            machine.lose()
+            read_rest(command, "is back under Docker", succeeds=False)
+            site.await_return()
+            site.check_unvisited()
+            print(f"down for {site.downtime(began):.1f} s")
+
+            if words.startswith("stopping"):
+                run("ip", "link", "set", node, "up")
+                machine.crash()
+                site.addresses.insert(0, f"{machine.address}:{site.port}")
+
+        site.adopt("runs on Synod")
+        site.check_data(is_on_docker=False)
 
 
 def over_ssh_and_out() -> None:
@@ -399,7 +586,7 @@ def over_ssh_and_out() -> None:
         site.directory.mkdir(parents=True)
         site.write_file()
         laptop, began = start_sshd(), time.monotonic()
-        site.adopt("runs on Synod", "--adopt=root@docker", succeeds=True, **laptop)
+        site.adopt("runs on Synod", "--adopt=root@docker", "--min-healthy-time=2s", succeeds=True, **laptop)
         site.check_data(is_on_docker=False)
         site.check_downtime(began)
 
@@ -496,7 +683,7 @@ def wordpress() -> None:
 
     with site.traffic():
         began = time.monotonic()
-        site.adopt("runs on Synod")
+        site.adopt("runs on Synod", "--adopt")
         site.check_data(is_on_docker=False)
         site.check_downtime(began)
         move_out(site)
@@ -514,12 +701,13 @@ def wordpress() -> None:
 def test() -> None:
     # The agent keeps its journal there, which must not be the real machine's.
     run("mount", "-t", "tmpfs", "tmpfs", "/var/lib")
-    MACHINES.extend(start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True, has_ids=True))
+    MACHINES.extend(start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", "--bcrypt-cost=4", is_apart=True, has_ids=True))
     MACHINES.append(Machine(4, is_apart=True))
     start_docker("--storage-driver=overlay2", enter=MACHINES[-1].enter)
     build_image("box:1", {})
     build_image("web:1", {}, "VOLUME /cache")
-    run_cases(directories, killed, asked, unhealthy, over_ssh_and_out, *([wordpress] if "wordpress" in sys.argv else []))
+    cases = [directories, killed, asked, unhealthy, side_door, silent, over_ssh_and_out, few_rights, lost_machine]
+    run_cases(*cases, *([wordpress] if "wordpress" in sys.argv else []))
 
 
 if __name__ == "__main__":

@@ -18,16 +18,15 @@ use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 use synod_adoption::{
-    Cluster, Container, Ending, Inventory, Observation, Progress, Step, Tier, dormant, next,
-    stop_order,
+    Cluster, Container, Ending, Inventory, Observation, Progress, Step, Tier, UNCHANGED, dormant,
+    next, stop_order,
 };
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
 use synod_compose::Project;
-use synod_jobs_client::now_ms;
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::releases::Intent;
-use synod_jobs_records::{JobSnapshot, Scope};
+use synod_jobs_records::{JobSnapshot, Scope, VolumeSwitch};
 use synod_operations::cluster::Jobs;
 use tokio::runtime::Runtime;
 
@@ -38,10 +37,10 @@ pub type Launcher<'a> = &'a dyn Fn(&str) -> CliResult<Child>;
 /// second argument is the value of `--binaries`.
 pub type WithRoot = fn(&str, Option<String>, &dyn Fn(Launcher<'_>) -> CliResult) -> CliResult;
 
-const UNCHANGED: &str = "nothing was adopted";
 /// An election must not end the command while the site is down.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const NODE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One run of the command.
 struct Adoption<'a> {
@@ -132,52 +131,77 @@ impl Adoption<'_> {
             running: stop_order(&self.project, &self.containers),
             dormant: dormant(&self.containers),
             cluster: Cluster::new(&view, &self.project.name, &targets),
-            now_ms: now_ms(),
         })
     }
 
     fn run(mut self) -> CliResult {
-        let name = self.application.name;
+        let Application { connect, name, .. } = self.application;
         let mut progress = Progress::Begun;
+        let mut seen = self.observe()?;
         loop {
-            let step = next(&progress, &self.observe()?);
-            match step {
-                Step::End(ending) => return self.report(ending),
-                Step::Copy if self.deploy.compose.dry_run => return self.copy().map(drop),
+            match next(&progress, &seen) {
+                Step::End(ending) => {
+                    let text = self.describe(ending, &seen)?;
+                    connect
+                        .print(serde_json::json!({ "application": name, "adopted": true }), text);
+                    return Ok(());
+                }
+                Step::Copy if self.deploy.compose.dry_run => return self.plan().map(drop),
                 _ if self.deploy.compose.dry_run => {
                     note(&format!("an earlier adoption of {name} would be completed"));
                     return Ok(());
                 }
+                step => {
+                    if let Step::Record(journal) = &step {
+                        seen.journal = Some(journal.clone());
+                    }
 
-                Step::Copy => progress = self.copy()?,
-                Step::Record(journal) => self.agent.call::<()>(&Request::Record(journal))?,
-                Step::StopDocker(tiers) => {
-                    let stopped = self.stop_docker(tiers);
-                    progress = self.or_else(stopped, Progress::Failed);
-                }
-                Step::StopStrays(tiers) => {
-                    note(&format!(
-                        "{name} has been adopted, and Docker runs it too. What it has written there since is not copied"
-                    ));
-                    self.confirm("Stop Docker's containers?")?;
-                    progress = self.stop_docker(tiers)?;
-                }
-                Step::Switch => {
-                    let switched = self.switch();
-                    progress = self.or_else(switched, Progress::Failed);
-                }
-                Step::Release => {
-                    let was_resumed = progress != Progress::Switched;
-                    let released = self.release();
-                    progress = self.or_else(released, Progress::Unhealthy { was_resumed });
-                }
-                Step::StopCluster => progress = self.stop_cluster()?,
-                Step::ResumeDocker => {
-                    note(&format!("starting {name} under Docker again"));
-                    self.agent.call::<()>(&Request::Resume)?;
+                    match self.take(step, &mut progress).and_then(|()| self.observe()) {
+                        Ok(latest) => seen = latest,
+                        Err(reason) if seen.is_starting() => {
+                            note(&reason);
+                            return self.describe(Ending::Unfinished, &seen).map(drop);
+                        }
+                        Err(reason) => return Err(reason),
+                    }
                 }
             }
         }
+    }
+
+    fn take(&mut self, step: Step, progress: &mut Progress) -> CliResult {
+        let name = self.application.name;
+        *progress = match step {
+            Step::End(_) => return Ok(()),
+            Step::Record(journal) => return self.agent.call(&Request::Record(journal)),
+            Step::ResumeDocker => {
+                note(&format!("starting {name} under Docker again"));
+                return self.agent.call(&Request::Resume);
+            }
+
+            Step::Copy => self.copy()?,
+            Step::StopDocker(tiers) => {
+                let stopped = self.stop_docker(tiers);
+                self.or_else(stopped, Progress::Failed)
+            }
+            Step::StopStrays(tiers) => {
+                note(&format!(
+                    "{name} has been adopted, and Docker runs it too. What it has written there since is not copied"
+                ));
+                self.confirm("Stop Docker's containers?")?;
+                self.stop_docker(tiers)?
+            }
+            Step::Switch => {
+                let switched = self.switch();
+                self.or_else(switched, Progress::Failed)
+            }
+            Step::Release { starts_closed } => {
+                let released = self.release(starts_closed);
+                self.or_else(released, Progress::Unhealthy)
+            }
+            Step::StopCluster => self.stop_cluster()?,
+        };
+        Ok(())
     }
 
     /// Reports a step's failure at once, because the way back may fail too.
@@ -204,10 +228,10 @@ impl Adoption<'_> {
     }
 
     /// Checks and prints the deployment's plan, and uploads its files.
-    fn prepare(&mut self) -> CliResult {
-        let (file, outside_files) = (self.file, self.outside_files);
+    fn prepare(&mut self, starts_closed: bool) -> CliResult {
+        let files = (self.file, self.outside_files);
         let prepared =
-            super::prepare(self.application, &mut self.project, self.deploy, file, outside_files);
+            super::prepare(self.application, &mut self.project, self.deploy, files, starts_closed);
         self.intent = self.runtime.block_on(prepared)?;
         Ok(())
     }
@@ -221,21 +245,15 @@ impl Adoption<'_> {
         }
     }
 
-    fn copy(&mut self) -> CliResult<Progress> {
-        let name = self.application.name;
-        if self.containers.iter().all(|container| container.service.is_none()) {
-            return Err(format!(
-                "{UNCHANGED}: Docker has no containers of a project {name}. Create them with `docker compose up --detach`, or name the project with --project-name"
-            ));
-        }
-
+    /// Copies the images, checks the deployment, and chooses the volumes' nodes.
+    fn plan(&mut self) -> CliResult<(JobSnapshot, Vec<VolumeSwitch>)> {
         self.keep_images();
         self.take_inventory()?;
         self.inventory.volumes.keys().for_each(|volume| self.project.expect_volume(volume));
         self.copy_images()?;
 
         // The images declare further volumes.
-        self.prepare()?;
+        self.prepare(true)?;
         self.take_inventory()?;
 
         let view = self.view()?;
@@ -248,16 +266,31 @@ impl Adoption<'_> {
             }
         }
         self.inventory.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
-        if self.deploy.compose.dry_run {
-            return Ok(Progress::Begun);
-        }
+        Ok((view, switches))
+    }
 
-        let unpacking = self.start_unpacking(&view, &switches);
-        note(&format!("copying the volumes while {name} runs"));
+    fn copy_volumes(
+        &mut self,
+        view: JobSnapshot,
+        switches: Vec<VolumeSwitch>,
+    ) -> CliResult<Copies> {
+        note(&format!("copying the volumes while {} runs", self.application.name));
         let mut copies = Copies::open(&self.volumes, view, switches, &self.inventory.volumes)?;
         copies.catch_up(&mut self.agent)?;
         note(&format!("copied {}", format_bytes(copies.bytes())));
-        self.await_unpacking(&unpacking)?;
+
+        self.await_unpacking()?;
+        Ok(copies)
+    }
+
+    fn copy(&mut self) -> CliResult<Progress> {
+        let name = self.application.name;
+        let (view, switches) = self.plan()?;
+
+        self.start_unpacking(&view, &switches);
+        let copies = self.copy_volumes(view, switches);
+        self.end_unpacking();
+        let mut copies = copies?;
 
         self.confirm(&format!("Stop {name} under Docker, copy the rest, and start it on Synod?"))?;
         copies.catch_up(&mut self.agent)?;
@@ -287,17 +320,34 @@ impl Adoption<'_> {
         Ok(Progress::Switched)
     }
 
-    fn release(&mut self) -> CliResult<Progress> {
+    fn release(&mut self, starts_closed: bool) -> CliResult<Progress> {
         if self.intent.is_none() {
             note("an earlier run has copied the volumes, so this one only starts the services");
             self.keep_images();
             self.inventory.volumes.keys().for_each(|volume| self.project.expect_volume(volume));
-            self.prepare()?;
+            self.prepare(starts_closed)?;
         }
 
         let intent = self.intent.take().ok_or("there is no release to submit")?;
-        self.runtime.block_on(super::release(self.application, &self.project, intent, false))?;
+        self.runtime.block_on(async {
+            tokio::select! {
+                released = super::release(self.application, &self.project, intent, false) => released,
+                node = self.await_lost_node() => Err(format!("{node} is down, and has a volume")),
+            }
+        })?;
         Ok(Progress::Healthy)
+    }
+
+    async fn await_lost_node(&self) -> String {
+        let Application { jobs, name, .. } = self.application;
+        loop {
+            tokio::time::sleep(NODE_POLL_INTERVAL).await;
+
+            let Ok(view) = jobs.view().await else { continue };
+            if let Some(node) = Cluster::new(&view, name, &BTreeSet::new()).lost_node {
+                return node;
+            }
+        }
     }
 
     fn stop_cluster(&mut self) -> CliResult<Progress> {
@@ -307,43 +357,10 @@ impl Adoption<'_> {
             let plan = application.submit(Intent::Stop(None), false).await?;
             application.follow(&plan, false).await
         })?;
-
-        note(
-            "what it has written on Synod stays in its volumes there; `synod volume export` reads them",
-        );
         Ok(Progress::ClusterStopped)
     }
 
-    fn report(&self, ending: Ending) -> CliResult {
-        let Application { connect, name, .. } = self.application;
-        let succeed = |text: String| {
-            connect.print(serde_json::json!({ "application": name, "adopted": true }), text);
-            Ok(())
-        };
-
-        match ending {
-            Ending::Adopted => succeed(format!(
-                "{name} runs on Synod. Docker's containers are stopped, and its data is as they left it"
-            )),
-            Ending::AlreadyAdopted => succeed(format!(
-                "{name} has been adopted already, so nothing was copied. From now on, deploy it without --adopt"
-            )),
-            Ending::Returned => Err(format!(
-                "{name} was not adopted, and is back under Docker: {}",
-                self.failure.as_deref().unwrap_or("its containers were started meanwhile")
-            )),
-            Ending::Occupied => Err(format!(
-                "{UNCHANGED}: the cluster has services or volumes of {name}, whose data may be newer than Docker's. To discard them, run `synod application remove NAME --volumes`, start the project with Docker, and adopt it again"
-            )),
-            Ending::Elsewhere => Err(format!(
-                "{UNCHANGED}: {name} has moved from Docker to a cluster, but this one lacks its volumes. If Docker's data is the one to use, run `docker compose up --detach --force-recreate`, and adopt it again"
-            )),
-            Ending::Unfinished => Err(format!(
-                "the cluster is still starting {name}, and Docker's containers are stopped: run this command again"
-            )),
-            Ending::Undecided => Err(format!(
-                "{name} may have newer data on Synod than under Docker, so you have to choose. To go on with Synod, run `docker compose stop`, repair the file and run `synod deploy`. To go back to Docker's data, run `synod deploy --down`, and then `docker compose up --detach --force-recreate`"
-            )),
-        }
+    fn describe(&self, ending: Ending, seen: &Observation) -> CliResult<String> {
+        ending.describe(self.application.name, seen, &self.containers, self.failure.as_deref())
     }
 }

@@ -223,11 +223,17 @@ pub(super) async fn warn_about_edits(
     }
 }
 
-async fn list_docker_volumes() -> Option<String> {
+/// Returns the names of Docker's volumes, one in each line. A computer without Docker has none.
+async fn list_docker_volumes() -> CliResult<String> {
     let mut command = tokio::process::Command::new("docker");
     command.args(["volume", "ls", "--quiet"]).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(DOCKER_TIMEOUT, command.output()).await.ok()?.ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+
+    let output = tokio::time::timeout(DOCKER_TIMEOUT, command.output()).await;
+    match output.map_err(|_| "does not answer")? {
+        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Ok(_) | Err(_) => Err("fails".into()),
+    }
 }
 
 /// Says which volumes start empty although this computer's Docker has data under their names.
@@ -239,7 +245,14 @@ pub(super) async fn warn_about_docker(project: &mut Project, view: &JobSnapshot)
         return;
     }
 
-    let listed = list_docker_volumes().await.unwrap_or_default();
+    let listed = match list_docker_volumes().await {
+        Ok(listed) => listed,
+        Err(problem) => {
+            return note(&format!(
+                "new volumes start empty. `docker volume ls` {problem}, so it is unknown whether Docker has data for them, which --adopt would move in"
+            ));
+        }
+    };
     names.retain(|name| listed.lines().any(|line| line == *name));
     if !names.is_empty() {
         let message = format!(

@@ -35,7 +35,7 @@ struct Session {
     journal_path: PathBuf,
     lock: File,
     exporters: BTreeMap<usize, Exporter>,
-    /// Whether the last phase that this session has recorded is [`Phase::Paused`].
+    /// Whether [`Journal::may_resume`] holds for the last journal that this session has recorded.
     has_paused: bool,
 }
 
@@ -70,7 +70,7 @@ impl Session {
             if began.elapsed() > LOCK_TIMEOUT {
                 let holder = fs::read_to_string(&lock_path).unwrap_or_default();
                 return Err(format!(
-                    "another command is adopting {project}. If it has lost its connection, run `kill -9 {holder}` on Docker's machine"
+                    "another command is adopting {project}. If it has lost its connection, run `sudo kill -9 {holder}` on Docker's machine"
                 ));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -107,12 +107,18 @@ impl Session {
         };
         write().map_err(at(&self.journal_path))?;
 
-        self.has_paused = journal.phase == Phase::Paused;
+        self.has_paused = journal.may_resume();
         Ok(())
     }
 
     fn resume(&mut self) -> CliResult {
         let journal = self.journal()?.ok_or("the journal of the adoption has vanished")?;
+        if !journal.may_resume() {
+            return Err(
+                "the cluster may run the services, so Docker's containers stay stopped".into()
+            );
+        }
+
         docker::start(&journal.stopped, &journal.dormant)?;
         self.record(&Journal { phase: Phase::Resumed, ..journal })
     }

@@ -1,11 +1,12 @@
 //! Copies the images that Docker's containers run to the cluster's registry.
 
+use super::Adoption;
 use super::protocol::Request;
-use super::{Adoption, UNCHANGED};
 use crate::CliResult;
 use crate::job::compose::{build, find_registry};
 use crate::job::follow::Application;
 use ring::digest::{SHA256, digest};
+use synod_adoption::{UNCHANGED, compose_up};
 use synod_cli_base::note;
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{JobSnapshot, Registry};
@@ -55,7 +56,8 @@ impl Adoption<'_> {
             let user = stored.and_then(|_| other_user(&registry, &view, application, name));
             if let Some(user) = user.filter(|_| !self.deploy.take_over) {
                 return Err(format!(
-                    "{UNCHANGED}: the cluster has another image called {name}, which {user} uses. Give Docker's image a name of its own with `docker tag`, put that into the file, and run `docker compose up --detach`; or pass --take-over to replace the cluster's image"
+                    "{UNCHANGED}: the cluster has another image called {name}, which {user} uses. Give Docker's image a name of its own with `docker tag`, put that into the file, and run {}; or pass --take-over to replace the cluster's image",
+                    compose_up(application)
                 ));
             }
             missing.push((name, id));
