@@ -17,8 +17,9 @@ const FIRST_CONTAINER: u32 = 3;
 pub const CONTAINERS_MAX: u16 = (SUBNET_SIZE - FIRST_CONTAINER - 1) as u16;
 /// The number of virtual addresses that are kept for the names of the cluster's own APIs.
 pub const RESERVED_NAMES: u32 = 16;
-/// The default ranges, by preference. They avoid those of Docker, Kubernetes and the large clouds.
-const CANDIDATES: [[u8; 2]; 4] = [[10, 72], [10, 56], [172, 24], [100, 88]];
+/// The default ranges, by preference. The first three avoid those of Docker, Kubernetes and the large
+/// clouds. The last has AWS's default VPC and half of Docker's pools, which may have no route yet.
+const CANDIDATES: [[u8; 2]; 4] = [[10, 72], [10, 56], [100, 88], [172, 24]];
 const DEFAULT_PREFIX: u8 = 13;
 /// The unique local prefix of outbound IPv6.
 const IPV6_PREFIX: u128 = 0xfd73_796e_6f64 << 80;
@@ -201,6 +202,8 @@ mod tests {
         assert_eq!(chosen(&["10.0.0.0/16", "172.17.0.0/16"]).to_string(), "10.72.0.0/13");
         assert_eq!(chosen(&["10.73.4.1/32"]).to_string(), "10.56.0.0/13");
         assert_eq!(chosen(&["10.0.0.0/8", "172.31.0.0/20"]).to_string(), "100.88.0.0/13");
+        assert_eq!(chosen(&["10.0.0.0/8"]).to_string(), "100.88.0.0/13");
+        assert_eq!(chosen(&["10.0.0.0/8", "100.64.0.0/10"]).to_string(), "172.24.0.0/13");
     }
 
     #[test]

@@ -66,6 +66,12 @@ pub struct NodeNetwork {
     pub reached: BTreeSet<String>,
     /// The running nodes that do not answer its probes.
     pub unreachable: BTreeSet<String>,
+    /// The nodes that answer its small probes, but not those of the full size.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub loses_large_packets: BTreeSet<String>,
+    /// The router's address to which the machine's firewall lets no answer pass.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_uplink: Option<Ipv4Addr>,
     /// Why it cannot set up its router or its firewall, if it cannot.
     pub error: String,
 }

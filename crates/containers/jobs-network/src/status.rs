@@ -68,12 +68,14 @@ fn problems(record: &NetworkRecord, machines: &Machines<'_>, name: &str) -> Vec<
     let (mut found, range) = (Vec::new(), record.range);
     let mut add =
         |summary: String, remedy: &str| found.push(Problem { summary, remedy: remedy.into() });
-    let Some(NodeNetwork { routes, unreachable, error, .. }) = machines[name].network else {
+    let Some(network) = machines[name].network else {
         let summary =
             format!("{name} runs an older release, so calls with its containers take the relay");
         add(summary, "finish the upgrade");
         return found;
     };
+    let NodeNetwork { routes, unreachable, error, .. } = network;
+
     if !error.is_empty() {
         let summary = format!("{name} cannot set up the containers' network: {error}");
         add(summary, "remove the cause; the node keeps trying");
@@ -88,6 +90,22 @@ fn problems(record: &NetworkRecord, machines: &Machines<'_>, name: &str) -> Vec<
         add(
             summary,
             "if containers need those addresses, choose another range with `synod admin network set-range`",
+        );
+    }
+    if let Some(address) = network.blocked_uplink {
+        add(
+            format!(
+                "The firewall of {name} blocks output to {address}, so its containers' calls to their own machine hang"
+            ),
+            "let output pass to the interfaces `synod*`, before the rule that blocks link-local addresses",
+        );
+    }
+    for other in &network.loses_large_packets {
+        add(
+            format!(
+                "Large packets are lost between {name} and {other}, so calls with long messages hang"
+            ),
+            "lower the MTU of both machines' interfaces to what the path between them carries, and restart their containers",
         );
     }
     for other in unreachable {
@@ -148,5 +166,21 @@ mod tests {
         assert!(firewall.summary.starts_with("a cannot reach b by WireGuard"));
         assert!(firewall.remedy.starts_with("let UDP pass to m:2380"));
         assert!(release.summary.starts_with("c runs an older release"));
+    }
+
+    #[test]
+    fn status_names_the_faults_that_make_calls_hang() {
+        let a = NodeNetwork {
+            loses_large_packets: ["b".into()].into(),
+            blocked_uplink: Some([169, 254, 213, 1].into()),
+            ..report(&[])
+        };
+        let machines = live(&[("a", Some(&a))]);
+
+        let status = NetworkStatus::new(&assign_subnets(None, &machines), &machines);
+        let [output, size] = Vec::from_iter(status.problems())[..] else { panic!("{status:?}") };
+
+        assert!(output.summary.starts_with("The firewall of a blocks output to 169.254.213.1"));
+        assert!(size.summary.starts_with("Large packets are lost between a and b"));
     }
 }

@@ -24,6 +24,9 @@ pub struct Attachment {
     pub address: Ipv4Addr,
     /// Whether it gets an address for outbound IPv6.
     pub has_ipv6: bool,
+    /// The largest packet that reaches other machines in one piece, bytes.
+    #[serde(default)]
+    pub mtu: Option<u32>,
 }
 
 /// Returns the name of the router's interface to a container.
@@ -48,6 +51,10 @@ impl Attachment {
         // The namespace of the last container with this address may not have ended yet.
         outer.delete(&link)?;
         outer.add_veth(&link, [2, 0x73, a, b, c, d], CONTAINER_LINK, container)?;
+        if let Some(mtu) = self.mtu {
+            outer.set_mtu(&link, mtu)?;
+            inner.set_mtu(CONTAINER_LINK, mtu)?;
+        }
         // A kernel without IPv6 lacks these settings.
         let is_off = if self.has_ipv6 { "0" } else { "1" };
         let switch = |link: &str| set_sysctl(&format!("ipv6/conf/{link}/disable_ipv6"), is_off);

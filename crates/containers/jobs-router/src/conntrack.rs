@@ -2,6 +2,7 @@
 
 use crate::Namespace;
 use crate::netlink::Netlink;
+use crate::programs::set_sysctl;
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
@@ -20,6 +21,15 @@ const SYN_RECEIVED: u8 = 2;
 const ESTABLISHED: u8 = 3;
 const FIN_WAIT: u8 = 4;
 const CLOSE_WAIT: u8 = 5;
+
+/// The kernel's time limit for an idle open connection, s.
+const ESTABLISHED_TIMEOUT: &str = "432000";
+
+/// Makes this thread's namespace remember a half-closed connection as long as an open one. The kernel
+/// would forget its translation after a minute, and the answer to a slow request would be lost.
+pub fn keep_half_closed() -> io::Result<()> {
+    set_sysctl("netfilter/nf_conntrack_tcp_timeout_close_wait", ESTABLISHED_TIMEOUT)
+}
 
 /// A router's table of connections.
 pub struct Conntrack(Netlink);

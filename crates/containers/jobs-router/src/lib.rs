@@ -32,10 +32,11 @@ mod uplink;
 mod wireguard;
 
 pub use attachment::{Attachment, CONTAINER_LINK};
-pub use conntrack::Conntrack;
+pub use conntrack::{Conntrack, keep_half_closed};
 pub use holder::run_holder;
 pub use machine::{has_ipv6_route, routes};
 pub use namespace::Namespace;
+pub use probes::Echoes;
 pub use programs::{nft, replace_file, search_path};
 pub use router::Router;
 pub use wireguard::Peer;

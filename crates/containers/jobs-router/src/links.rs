@@ -18,6 +18,10 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
+/// The command of `linux/ethtool.h` that describes an interface's driver, and the size of its answer.
+const ETHTOOL_GDRVINFO: u32 = 3;
+const DRIVER_INFO_BYTES: usize = 196;
+
 /// A route in the main table. Without a link, its destination is unreachable.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Route<'a> {
@@ -81,6 +85,25 @@ impl Links {
             return Err(io::Error::last_os_error());
         }
         Ok(std::array::from_fn(|i| request[libc::IFNAMSIZ + 2 + i]))
+    }
+
+    /// Returns whether an interface is a bridge. `/sys` may show another namespace than this one.
+    #[allow(unsafe_code)]
+    pub fn is_bridge(&self, link: &str) -> bool {
+        // A `struct ethtool_drvinfo`: the command, and the name of the driver.
+        let mut info = [0_u8; DRIVER_INFO_BYTES];
+        info[..4].copy_from_slice(&ETHTOOL_GDRVINFO.to_ne_bytes());
+
+        // A `struct ifreq`: the name, and a pointer to the command.
+        let mut request = [0_u8; size_of::<libc::ifreq>()];
+        let pointer = info.as_mut_ptr().expose_provenance().to_ne_bytes();
+        request[..link.len()].copy_from_slice(link.as_bytes());
+        request[libc::IFNAMSIZ..][..pointer.len()].copy_from_slice(&pointer);
+
+        let socket = self.0.socket.as_raw_fd();
+        // SAFETY: the descriptor is open, and both buffers have the sizes that the call accesses.
+        let status = unsafe { libc::ioctl(socket, libc::SIOCETHTOOL as _, request.as_mut_ptr()) };
+        status == 0 && info[4..].starts_with(b"bridge\0")
     }
 
     /// Creates a veth pair, whose other end is in `there`. This end gets the hardware address `mac`,

@@ -4,7 +4,6 @@ use crate::links::Links;
 use crate::programs::{set_sysctl, sysctl};
 use ipnet::Ipv4Net;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::Path;
 use std::{fs, io};
 use synod_jobs_network::Range;
 
@@ -77,8 +76,8 @@ pub(crate) fn own_interfaces() -> io::Result<Vec<String>> {
     let is_plain =
         |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     // With br_netfilter, the rules for routed packets also see the frames within a bridge.
-    let is_bridge = |name: &str| Path::new("/sys/class/net").join(name).join("bridge").exists();
-    let is_own = |name: &String| !name.starts_with("synod") && !is_bridge(name);
+    let links = Links::open()?;
+    let is_own = |name: &String| !name.starts_with("synod") && !links.is_bridge(name);
     Ok(Links::names()?.into_iter().filter(|name| is_plain(name) && is_own(name)).collect())
 }
 
@@ -95,4 +94,28 @@ pub(crate) fn enable_forwarding(is_ipv6: bool) -> io::Result<()> {
 
 pub(crate) fn disable_forwarding(is_ipv6: bool) -> io::Result<()> {
     set_sysctl(forwarding(is_ipv6), "0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Namespace;
+    use crate::programs::run;
+
+    #[test]
+    fn bridge_is_not_guarded_although_sys_shows_another_namespace() {
+        synod_testkit::require_root("create network namespaces");
+
+        let guarded = Namespace::create().unwrap().enter(|| {
+            run("ip", &["link", "add", "guests", "type", "bridge"], "")?;
+            run("ip", &["link", "add", "wan", "type", "veth", "peer", "name", "lan"], "")?;
+            own_interfaces()
+        });
+
+        let guarded = guarded.unwrap();
+        assert!(
+            guarded.contains(&"wan".into()) && !guarded.contains(&"guests".into()),
+            "{guarded:?}"
+        );
+    }
 }

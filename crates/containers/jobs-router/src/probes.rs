@@ -10,15 +10,25 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use synod_jobs_network::{RESET_MARK, Subnet};
 
-/// An ICMP echo request with its checksum.
+/// An ICMP echo request with its checksum, which zeros at its end do not change.
 const ECHO_REQUEST: [u8; 8] = [8, 0, 0xf7, 0xff, 0, 0, 0, 0];
 const ECHO_REPLY: u8 = 0;
+const IP_HEADER_BYTES: usize = 20;
 const TCP: u8 = 6;
 /// The most packets that are read at once.
 const REPLIES_MAX: usize = 8_192;
 const REPLIES_BYTES: usize = 4 << 20;
 /// `ICMP_FILTER` of `linux/icmp.h`, at the level `SOL_RAW`.
 const ICMP_FILTER: (libc::c_int, libc::c_int) = (255, 1);
+
+/// The routers that have answered probes.
+#[derive(Default)]
+pub struct Echoes {
+    /// Those that have answered any.
+    pub any: Vec<Subnet>,
+    /// Those that have answered a probe of the full size.
+    pub full: Vec<Subnet>,
+}
 
 pub(crate) struct Probes {
     icmp: OwnedFd,
@@ -71,22 +81,39 @@ impl Probes {
         })
     }
 
-    /// Pings another node's router. Its kernel answers, also while its agent is down.
-    pub fn ping(&self, subnet: Subnet) {
+    /// Pings another node's router with a small packet, and with one of `mtu` bytes. Its kernel answers,
+    /// also while its agent is down.
+    pub fn ping(&self, subnet: Subnet, mtu: u32) {
+        let mut full = ECHO_REQUEST.to_vec();
+        full.resize((mtu as usize).saturating_sub(IP_HEADER_BYTES), 0);
+
         // A probe that cannot be sent counts as unanswered.
         let to = SocketAddrV4::new(subnet.gateway(), 0);
-        let _ = sendto(&self.icmp, &ECHO_REQUEST, SendFlags::empty(), &to);
+        for probe in [&ECHO_REQUEST[..], &full] {
+            let _ = sendto(&self.icmp, probe, SendFlags::empty(), &to);
+        }
     }
 
     /// Returns the routers that have answered since the last call.
-    pub fn answers(&self) -> Vec<Subnet> {
-        let (mut answered, mut header) = (Vec::new(), [0; 20]);
+    pub fn answers(&self) -> Echoes {
+        let mut echoes = Echoes::default();
+        let mut header = [0; IP_HEADER_BYTES];
+
         for _ in 0..REPLIES_MAX {
             let Ok(_) = recv(&self.icmp, &mut header, RecvFlags::empty()) else { break };
             let source = Ipv4Addr::new(header[12], header[13], header[14], header[15]);
-            answered.extend(Some(Subnet::of(source)).filter(|subnet| subnet.gateway() == source));
+            let subnet = Subnet::of(source);
+            if subnet.gateway() != source {
+                continue;
+            }
+
+            echoes.any.push(subnet);
+            let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
+            if length > IP_HEADER_BYTES + ECHO_REQUEST.len() {
+                echoes.full.push(subnet);
+            }
         }
-        answered
+        echoes
     }
 
     /// Makes the end of a connection at `to` send an acknowledgement. Only that tells the router the

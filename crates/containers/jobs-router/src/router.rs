@@ -3,10 +3,12 @@
 use crate::attachment::link_name;
 use crate::firewall::{self, Unrouted};
 use crate::links::{Links, Route};
-use crate::probes::Probes;
+use crate::probes::{Echoes, Probes};
 use crate::programs::{nft, replace_file, set_sysctl};
-use crate::uplink::{add_uplink, remove_uplink};
-use crate::{Attachment, Conntrack, Namespace, Peer, holder, machine, tunnel, wireguard};
+use crate::uplink::{add_uplink, blocks_answers, remove_uplink};
+use crate::{
+    Attachment, Conntrack, Namespace, Peer, holder, keep_half_closed, machine, tunnel, wireguard,
+};
 use ipnet::{IpNet, Ipv6Net};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -30,6 +32,8 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bytes that WireGuard adds to a packet over IPv6, and the MTU of a usual network.
 const OVERHEAD: u32 = 80;
 const ETHERNET_MTU: u32 = 1_500;
+/// The kernel takes IPv6 off an interface with a smaller MTU.
+const IPV6_MTU_MIN: u32 = 1_280;
 /// The time between two checks of a firewall that has not visibly changed.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(60);
 /// The time that the ends of a condemned connection get to fetch their resets.
@@ -143,6 +147,9 @@ pub struct Router {
     /// The generation of the machine's rules at their last repair, and its time.
     repaired: Option<(Option<u32>, Instant)>,
     condemned: Vec<(Flow, Instant)>,
+    /// The MTU of the interface to the other nodes.
+    mtu: u32,
+    is_uplink_blocked: bool,
 }
 
 impl Router {
@@ -170,6 +177,8 @@ impl Router {
     }
 
     fn open(dir: &Path, state: State, namespace: Namespace) -> io::Result<Router> {
+        namespace.enter(keep_half_closed)?;
+
         Ok(Router {
             dir: dir.to_owned(),
             public_key: wireguard::public_key(dir)?,
@@ -184,6 +193,8 @@ impl Router {
             known_peers: holder::load_peers(dir).unwrap_or_default(),
             repaired: None,
             condemned: Vec::new(),
+            mtu: ETHERNET_MTU - OVERHEAD,
+            is_uplink_blocked: false,
             state,
             namespace,
         })
@@ -287,7 +298,13 @@ impl Router {
     /// Returns what a keeper needs to connect a container with this address.
     pub fn attachment(&self, address: Ipv4Addr) -> Attachment {
         let (dir, range) = (self.dir.clone(), self.state.range);
-        Attachment { dir, range, address, has_ipv6: machine::has_ipv6_route() }
+        let has_ipv6 = self.mtu >= IPV6_MTU_MIN && machine::has_ipv6_route();
+        Attachment { dir, range, address, has_ipv6, mtu: Some(self.mtu) }
+    }
+
+    /// Returns the router's address on the uplink, if the machine's firewall blocks output to it.
+    pub fn blocked_uplink(&self) -> Option<Ipv4Addr> {
+        self.is_uplink_blocked.then(|| self.state.uplink.ipv4()[1])
     }
 
     /// Applies a policy, removes the links of other containers, and ends the connections that it forbids.
@@ -341,11 +358,21 @@ impl Router {
             replace_file(&self.dir.join(holder::PEERS_FILE), &serde_json::to_vec(peers)?)?;
         }
         holder::notify(&self.dir, self.state.namespace, Signal::HUP);
-        let paths = peers.iter().filter_map(|peer| machine::path_mtu(peer.endpoint?));
-        let mtu = paths.fold(ETHERNET_MTU, u32::min).saturating_sub(OVERHEAD);
-        self.links.set_mtu(MESH_LINK, mtu)?;
+        self.fit_mtu(peers)?;
         self.peers = Some(peers.to_vec());
         Ok(())
+    }
+
+    /// Makes the tunnel's packets fit the machine's routes to these peers.
+    fn fit_mtu(&mut self, peers: &[Peer]) -> io::Result<()> {
+        let paths = peers.iter().filter_map(|peer| machine::path_mtu(peer.endpoint?));
+        self.mtu = paths.fold(ETHERNET_MTU, u32::min).saturating_sub(OVERHEAD);
+        self.links.set_mtu(MESH_LINK, self.mtu)
+    }
+
+    /// Follows a change of the MTU of the machine's interfaces.
+    pub fn refit_mtu(&mut self) -> io::Result<()> {
+        self.peers.clone().map_or(Ok(()), |peers| self.fit_mtu(&peers))
     }
 
     fn route_to(
@@ -379,11 +406,11 @@ impl Router {
 
     /// Pings the routers of these subnets.
     pub fn ping(&self, subnets: &[Subnet]) {
-        subnets.iter().for_each(|subnet| self.probes.ping(*subnet));
+        subnets.iter().for_each(|subnet| self.probes.ping(*subnet, self.mtu));
     }
 
     /// Returns the routers that have answered since the last call.
-    pub fn answers(&self) -> Vec<Subnet> {
+    pub fn answers(&self) -> Echoes {
         self.probes.answers()
     }
 
@@ -400,13 +427,20 @@ impl Router {
             self.holder = Some(holder::spawn(&self.dir, namespace, socket)?);
         }
         let generation = firewall::generation();
-        if self
+        let is_due = self
             .repaired
             .is_none_or(|(seen, at)| seen != generation || at.elapsed() > FIREWALL_INTERVAL)
-            || !machine::is_forwarding(false)
-        {
+            || !machine::is_forwarding(false);
+        if is_due {
             self.connect_uplink()?;
+            self.refit_mtu()?;
             self.repaired = Some((generation, Instant::now()));
+        }
+
+        if (is_due || self.is_uplink_blocked)
+            && let Ok(is_blocked) = blocks_answers(self.state.uplink, &self.namespace)
+        {
+            self.is_uplink_blocked = is_blocked;
         }
         Ok(())
     }

@@ -9,10 +9,14 @@ use crate::links::Links;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::io::Errno;
 use std::io::{self, ErrorKind};
+use std::net::UdpSocket;
+use std::time::Duration;
 use synod_jobs_network::{UPLINK, Uplink};
 
 /// The first byte of a locally administered hardware address.
 const LOCAL_UNICAST: u8 = 2;
+/// The time that a datagram gets to cross the uplink.
+const CROSSING_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Links a router to the machine, with the first free name. Also returns the link's hardware address,
 /// which is random, so that it identifies the link.
@@ -43,6 +47,24 @@ pub(crate) fn remove_uplink(machine: &Links, uplink: Uplink, mac: [u8; 6]) -> io
     match removed {
         Err(e) if Errno::from_io_error(&e) == Some(Errno::NODEV) => Ok(()),
         other => other,
+    }
+}
+
+/// Returns whether the machine's firewall blocks its answers to the router, as a rule that keeps programs
+/// from the metadata service may. Fails if the router's question does not arrive.
+pub(crate) fn blocks_answers(uplink: Uplink, router: &Namespace) -> io::Result<bool> {
+    let [near, far] = uplink.ipv4();
+    let server = UdpSocket::bind((near, 0))?;
+    server.set_read_timeout(Some(CROSSING_TIMEOUT))?;
+
+    // Many firewalls let only answers out, so the router has to ask first.
+    let client = router.enter(|| UdpSocket::bind((far, 0)))?;
+    client.send_to(&[0], server.local_addr()?)?;
+    server.recv(&mut [0])?;
+
+    match server.send_to(&[0], client.local_addr()?) {
+        Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(true),
+        sent => sent.map(|_| false),
     }
 }
 

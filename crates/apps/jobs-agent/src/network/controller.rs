@@ -162,6 +162,7 @@ impl Controller {
             if is_due && let Some(router) = &mut self.router {
                 is_stale |= self.peers.probe(router, &self.dir) || router.is_broken();
                 let result = router.maintain().map_err(|e| e.to_string());
+                is_stale |= router.blocked_uplink() != self.report.borrow().blocked_uplink;
                 is_stale |= std::mem::replace(&mut maintained, result) != maintained;
             } else {
                 sleep(batch).await;
@@ -346,6 +347,7 @@ impl Controller {
             containers: router
                 .map(|router| self.leases.addresses(router.subnet()))
                 .unwrap_or_default(),
+            blocked_uplink: router.and_then(Router::blocked_uplink),
             error: result.err().unwrap_or_default(),
             ..NodeNetwork::default()
         };
@@ -360,6 +362,9 @@ impl Controller {
                     report.reached.insert(name.to_owned());
                 } else if liveness.is_silent(subnet) && topology.is_live(name) {
                     report.unreachable.insert(name.to_owned());
+                }
+                if self.peers.loses_large_packets(subnet) {
+                    report.loses_large_packets.insert(name.to_owned());
                 }
             }
         }

@@ -21,6 +21,8 @@ const SILENT_FILE: &str = "silent.json";
 pub(super) struct Peers {
     subnets: Vec<Subnet>,
     pub liveness: Liveness,
+    /// The answers to the probes of the full size, from the nodes that answer at all.
+    full_size: Liveness,
     changed_at: Option<Instant>,
     /// The addresses of the endpoints that have host names. A thread looks them up.
     resolved: Arc<Mutex<BTreeMap<String, SocketAddr>>>,
@@ -90,15 +92,35 @@ impl Peers {
     }
 
     /// Takes the answers to the last probes, and sends the next. Returns whether anything has changed.
-    pub fn probe(&mut self, router: &Router, dir: &Path) -> bool {
+    pub fn probe(&mut self, router: &mut Router, dir: &Path) -> bool {
         let before = self.liveness.summary();
-        self.liveness.record(&self.subnets, &router.answers(), since_boot_ms());
+        let full_size_before = self.full_size.summary();
+
+        // A node that goes down must not seem to lose only large packets on its way.
+        let echoes = router.answers();
+        let answering =
+            Vec::from_iter(self.subnets.iter().copied().filter(|s| echoes.any.contains(s)));
+        self.liveness.record(&self.subnets, &echoes.any, since_boot_ms());
+        self.full_size.record(&answering, &echoes.full, since_boot_ms());
+
+        if answering.iter().any(|subnet| self.loses_large_packets(*subnet)) {
+            // The operator may have lowered the machine's MTU. Until then, the loss is reported.
+            let _ = router.refit_mtu();
+        }
+
         router.ping(&self.subnets);
         self.resolve();
         let has_changed = before != self.liveness.summary();
         // Without the file, the next agent finds out by itself.
         let _ = has_changed.then(|| replace_file(&dir.join(SILENT_FILE), &encode(&self.silent())));
-        has_changed || self.applied != self.resolved()
+        has_changed
+            || full_size_before != self.full_size.summary()
+            || self.applied != self.resolved()
+    }
+
+    /// Returns whether a node answers only small probes.
+    pub fn loses_large_packets(&self, subnet: Subnet) -> bool {
+        self.full_size.is_silent(subnet)
     }
 
     /// Returns the time between the probes of the node with the subnet `own`.

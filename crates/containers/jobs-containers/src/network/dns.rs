@@ -230,7 +230,24 @@ fn look_up(
     question: &Query,
 ) -> Option<(ResponseCode, Vec<Record>)> {
     let name = question.name().to_ascii().to_ascii_lowercase();
-    let (name, kind) = (name.trim_end_matches('.'), question.query_type());
+    let name = name.trim_end_matches('.');
+
+    look_up_in(own_names, membership, zones, question, name).or_else(|| {
+        let (name, position) = membership.split_network(name)?;
+        let zones = Zones(vec![zones.0.get(position)?.clone()]);
+        look_up_in(own_names, membership, &zones, question, name)
+    })
+}
+
+/// Answers a question as if it asked for `name`, from these zones.
+fn look_up_in(
+    own_names: &[String],
+    membership: &Membership,
+    zones: &Zones,
+    question: &Query,
+    name: &str,
+) -> Option<(ResponseCode, Vec<Record>)> {
+    let kind = question.query_type();
     let own = own_names.iter().map(|name| (&**name, membership.attachment.address));
     let apis = membership.api_addresses().map(|(name, _, address)| (name, address));
     let services = zones.names().map(|(name, found)| (&**name, found.address));
@@ -374,8 +391,10 @@ mod tests {
     #[test]
     fn services_resolve_in_both_directions_and_other_names_are_forwarded() {
         let (range, address) = (Range::avoiding(&[]), Ipv4Addr::new(10, 72, 0, 3));
-        let attachment = Attachment { dir: PathBuf::new(), range, address, has_ipv6: false };
-        let (networks, apis) = (vec![], vec!["synod-s3".into()]);
+        let attachment =
+            Attachment { dir: PathBuf::new(), range, address, has_ipv6: false, mtu: None };
+        let networks = vec!["shop/default".into(), "/edge".into()];
+        let apis = vec!["synod-s3".into()];
         let membership = Membership { attachment, networks, apis, resolves_directly: false };
         let zone = |last: u8| {
             let name = ServiceName { address: [10, 79, 0, last].into(), endpoints: Vec::new() };
@@ -403,6 +422,10 @@ mod tests {
         assert_eq!(answer("pg.synod.internal.", RecordType::A), found("10.72.2.20"));
         let unknown = answer("4.0.72.10.in-addr.arpa.", RecordType::PTR);
         assert_eq!(unknown, Some((ResponseCode::NXDomain, String::new())));
+        assert_eq!(answer("my_db.shop_default.", RecordType::A), found("10.79.0.20"));
+        assert_eq!(answer("my_db.edge.", RecordType::A), found("10.79.0.30"));
+        assert_eq!(answer("pg.edge.", RecordType::A), found("10.72.2.30"));
+        assert_eq!(answer("my_db.blog_default.", RecordType::A), None);
         assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
     }

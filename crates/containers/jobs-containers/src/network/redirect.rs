@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use synod_jobs_network::Uplink;
-use synod_jobs_router::{Attachment, Namespace, nft};
+use synod_jobs_router::{Attachment, Namespace, keep_half_closed, nft};
 
 /// The packet mark of the keeper's connections to the container. See [`aim`].
 const CLIENT_MARK: u32 = 0x5359_4e44;
@@ -23,7 +23,7 @@ pub(super) fn install(container: &Namespace, own: Ipv4Addr, dns: Ports) -> io::R
          chain clients {{ type nat hook postrouting priority 100; \
          meta mark {CLIENT_MARK} snat to ct original ip daddr; }}; }}\n"
     );
-    container.enter(|| nft(&rules)).map(drop)
+    container.enter(|| nft(&rules).and_then(|_| keep_half_closed()))
 }
 
 /// Prepares a socket in the container's namespace to reach the container on behalf of a client, and

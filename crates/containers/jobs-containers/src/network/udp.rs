@@ -5,7 +5,7 @@ use super::redirect;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_jobs_router::{Attachment, Namespace};
 use tokio::net::UdpSocket;
@@ -13,16 +13,29 @@ use tokio::time::Instant;
 
 /// The maximum number of clients per port. Beyond that, the longest idle client is evicted.
 const CLIENTS_MAX: usize = 1_024;
-/// How long replies are forwarded to a client after its last datagram.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a client is remembered after the last datagram in either direction, as by the kernel's NAT.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const DATAGRAM_MAX: usize = 65_535;
+
+/// The time of a flow's last datagram.
+struct LastUse(Mutex<Instant>);
+
+impl LastUse {
+    fn get(&self) -> Instant {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renew(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+}
 
 /// A per-client socket in the container, which identifies the replies for that client.
 struct Flow {
     socket: Arc<UdpSocket>,
     /// The address at which the socket reaches the container.
     container: Ipv4Addr,
-    last_used: Instant,
+    last_used: Arc<LastUse>,
     /// Forwards the replies until it is dropped.
     _replies: tokio::task::JoinSet<()>,
 }
@@ -60,7 +73,7 @@ async fn serve(
         let received = tokio::select! {
             received = datagram::receive(&host_socket, &mut buffer) => received,
             _ = sweeps.tick() => {
-                flows.retain(|_, flow| flow.last_used.elapsed() < IDLE_TIMEOUT);
+                flows.retain(|_, flow| flow.last_used.get().elapsed() < IDLE_TIMEOUT);
                 continue;
             }
         };
@@ -73,10 +86,11 @@ async fn serve(
         // Like the network, this drops what cannot be delivered.
         let _ = flow.socket.send_to(&buffer[..length], (flow.container, target)).await;
         if flows.len() >= CLIENTS_MAX {
-            let oldest = flows.values().map(|flow| flow.last_used).min();
-            flows.retain(|_, flow| Some(flow.last_used) != oldest);
+            let oldest = flows.values().map(|flow| flow.last_used.get()).min();
+            flows.retain(|_, flow| Some(flow.last_used.get()) != oldest);
         }
-        flows.insert(route, Flow { last_used: Instant::now(), ..flow });
+        flow.last_used.renew();
+        flows.insert(route, flow);
     }
 }
 
@@ -89,13 +103,16 @@ fn open_flow(
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
     let container = redirect::aim(&*socket, route.client.ip(), to)?;
     let (inside, host_socket) = (socket.clone(), host_socket.clone());
+    let last_used = Arc::new(LastUse(Mutex::new(Instant::now())));
+    let last_reply = last_used.clone();
     let mut replies = tokio::task::JoinSet::new();
     replies.spawn(synod_task::boxed(async move {
         let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
         while inside.recv_buf_from(&mut buffer).await.is_ok() {
             let _ = datagram::reply(&host_socket, &buffer, route).await;
+            last_reply.renew();
             buffer.clear();
         }
     }));
-    Ok(Flow { socket, container, last_used: Instant::now(), _replies: replies })
+    Ok(Flow { socket, container, last_used, _replies: replies })
 }

@@ -102,6 +102,15 @@ impl Membership {
         self.networks.iter().map(load).collect::<io::Result<_>>().map(Zones)
     }
 
+    /// Splits `NAME.NETWORK` into the name and the position of the network. Docker calls the network
+    /// `default` of the project `shop` `shop_default`.
+    pub(super) fn split_network<'a>(&self, name: &'a str) -> Option<(&'a str, usize)> {
+        self.networks.iter().enumerate().find_map(|(position, id)| {
+            let network = id.trim_start_matches('/').replacen('/', "_", 1).to_ascii_lowercase();
+            Some((name.strip_suffix(&network)?.strip_suffix('.')?, position))
+        })
+    }
+
     /// Returns each name of the cluster's APIs, with its position at the gateway and its address.
     pub(super) fn api_addresses(&self) -> impl Iterator<Item = (&str, usize, Ipv4Addr)> {
         self.apis.iter().filter_map(|name| {

@@ -60,6 +60,16 @@ fn containers_have_addresses_and_reach_only_what_they_may() {
 }
 
 #[test]
+fn machine_keeps_its_guests_and_faults_of_its_network_are_named() {
+    network("guests large_packets blocked_output");
+}
+
+#[test]
+fn silent_peers_still_get_their_answers() {
+    network("long_silences");
+}
+
+#[test]
 fn containers_network_survives_faults_and_leaves_nothing_behind() {
     network("blocked_port restarts demotion leftovers new_range lost_machine");
 }

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from scenarios.harness.base import SCALE, SYNOD, Machine, key_pair, main, run, start, start_cluster, synod, wait_for
-from scenarios.harness.boxes import Service, box, push_box, serve
+from scenarios.harness.boxes import Service, box, check, push_box, serve
 from scenarios.harness.capture import Capture
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.judge import OUTSIDE
@@ -68,7 +68,7 @@ def router(machine: Machine, *command: str) -> str:
 
 def addresses() -> None:
     web, cache, db = map(Container, ("shop-web", "shop-cache", "shop-db"))
-    assert web.resolve("db") == cache.resolve("db") != web.resolve("cache")
+    assert web.resolve("db") == web.resolve("db.shop_default") == cache.resolve("db") != web.resolve("cache")
     capture = Capture()
     for name, server in {"cache": cache, "db": db}.items():
         listener, datagrams = listen(server.namespace, ("", 7000)), socket_in(server.namespace, socket.SOCK_DGRAM)
@@ -85,6 +85,85 @@ def addresses() -> None:
     capture.stop()
     assert capture.frames and not capture.has("marker-of-the")
     assert try_connect(web.namespace, (db.resolve("web"), 80)) == "none", "a container reaches its own service"
+
+
+def large_packets() -> None:
+    """The first datagram of the full size arrives, and a path that drops such packets is named."""
+    web, db = Container("shop-web"), Container("shop-db")
+    datagrams = socket_in(db.namespace, socket.SOCK_DGRAM)
+    datagrams.bind(("", 7010))
+    socket_in(web.namespace, socket.SOCK_DGRAM).sendto(bytes(1432), (db.address, 7010))
+    assert len(datagrams.recv(2000)) == 1432
+    assert "mtu 1420" in web.run("ip link show eth0")
+
+    run(*MACHINES[1].enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp length > 1380 drop; }; }")
+    wait_for("the warning", lambda: "Large packets are lost between n1 and n2" in attempt("doctor")[1], 60)
+    for machine in MACHINES:
+        run(*machine.enter, "ip", "link", "set", "eth0", "mtu", "1400")
+    wait_for("the advised remedy", has_joined)
+
+    run(*MACHINES[1].enter, "nft", "delete table ip test")
+    for machine in MACHINES:
+        run(*machine.enter, "ip", "link", "set", "eth0", "mtu", "1500")
+
+
+def blocked_output() -> None:
+    """A common guard of the metadata service also blocks the machine's answers to its containers."""
+    web, machine = Container("shop-web"), MACHINES[0]
+    run(*machine.enter, "nft", "table ip test { chain output { type filter hook output priority 0; ip daddr 169.254.0.0/16 reject; }; }")
+    assert try_connect(web.namespace, (machine.address, 2379), 1) == "ETIMEDOUT"
+    wait_for("the warning", lambda: "The firewall of n1 blocks output to 169.254.213.1" in attempt("doctor")[1])
+
+    run(*machine.enter, "nft", 'insert rule ip test output oifname "synod*" accept')
+    wait_for("the advised remedy", has_joined)
+    assert try_connect(web.namespace, (machine.address, 2379)) == "none"
+    run(*machine.enter, "nft", "delete table ip test")
+
+
+def add_guests(machine: Machine) -> None:
+    """Gives a machine a bridge with two guests, as a hypervisor has. With `br_netfilter`, its firewall sees their frames."""
+    run(*machine.enter, "sh", "-c", "echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables", check=False)
+    run(*machine.enter, "ip", "link", "add", "guests", "up", "type", "bridge")
+    for number in (1, 2):
+        name = f"guest{number}"
+        run("ip", "netns", "add", name)
+        run(*machine.enter, "ip", "link", "add", name, "up", "master", "guests", "type", "veth", "peer", "name", "eth0", "netns", name)
+        run("ip", "-netns", name, "address", "add", f"192.0.2.{number}/24", "dev", "eth0")
+        run("ip", "-netns", name, "link", "set", "eth0", "up")
+
+
+def guests() -> None:
+    """The table that keeps the machine from routing leaves its bridge alone."""
+    assert "synod-forwarding" in run(*MACHINES[2].enter, "nft", "list", "tables")
+    with listen("/run/netns/guest2", ("192.0.2.2", 7011)) as listener:
+        assert try_connect("/run/netns/guest1", listener.getsockname(), 5) == "none"
+
+
+def long_silences() -> None:
+    """A reply comes 75 s after a half-close, and datagrams go to a client that has been silent for four minutes."""
+    server = on("n2", ports=["7012:7012", "7013:7013/udp"], healthcheck=check("true"))
+    # Only a translated connection depends on the router's memory.
+    server["deploy"]["endpoint_mode"] = "vip"
+    deploy("quiet", {"client": on("n1"), "server": server})
+    client, inside = Container("quiet-client"), namespace_of("quiet-server")
+    listener = listen(inside, ("", 7012))
+    pairs = [connect(client.namespace, (client.resolve("server"), 7012), listener), connect(HERE, (MACHINES[1].address, 7012), listener)]
+    for caller, callee in pairs:
+        caller.shutdown(socket.SHUT_WR)
+        assert callee.recv(1) == b""
+
+    sender, receiver = socket_in(inside, socket.SOCK_DGRAM), socket_in(HERE, socket.SOCK_DGRAM)
+    sender.bind(("", 7013))
+    receiver.sendto(b"subscribe", (MACHINES[1].address, 7013))
+    subscriber = sender.recvfrom(99)[1]
+    for second in range(250):
+        time.sleep(1)
+        sender.sendto(b"news", subscriber)
+        assert receiver.recv(99) == b"news"
+        for caller, callee in pairs if second == 75 else []:
+            callee.sendall(b"late")
+            assert caller.recv(99) == b"late"
+    synod("stop", "quiet")
 
 
 def assert_closed() -> None:
@@ -297,12 +376,15 @@ def test() -> None:
         for gateway in (OUTSIDE, OUTSIDE_IPV6):
             run(*machine.enter, "ip", "route", "add", "default", "via", gateway)
     run(*MACHINES[0].enter, "ip", "route", "add", "10.9.0.0/16", "via", OUTSIDE)
+    add_guests(MACHINES[2])
     push_box(f"{MACHINES[0].address}:9000", key_pair())
     public = {"x-synod": {"hosts": ["shop.example"], "port": 80}}
     deploy("shop", {"web": on("n1") | public, "cache": on("n1"), "db": on("n2")})
     deploy("blog", {"near": on("n1"), "far": on("n2")})
     assert has_joined(), status()
-    run_cases(addresses, round_robin, isolation, outbound, firewalls, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
+    names = (addresses, round_robin)
+    paths = (isolation, outbound, guests, long_silences, large_packets, blocked_output, firewalls)
+    run_cases(*names, *paths, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
 
 
 main(test)

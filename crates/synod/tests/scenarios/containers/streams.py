@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from scenarios.harness.base import SCALE, key_pair, main, start_cluster, synod, wait_for
+from scenarios.harness.base import SCALE, key_pair, main, run, start_cluster, synod, wait_for
 from scenarios.harness.boxes import box, push_box
 from scenarios.harness.judge import OUTSIDE
 from scenarios.harness.sockets import HERE, connect, error_of, listen, namespace_of, socket_in, try_connect
@@ -108,6 +108,8 @@ def check_counts(pair: Callable[[], Pair]) -> None:
 
 def test() -> None:
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)
+    # The containers' range must avoid this route, and also the usual addresses of clouds and of Docker.
+    run(*machine.enter, "ip", "route", "add", "10.0.0.0/8", "via", OUTSIDE)
     push_box(f"{machine.address}:9000", key_pair())
     idle = box("exec sleep 900", image="box:1", stop_grace_period="1s")
     services = {
@@ -120,7 +122,7 @@ def test() -> None:
     synod("deploy", "--min-healthy-time=1s")
     client, server, closed = (namespace_of(f"net-{name}") for name in services)
     look_up = ["job", "exec", "net-client", "--", "nslookup", "-type=a", "server."]
-    virtual = wait_for("the name", lambda: re.search(r"10\.79\.\d+\.\d+", synod(*look_up, input="")))[0]
+    virtual = wait_for("the name", lambda: re.search(r"100\.(8[89]|9[0-5])\.\d+\.\d+", synod(*look_up, input="")))[0]
 
     between = partial(connect, client, (virtual, 6379), listen(server, ("", 6379)))
     check_counts(between)
