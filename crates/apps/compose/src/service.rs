@@ -481,8 +481,10 @@ fn apply_deploy(
         Some("vip") => Ok(false),
         _ => Err("expected vip or dnsrr".into()),
     });
-    if dns_round_robin == Some(true) {
-        job.isolation.get_or_insert_default().dns_round_robin = true;
+    if let Some(dns_round_robin) = dns_round_robin {
+        let isolation = job.isolation.get_or_insert_default();
+        isolation.dns_round_robin = dns_round_robin;
+        isolation.virtual_address = !dns_round_robin;
     }
     deploy.finish(&["labels", "rollback_config"], findings);
     reserved

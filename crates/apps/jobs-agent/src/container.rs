@@ -121,9 +121,8 @@ impl ContainerSupport {
         let (networks, apis) = (lease.networks.clone(), crate::gateway::names(isolation));
         let apis = apis.map(str::to_owned).collect();
         let (attachment, guard) = network.lease(lease).await?;
-        let resolves_directly = job.is_sentinel();
-        task.network.membership =
-            Some(Membership { attachment, networks, apis, resolves_directly });
+        let finds_replicas = job.finds_replicas();
+        task.network.membership = Some(Membership { attachment, networks, apis, finds_replicas });
         // The instances of a replicated service need each other's ports to become ready.
         task.network.closed_while = load_gate::closed_marker(run_dir).filter(|_| job.count == 1);
         Ok((task, peers, Some(guard)))

@@ -141,6 +141,7 @@ impl IsolatedTask {
             is_internal: isolation.internal,
             // The instances of a replicated service need each other's ports to become ready.
             is_gated: job.count == 1,
+            is_service: job.is_service,
             released_ms: None,
         }
     }

@@ -4,7 +4,7 @@ use crate::{CONTAINERS_MAX, ContainerAddress, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How long a freed address stays with its application. This is the TTL of a DNS answer.
+/// How long a freed address stays with its application. This is the longest TTL of a DNS answer.
 const QUARANTINE_MS: u64 = 600_000;
 /// The most addresses that one application keeps in quarantine, so that short jobs cannot use them up.
 const QUARANTINED_MAX: usize = 32;
@@ -25,6 +25,8 @@ pub struct Lease {
     pub is_internal: bool,
     /// Whether it refuses connections until its volumes are loaded.
     pub is_gated: bool,
+    /// Whether names lead to it, so that its callers may keep its address.
+    pub is_service: bool,
     pub released_ms: Option<u64>,
 }
 
@@ -37,7 +39,7 @@ impl Leases {
     /// address again, because programs such as Redis Sentinel remember addresses.
     pub fn acquire(&mut self, lease: Lease, now_ms: u64) -> Option<u16> {
         let mut freed = Vec::from_iter(self.0.iter().filter(|(_, old)| old.released_ms.is_some()));
-        freed.sort_by_key(|(_, old)| old.released_ms);
+        freed.sort_by_key(|(_, old)| (old.is_service, old.released_ms));
         let is_quarantined =
             |old: &Lease| old.released_ms.is_some_and(|ms| now_ms.abs_diff(ms) < QUARANTINE_MS);
         let own = Vec::from_iter(freed.iter().filter(|(_, o)| o.application == lease.application));
@@ -94,6 +96,20 @@ mod tests {
         assert_eq!(leases.acquire(lease("shop", 9), 20), Some(9));
         assert_eq!(leases.acquire(lease("shop", 999), 20), Some(7));
         assert_eq!(leases.acquire(lease("blog", 0), QUARANTINE_MS + 11), Some(11));
+    }
+
+    #[test]
+    fn address_of_a_service_is_the_last_to_be_reused() {
+        let mut leases = Leases::default();
+        let service = leases.acquire(Lease { is_service: true, ..lease("ci", 9_999) }, 0).unwrap();
+        leases.release(service, 0);
+
+        for task in 0..2_000 {
+            let now_ms = u64::from(task) * 60_000;
+            let index = leases.acquire(lease("ci", task), now_ms).unwrap();
+            leases.release(index, now_ms);
+            assert_ne!(index, service);
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! **Invariants**
 //! - A packet passes between two containers only if the nodes of both know that they share a network.
 //! - A name keeps its virtual address for as long as its network has a job.
+//! - An address that a container has got for a name leads it only to that name's instances.
 //! - A freed address goes to another application only after a quarantine.
 //! - Calls take the new path only between nodes that have reached each other on it.
 //!

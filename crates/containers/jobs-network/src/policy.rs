@@ -15,6 +15,9 @@ pub struct Policy {
     pub networks: Vec<BTreeSet<Ipv4Addr>>,
     /// The names of those networks, by virtual address.
     pub services: BTreeMap<Ipv4Addr, Service>,
+    /// By a local container and an address that it has got for a name: the name's virtual address, if
+    /// the name no longer leads to that address.
+    pub forwards: BTreeMap<(Ipv4Addr, Ipv4Addr), Ipv4Addr>,
     /// The nodes that have stopped answering.
     pub silent: BTreeSet<Subnet>,
 }
@@ -76,8 +79,8 @@ pub enum FlowAction {
 impl Policy {
     /// Returns the policy of a router without containers.
     pub fn empty(range: Range, subnet: Subnet, uplink: Uplink) -> Policy {
-        let (containers, networks, services, silent) = Default::default();
-        Policy { range, subnet, uplink, containers, networks, services, silent }
+        let (containers, networks, services, forwards, silent) = Default::default();
+        Policy { range, subnet, uplink, containers, networks, services, forwards, silent }
     }
 
     /// Returns whether two addresses share a network.
@@ -100,13 +103,18 @@ impl Policy {
         };
         let is_cut_off = is_silent(client) || is_silent(server);
         let is_dead = is_gone || is_cut_off;
-        let service = self.services.get(flow.destination.ip()).filter(|_| is_container(server));
+        let called = flow.destination.ip();
+        let name = self.forwards.get(&(*client, *called)).unwrap_or(called);
+        let service = self.services.get(name).filter(|_| is_container(server));
         let moved = service.filter(|service| !service.backends.contains(server));
         let is_demoted = moved.is_some_and(|one| one.is_primary);
+        // Datagrams would go to the stand-in for ever, although the called instance is back.
+        let is_diverted = service.is_none() && is_container(server) && called != server;
+
         match flow.state {
             FlowState::Established if is_dead || is_demoted => Some(FlowAction::Reset),
             FlowState::HalfClosed if is_cut_off => Some(FlowAction::Reset),
-            FlowState::Udp | FlowState::Connecting if is_dead || moved.is_some() => {
+            FlowState::Udp | FlowState::Connecting if is_dead || is_diverted || moved.is_some() => {
                 Some(FlowAction::Forget)
             }
             _ => None,
@@ -147,6 +155,18 @@ mod tests {
         assert_eq!(actions(&policy(&[NEW], true), NAME, OLD), "[Some(Reset), Some(Forget)]");
         assert_eq!(actions(&policy(&[NEW], true), OLD, OLD), "[None, None]");
         assert_eq!(actions(&policy(&[NEW], false), NAME, OLD), "[None, Some(Forget)]");
+    }
+
+    #[test]
+    fn forwarded_address_keeps_its_connections_while_they_drain() {
+        let mut policy = policy(&[NEW], false);
+        policy.forwards.insert((WEB, OLD), NAME);
+
+        assert_eq!(actions(&policy, OLD, OLD), "[None, Some(Forget)]");
+        assert_eq!(actions(&policy, OLD, NEW), "[None, None]");
+
+        policy.forwards.clear();
+        assert_eq!(actions(&policy, OLD, NEW), "[None, Some(Forget)]", "the instance is back");
     }
 
     #[test]

@@ -3,8 +3,9 @@
 //! The text holds addresses and numbers, and no name that a user has chosen. No chain has the policy
 //! `drop`, because a replaced chain would drop everything for a moment.
 
-use crate::{LocalContainer, Policy, RESERVED_NAMES, Subnet, outbound_ipv6};
+use crate::{LocalContainer, Policy, RESERVED_NAMES, Service, Subnet, outbound_ipv6};
 use core::net::Ipv4Addr;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 /// The router's interfaces: to other nodes, to the machine, and the prefix of those to containers.
@@ -24,6 +25,17 @@ fn rule(before: &str, elements: impl IntoIterator<Item = impl Display>, after: &
     if elements.is_empty() { String::new() } else { format!("{before} {{ {elements} }} {after}\n") }
 }
 
+/// Returns the statement that sends new connections to a service's backends in turn, after `before`.
+fn round_robin(before: &str, service: &Service) -> String {
+    let count = service.backends.len();
+    let turns = service.backends.iter().enumerate().map(|(i, to)| format!("{i} : {to}"));
+    rule(&format!("{before} dnat ip to numgen inc mod {count} map"), turns, "")
+}
+
+fn chain_of(name: Ipv4Addr) -> String {
+    format!("name{:08x}", name.to_bits())
+}
+
 impl Policy {
     fn locals(&self, is_wanted: fn(&LocalContainer) -> bool) -> impl Iterator<Item = Ipv4Addr> {
         self.containers.iter().filter(move |(_, one)| is_wanted(one)).map(|(address, _)| *address)
@@ -40,12 +52,29 @@ impl Policy {
                 single.push(format!("{address} : {only}"));
                 continue;
             }
-            let count = service.backends.len();
-            let turns = service.backends.iter().enumerate().map(|(i, to)| format!("{i} : {to}"));
-            let round_robin = format!("ip daddr {address} dnat ip to numgen inc mod {count} map");
-            rules += &rule(&round_robin, turns, "");
+            rules += &round_robin(&format!("ip daddr {address}"), service);
         }
         rules + &rule("dnat ip to ip daddr map", single, "")
+    }
+
+    /// Returns the rule that picks out the calls to forwarded addresses, and the chains that it leads to.
+    fn forwarding(&self) -> (String, String) {
+        let jump = |((caller, address), name): (&(Ipv4Addr, Ipv4Addr), &Ipv4Addr)| {
+            format!("{caller} . {address} : goto {}", chain_of(*name))
+        };
+        let selection = rule("ip saddr . ip daddr vmap", self.forwards.iter().map(jump), "");
+
+        let mut chains = String::new();
+        for name in BTreeSet::from_iter(self.forwards.values()) {
+            let service = self.services.get(name).cloned().unwrap_or_default();
+            let relay = if service.is_relayed { "meta l4proto tcp goto relay\n" } else { "" };
+            let backends = round_robin("", &service);
+
+            // Without a backend, the call is refused, as one to the virtual address is.
+            let chain = chain_of(*name);
+            chains += &format!("chain {chain} {{\n{relay}{backends}dnat ip to {name}\n}}\n");
+        }
+        (selection, chains)
     }
 
     /// Returns the rules for connections that leave the cluster's range.
@@ -76,6 +105,7 @@ impl Policy {
             relays += &format!("ip saddr {address} meta l4proto tcp dnat ip to {relay}:{port}\n");
         }
         let (translations, outbound) = (self.translations(), self.outbound());
+        let (forwards, forwarded_names) = self.forwarding();
         let closed = rule("ip daddr", self.locals(|one| one.is_closed), "goto refuse");
         let to_itself = self.containers.keys().map(|address| format!("{address} . {address}"));
         let hairpin = rule("ip saddr . ip daddr", to_itself, &format!("snat ip to {gateway}"));
@@ -91,6 +121,7 @@ impl Policy {
             chain relay {{
                 {relays}
             }}
+            {forwarded_names}
             chain outbound {{
                 ct state invalid drop
                 {outbound} goto refuse
@@ -106,6 +137,8 @@ impl Policy {
             chain names {{
                 type nat hook prerouting priority -100;
                 iifname != \"{CONTAINER_LINKS}*\" accept
+                {forwards}
+                ip daddr != {names} accept
                 {translations}
             }}
             chain input {{

@@ -35,7 +35,10 @@ pub struct Endpoint {
     /// Whether it has yet to pass its first health check.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
-    /// Whether names resolve to `container` instead of a virtual address.
+    /// Whether its service's names resolve to their virtual addresses instead of `container`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_virtual: bool,
+    /// Whether they resolve to `container` even for a keeper of release 0.4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
 }

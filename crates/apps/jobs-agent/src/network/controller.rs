@@ -3,6 +3,7 @@
 //! **Invariant**: the rules change only when all records have been read. Until then, and while the
 //! cluster is unreachable, the containers keep the last ones.
 
+use super::forwards::{Forwards, keep_vacated};
 use super::peers::Peers;
 use super::records::{LINK_LOCAL, NAMES, NETWORK, NODES, record};
 use super::topology::{Topology, add_zones};
@@ -73,6 +74,7 @@ pub(super) struct Controller {
     created_at: Option<Instant>,
     peers: Peers,
     leases: Leases,
+    forwards: Forwards,
     guarded: BTreeSet<String>,
     waiting: Vec<(u16, Instant, Reply)>,
     /// The zones that are on disk.
@@ -115,6 +117,7 @@ impl Controller {
             services,
             created_at,
             leases,
+            forwards: Forwards::default(),
             guarded,
             waiting,
             zones,
@@ -261,22 +264,38 @@ impl Controller {
         }
         drop(following);
         self.prepare_router(&record)?;
-        let Some(plan) = self.plan(&record) else { return Ok(()) };
+        let Some(mut plan) = self.plan(&record) else { return Ok(()) };
         let Some(router) = &mut self.router else { return Ok(()) };
+        keep_vacated(&mut plan.zones, |network| Zone::saved(&self.dir, network).ok());
+
         // On a full disk, the rules must still follow the cluster.
         let has_peers = router.set_peers(&plan.peers);
-        router.set_policy(&plan.policy)?;
-        router.set_gateways(plan.direct)?;
+        let mut set_policy = |router: &mut Router| {
+            self.forwards.reload(&self.settings.dir, &self.leases, router.subnet());
+            self.forwards.apply(&mut plan.policy, &plan.zones, &plan.direct);
+            router.set_policy(&plan.policy)
+        };
+        set_policy(router)?;
+        router.set_gateways(plan.direct.clone())?;
+
         if !plan.zones.keys().eq(self.zones.keys()) {
             Zone::keep_only(&self.dir, plan.zones.keys());
             self.zones.retain(|network, _| plan.zones.contains_key(network));
         }
-        for (network, zone) in plan.zones {
-            if self.zones.get(&network) != Some(&zone) {
-                zone.save(&self.dir, &network)?;
-                self.zones.insert(network, zone);
+        let mut has_new_zone = false;
+        for (network, zone) in &plan.zones {
+            if self.zones.get(network) != Some(zone) {
+                zone.save(&self.dir, network)?;
+                self.zones.insert(network.clone(), zone.clone());
+                has_new_zone = true;
             }
         }
+
+        // Until now, a keeper could give out an address from the old zone.
+        if has_new_zone {
+            set_policy(router)?;
+        }
+
         let is_joining = !record.joined.contains(&self.settings.name)
             && self.created_at.is_some_and(|at| at.elapsed() < JOIN_TIMEOUT);
         let subnet = router.subnet();
@@ -322,11 +341,11 @@ impl Controller {
             policy.containers.insert(router.subnet().container(index), container);
         }
         policy.silent = self.peers.silent();
-        let (direct, zones) = (
+        let (direct, mut zones) = (
             topology.direct(|subnet| self.peers.is_usable(subnet)),
             topology.zones(&own, names, &applications, &fenced_jobs),
         );
-        add_zones(&mut policy, &zones, &direct);
+        add_zones(&mut policy, &mut zones, &direct);
         let named = |network| applications.get(network).map_or(0, BTreeMap::len);
         let has_all_names = zones.iter().all(|(network, zone)| zone.names.len() == named(network));
         let report = nodes.get(node).and_then(|stored| stored.as_ref()?.network.as_ref());

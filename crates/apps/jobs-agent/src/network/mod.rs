@@ -2,6 +2,7 @@
 
 pub(crate) mod allocator;
 mod controller;
+mod forwards;
 mod peers;
 mod records;
 mod topology;

@@ -41,6 +41,7 @@ fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> O
         route: Route::Any,
         container,
         is_starting: instance.is_starting_replica(),
+        is_virtual: false,
         is_direct: false,
     })
 }
@@ -83,8 +84,11 @@ pub fn applications(
         let Some(isolation) = &job.isolation else { continue };
         let (mut healthy, mut all) = (Vec::new(), Vec::new());
         for (name, instance) in instances(&job.name) {
-            let found = endpoint(&job.name, &name, &instance, secret)
-                .map(|found| Endpoint { is_direct: isolation.dns_round_robin, ..found });
+            let found = endpoint(&job.name, &name, &instance, secret).map(|found| Endpoint {
+                is_virtual: job.has_virtual_address(),
+                is_direct: isolation.dns_round_robin,
+                ..found
+            });
             healthy.extend(found.clone().filter(|_| instance.active && instance.weight != Some(0)));
             all.extend(found);
         }

@@ -31,6 +31,7 @@ fn isolation_changes(old: &Isolation, new: &Isolation) -> BTreeSet<String> {
             "container" | "mounts" => continue,
             "published" | "published_udp" | "addresses" => "ports",
             "names" | "internal" => "networks",
+            "virtual_address" | "dns_round_robin" => "endpoint_mode",
             "health_check" => "healthcheck",
             "cpus_milli" => "cpus",
             "no_new_privileges" => "security_opt",

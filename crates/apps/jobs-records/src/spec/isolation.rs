@@ -57,7 +57,10 @@ pub struct Isolation {
     /// them. If empty, it joins the application's default network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkMembership>,
-    /// Whether its names resolve to its containers' own addresses, as with `endpoint_mode: dnsrr`.
+    /// Whether its names resolve to virtual addresses, as with `endpoint_mode: vip`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_address: bool,
+    /// Whether they resolve to its containers even if it scales itself, as with `endpoint_mode: dnsrr`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dns_round_robin: bool,
     /// Whether the container may connect only to services.
@@ -158,18 +161,33 @@ pub(crate) fn instance_host(job: &str, task: &str) -> String {
     format!("{job:.max_len$}-{task}")
 }
 
+/// Returns the words of a command or a variable that may be host names.
+pub fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c))
+}
+
 impl Job {
-    /// Returns whether the job runs Redis Sentinel, which identifies a server by its address. It would
-    /// count a virtual address as a further server, and make that a replica of itself.
-    pub fn is_sentinel(&self) -> bool {
+    /// Returns whether the service's names resolve to virtual addresses. Callers that keep an address
+    /// would not find the instances that an autoscaler adds.
+    pub fn has_virtual_address(&self) -> bool {
+        self.isolation.as_ref().is_some_and(|isolation| {
+            isolation.virtual_address || self.scaling.is_some() && !isolation.dns_round_robin
+        })
+    }
+
+    /// Returns whether the service's names resolve to all its replicas within its own containers too.
+    pub fn finds_replicas(&self) -> bool {
         let Some(isolation) = &self.isolation else { return false };
-        let entrypoint = isolation.container.entrypoint.iter().flatten();
-        let mut words = entrypoint.chain(&self.command).flat_map(|text| text.split_whitespace());
-        let image = self.image.iter().filter_map(|image| image.name.rsplit('/').next());
-        let mut names = isolation.names.iter().map(String::as_str).chain(image);
-        let programs = ["redis-sentinel", "valkey-sentinel", "keydb-sentinel", "--sentinel"];
-        names.any(|name| name.contains("sentinel"))
-            || words.any(|word| programs.iter().any(|program| word.ends_with(program)))
+
+        // A check that calls the service by name would pass because of another replica.
+        let is_called = |name: &String| {
+            isolation.health_check.test.iter().any(|text| hosts_in(text).any(|host| host == name))
+        };
+
+        (self.count > 1 || self.scaling.is_some())
+            && !self.has_virtual_address()
+            && isolation.primary_check.is_none()
+            && !isolation.all_names().any(is_called)
     }
 
     /// Returns the port of an isolated service that exists only so that balancers can reach it.
@@ -357,6 +375,19 @@ mod tests {
             let error = job.validate().expect_err(wanted);
             assert!(error.contains(wanted), "{error}");
         }
+    }
+
+    #[test]
+    fn replicas_find_each_other_unless_that_could_pass_their_check() {
+        let checked = |command: &str| {
+            let test = vec!["CMD-SHELL".into(), command.into()];
+            let health_check = CommandCheck { test, ..CommandCheck::default() };
+            Job { count: 3, ..service(Isolation { health_check, ..shop() }) }
+        };
+
+        assert!(checked("curl localhost/mydb").finds_replicas());
+        assert!(!checked("curl http://db:80/").finds_replicas());
+        assert!(!Job { count: 1, ..checked("true") }.finds_replicas());
     }
 
     #[test]

@@ -321,8 +321,8 @@ impl Job {
         })
     }
 
-    /// Returns whether the command starts a Sentinel, and no Redis that has data. Unlike
-    /// [`Job::is_sentinel`] it ignores names, because a wrong guess would cost a server its dump.
+    /// Returns whether the command starts a Sentinel, and no Redis that has data. It ignores
+    /// names, because a wrong guess would cost a server its dump.
     fn runs_only_sentinel(&self) -> bool {
         let words = self.shell_words();
         let count = |names: &[&str]| {

@@ -1,21 +1,23 @@
 //! A container's name server. It answers for the names of services, and forwards all other queries
 //! to the machine's name servers.
 
+use super::bindings::{Binding, BindingLog, Bindings, Resolution};
 use super::calls::CallLog;
 use super::peers::Answers;
 use super::zones::Zones;
-use super::{DNS_ADDRESS, Endpoint, Membership, NameTable, NetworkSpec};
+use super::{DNS_ADDRESS, Membership, NameTable, NetworkSpec};
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_call_parser::AttemptKind;
-use synod_jobs_relay::Route;
 use synod_jobs_router::Namespace;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -23,15 +25,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Docker's TTL, in seconds. A service's name keeps its address.
+/// Docker's TTL, in seconds, for the answers that never change.
 const TTL: u32 = 600;
-/// The TTL of a container's own address, which changes when it moves.
+/// The TTL of a service's or a container's address, which changes when an instance moves.
 const CONTAINER_TTL: u32 = 5;
 /// The most addresses in an answer, so that it fits in a datagram of 512 bytes.
 const ADDRESSES_MAX: usize = 24;
 /// How long a query waits for a container that has just started on another node.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the first query for a name waits for an instance whose image is still being pulled. Resolvers
+/// give up after 5 s.
+const FIRST_INSTANCE_TIMEOUT: Duration = Duration::from_secs(4);
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of counters among which names are hashed to rotate their addresses.
+const TURN_COUNTERS: usize = 32;
 /// Maximum number of queries and connections in progress.
 const IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of the machine's name servers that are used.
@@ -63,15 +70,31 @@ struct Server {
     dir: PathBuf,
     own_names: Vec<String>,
     membership: Membership,
+    bindings: Arc<BindingLog>,
+    /// The virtual addresses that the container has been given.
+    given: Mutex<BTreeSet<Ipv4Addr>>,
     /// Whether the container may reach only services. Queries would carry data out.
     is_internal: bool,
     /// The position of the name server that answered last.
     preferred: AtomicUsize,
-    /// The number of answers with several addresses.
-    turn: AtomicUsize,
+    /// The numbers of answers with several addresses. With a single counter, two names that are asked for
+    /// alternately would each keep their order.
+    turns: [AtomicUsize; TURN_COUNTERS],
     in_flight: Arc<Semaphore>,
     answers: Answers,
     log: Arc<CallLog>,
+}
+
+/// What a question about the container's network leads to.
+#[derive(PartialEq, Debug)]
+enum Lookup {
+    Answer(ResponseCode, Vec<Record>),
+    /// The name resolves to this virtual address.
+    Virtual(Ipv4Addr),
+    /// The name with this virtual address has no instance yet.
+    Vacant(Ipv4Addr),
+    /// The name with this virtual address has an answer once these are recorded.
+    Unbound(Ipv4Addr, Vec<Binding>),
 }
 
 /// Returns the name in a question. `Name::to_ascii` would format each byte by itself.
@@ -95,6 +118,7 @@ fn counted_name(question: &Query) -> String {
 pub(super) fn start(
     namespace: &Namespace,
     spec: &NetworkSpec,
+    bindings: Arc<BindingLog>,
     log: Arc<CallLog>,
 ) -> io::Result<Ports> {
     let udp = namespace.enter(|| std::net::UdpSocket::bind((DNS_ADDRESS, 0)))?;
@@ -106,9 +130,11 @@ pub(super) fn start(
         dir: spec.dir.clone(),
         own_names: NameTable::load(&spec.dir)?.own_names,
         membership: spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?,
+        bindings,
+        given: Mutex::default(),
         is_internal: spec.is_internal,
         preferred: AtomicUsize::new(0),
-        turn: AtomicUsize::new(0),
+        turns: Default::default(),
         in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         answers: Answers::default(),
         log,
@@ -187,9 +213,15 @@ impl Server {
             _ => (ResponseCode::FormErr, Vec::new()),
         };
         (response.metadata.response_code, response.answers) = answer;
-        // Programs use the first address.
+        // Programs use the first address. The container's own stays there, so that it can listen on it.
         if let count @ 2.. = response.answers.len() {
-            response.answers.rotate_left(self.turn.fetch_add(1, Ordering::Relaxed) % count);
+            let own = RData::A(A(self.membership.attachment.address));
+            let fixed =
+                usize::from(self.membership.finds_replicas && response.answers[0].data == own);
+            let hash =
+                BuildHasherDefault::<DefaultHasher>::new().hash_one(&response.answers[0].name);
+            let turn = self.turns[hash as usize % TURN_COUNTERS].fetch_add(1, Ordering::Relaxed);
+            response.answers[fixed..].rotate_left(turn % (count - fixed));
             response.answers.truncate(ADDRESSES_MAX);
         }
         response.to_vec().ok()
@@ -197,17 +229,46 @@ impl Server {
 
     /// Calls [`look_up`], and waits briefly for an answer that is not known yet.
     async fn resolve(&self, question: &Query) -> Option<(ResponseCode, Vec<Record>)> {
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let start = Instant::now();
+
         loop {
-            let answer = match self.membership.zones() {
-                Ok(zones) => look_up(&self.own_names, &self.membership, &zones, question)?,
-                Err(_) => (ResponseCode::ServFail, Vec::new()),
+            let lookup = match self.membership.zones() {
+                Ok(zones) => {
+                    let bindings = self.bindings.current();
+                    look_up(&self.own_names, &self.membership, &zones, &bindings, question)?
+                }
+                Err(_) => Lookup::Answer(ResponseCode::ServFail, Vec::new()),
             };
-            if answer.0 != ResponseCode::ServFail || Instant::now() >= deadline {
-                return Some(answer);
+
+            let waited = start.elapsed();
+            match lookup {
+                Lookup::Answer(ResponseCode::ServFail, _) if waited < PROPAGATION_TIMEOUT => {}
+                Lookup::Answer(code, records) => return Some((code, records)),
+                // Only the first queries wait, so that the calls to a service that is down fail at once.
+                Lookup::Vacant(name)
+                    if waited < FIRST_INSTANCE_TIMEOUT && !self.given().contains(&name) => {}
+                Lookup::Vacant(name) | Lookup::Virtual(name) => {
+                    return Some(self.give_virtual(question, name));
+                }
+                Lookup::Unbound(name, added) => match self.bindings.record(added) {
+                    // The agent writes a zone and then reads the bindings. The opposite order here lets
+                    // one of the two see the other's change.
+                    Ok(()) => continue,
+                    Err(_) => return Some(self.give_virtual(question, name)),
+                },
             }
             sleep(PROPAGATION_POLL_INTERVAL).await;
         }
+    }
+
+    fn given(&self) -> MutexGuard<'_, BTreeSet<Ipv4Addr>> {
+        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Answers with a name's virtual address. The name may soon resolve to containers again.
+    fn give_virtual(&self, question: &Query, name: Ipv4Addr) -> (ResponseCode, Vec<Record>) {
+        self.given().insert(name);
+        (ResponseCode::NoError, address_records(question, &[name], CONTAINER_TTL))
     }
 
     async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -222,74 +283,118 @@ impl Server {
     }
 }
 
+fn asks_for_addresses(question: &Query) -> bool {
+    matches!(question.query_type(), RecordType::A | RecordType::ANY)
+}
+
+fn address_records(question: &Query, addresses: &[Ipv4Addr], ttl: u32) -> Vec<Record> {
+    let record = |address: &Ipv4Addr| {
+        Record::from_rdata(question.name().clone(), ttl, RData::A(A(*address)))
+    };
+    addresses.iter().filter(|_| asks_for_addresses(question)).map(record).collect()
+}
+
 /// Answers a question about the container's network. Returns `None` for other names.
 fn look_up(
     own_names: &[String],
     membership: &Membership,
     zones: &Zones,
+    bindings: &Bindings,
     question: &Query,
-) -> Option<(ResponseCode, Vec<Record>)> {
+) -> Option<Lookup> {
     let name = question.name().to_ascii().to_ascii_lowercase();
     let name = name.trim_end_matches('.');
+    if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
+    {
+        return Some(look_up_address(own_names, membership, zones, question, address));
+    }
 
-    look_up_in(own_names, membership, zones, question, name).or_else(|| {
+    let answer = |addresses: &[Ipv4Addr], ttl| {
+        Lookup::Answer(ResponseCode::NoError, address_records(question, addresses, ttl))
+    };
+    let find = |name: &str, visible: &Zones| {
+        if let Some(position) = own_names.iter().position(|own| own.eq_ignore_ascii_case(name)) {
+            // The first is the host name.
+            let has_replicas = membership.finds_replicas && position > 0;
+            return Some(answer(&own_addresses(membership, visible, has_replicas), CONTAINER_TTL));
+        }
+        if let Some((.., address)) = membership.api_addresses().find(|(api, ..)| *api == name) {
+            return Some(answer(&[address], TTL));
+        }
+
+        let Some((_, service)) =
+            visible.names().find(|(known, _)| known.eq_ignore_ascii_case(name))
+        else {
+            return host_address(visible, name).map(|address| answer(&[address], CONTAINER_TTL));
+        };
+        if !asks_for_addresses(question) {
+            return Some(answer(&[], TTL));
+        }
+
+        Some(match bindings.resolve(service, zones) {
+            Resolution::Direct(addresses) => answer(&addresses, CONTAINER_TTL),
+            Resolution::Virtual => Lookup::Virtual(service.address),
+            Resolution::Vacant => Lookup::Vacant(service.address),
+            Resolution::Unbound(added) => Lookup::Unbound(service.address, added),
+        })
+    };
+
+    if let Some(hostname) = name.strip_suffix(CONTAINER_DOMAIN) {
+        let found = host_address(zones, hostname).map(|address| answer(&[address], CONTAINER_TTL));
+        return found.or(Some(Lookup::Answer(ResponseCode::NXDomain, Vec::new())));
+    }
+    find(name, zones).or_else(|| {
         let (name, position) = membership.split_network(name)?;
-        let zones = Zones(vec![zones.0.get(position)?.clone()]);
-        look_up_in(own_names, membership, &zones, question, name)
+        find(name, &Zones(vec![zones.0.get(position)?.clone()]))
     })
 }
 
-/// Answers a question as if it asked for `name`, from these zones.
-fn look_up_in(
+/// Answers a reverse lookup of an address in the cluster's range.
+fn look_up_address(
     own_names: &[String],
     membership: &Membership,
     zones: &Zones,
     question: &Query,
-    name: &str,
-) -> Option<(ResponseCode, Vec<Record>)> {
-    let kind = question.query_type();
+    address: Ipv4Addr,
+) -> Lookup {
     let own = own_names.iter().map(|name| (&**name, membership.attachment.address));
     let apis = membership.api_addresses().map(|(name, _, address)| (name, address));
     let services = zones.names().map(|(name, found)| (&**name, found.address));
-    let mut names = own.chain(apis).chain(services);
-    let record = |data, ttl| Record::from_rdata(question.name().clone(), ttl, data);
-    let unknown = (ResponseCode::NXDomain, Vec::new());
-    if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
-    {
-        // Servers check that the name leads back to the address, which a service's name does not.
-        let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
-        let named = names.find(|(_, known)| *known == address).map(|(name, _)| name.to_owned());
-        let Some(host) = named.or_else(member) else { return Some(unknown) };
-        let host = Name::from_ascii(host + ".").ok().filter(|_| kind == RecordType::PTR);
-        let found = host.map(|host| record(RData::PTR(PTR(host)), CONTAINER_TTL));
-        return Some((ResponseCode::NoError, Vec::from_iter(found)));
-    }
-    let hostname = name.strip_suffix(CONTAINER_DOMAIN);
-    let is_member = |host: &str| host.eq_ignore_ascii_case(hostname.unwrap_or(name));
-    let (addresses, ttl) = match names.find(|(known, _)| known.eq_ignore_ascii_case(name)) {
-        Some((_, address)) => zones
-            .endpoints(address)
-            .and_then(|endpoints| own_addresses(endpoints, membership.resolves_directly))
-            .map_or((vec![address], TTL), |own| (own, CONTAINER_TTL)),
-        None => match zones
-            .members()
-            .find(|(_, member)| member.hostname.as_deref().is_some_and(is_member))
-        {
-            Some((address, _)) => (vec![*address], CONTAINER_TTL),
-            None => return hostname.map(|_| unknown),
-        },
+    let named = own.chain(apis).chain(services).find(|(_, known)| *known == address);
+
+    // Servers check that the name leads back to the address, which a service's name may not.
+    let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
+    let Some(host) = named.map(|(name, _)| name.to_owned()).or_else(member) else {
+        return Lookup::Answer(ResponseCode::NXDomain, Vec::new());
     };
-    let code = if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
-    let wanted = addresses.into_iter().filter(|_| matches!(kind, RecordType::A | RecordType::ANY));
-    Some((code, wanted.map(|address| record(RData::A(A(address)), ttl)).collect()))
+
+    let host =
+        Name::from_ascii(host + ".").ok().filter(|_| question.query_type() == RecordType::PTR);
+    let record =
+        |host| Record::from_rdata(question.name().clone(), CONTAINER_TTL, RData::PTR(PTR(host)));
+    Lookup::Answer(ResponseCode::NoError, Vec::from_iter(host.map(record)))
 }
 
-/// Returns the addresses of a name's containers, if they take the place of its virtual address.
-fn own_addresses(endpoints: &[Endpoint], is_wanted: bool) -> Option<Vec<Ipv4Addr>> {
-    // Only a virtual address follows a primary.
-    let own = |one: &Endpoint| one.container.filter(|_| one.route != Route::Primary);
-    let is_direct = is_wanted || endpoints.iter().any(|one| one.is_direct);
-    is_direct.then(|| endpoints.iter().filter(|one| !one.address.is_empty()).map(own).collect())?
+/// Returns the address of the container with a host name.
+fn host_address(zones: &Zones, hostname: &str) -> Option<Ipv4Addr> {
+    let is_wanted = |host: &String| host.eq_ignore_ascii_case(hostname);
+    let found = zones.members().find(|(_, member)| member.hostname.as_ref().is_some_and(is_wanted));
+    found.map(|(address, _)| *address)
+}
+
+/// Returns the container's address, and then those of the other replicas. They are listed whether or not
+/// they are healthy, because they may need each other for that.
+fn own_addresses(membership: &Membership, zones: &Zones, has_replicas: bool) -> Vec<Ipv4Addr> {
+    let own = membership.attachment.address;
+    let mut addresses = vec![own];
+    let Some(job) = zones.job(own).filter(|_| has_replicas) else { return addresses };
+
+    for (address, member) in zones.members() {
+        if member.job == job && member.hostname.is_some() && !addresses.contains(address) {
+            addresses.push(*address);
+        }
+    }
+    addresses
 }
 
 /// Returns the address that a reverse lookup asks for.
@@ -395,9 +500,9 @@ mod tests {
             Attachment { dir: PathBuf::new(), range, address, has_ipv6: false, mtu: None };
         let networks = vec!["shop/default".into(), "/edge".into()];
         let apis = vec!["synod-s3".into()];
-        let membership = Membership { attachment, networks, apis, resolves_directly: false };
+        let membership = Membership { attachment, networks, apis, finds_replicas: false };
         let zone = |last: u8| {
-            let name = ServiceName { address: [10, 79, 0, last].into(), endpoints: Vec::new() };
+            let name = ServiceName::new([10, 79, 0, last].into(), Vec::new());
             let member =
                 Member { job: "db".into(), instance: "0@n".into(), hostname: Some("pg".into()) };
             let members = [([10, 72, 2, last].into(), member)].into();
@@ -406,7 +511,15 @@ mod tests {
         let zones = Zones(vec![zone(20), zone(30)]);
         let answer = |name: &str, kind: RecordType| {
             let question = Query::query(Name::from_ascii(name).unwrap(), kind);
-            let (code, record) = look_up(&["web-0".into()], &membership, &zones, &question)?;
+            let found =
+                look_up(&["web-0".into()], &membership, &zones, &Bindings::default(), &question)?;
+            let (code, record) = match found {
+                Lookup::Answer(code, records) => (code, records),
+                Lookup::Virtual(name) => {
+                    (ResponseCode::NoError, address_records(&question, &[name], TTL))
+                }
+                _ => panic!("{found:?}"),
+            };
             Some((code, record.iter().map(|record| record.data.to_string()).collect::<String>()))
         };
         let found = |data: &str| Some((ResponseCode::NoError, data.to_owned()));
@@ -428,19 +541,6 @@ mod tests {
         assert_eq!(answer("my_db.blog_default.", RecordType::A), None);
         assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
-    }
-
-    #[test]
-    fn name_resolves_to_containers_only_on_request_and_never_for_a_primary() {
-        let own = Ipv4Addr::new(10, 72, 2, 3);
-        let plain = Endpoint { address: "b:1".into(), container: Some(own), ..Endpoint::default() };
-        let answer = |endpoint: Endpoint, is_wanted| own_addresses(&[endpoint], is_wanted);
-        assert_eq!(answer(plain.clone(), false), None);
-        assert_eq!(answer(plain.clone(), true), Some(vec![own]));
-        assert_eq!(answer(Endpoint { is_direct: true, ..plain.clone() }, false), Some(vec![own]));
-        assert_eq!(answer(Endpoint { route: Route::Primary, ..plain.clone() }, true), None);
-        assert_eq!(answer(Endpoint { container: None, ..plain }, true), None);
-        assert_eq!(own_addresses(&[], true), Some(vec![]));
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@
 //! relay that brings in the connections to published ports. So all of it keeps working while the agent
 //! is down. The agent passes it the names through the files of each [`Zone`].
 
+mod bindings;
 mod calls;
 mod datagram;
 mod dns;
@@ -24,6 +25,7 @@ mod tap;
 mod udp;
 mod zones;
 
+pub use bindings::{Binding, Bindings};
 pub use calls::{Calls, load_attempts, load_holds, load_statements};
 pub use encryption::{Admission, has_balancer_connections};
 pub use fence::FenceLease;
@@ -33,6 +35,7 @@ pub use peers::{Destination, PeerNames, host_name};
 pub use synod_jobs_relay::{Endpoint, Services};
 pub use zones::{Member, Membership, ServiceName, Zone};
 
+use bindings::BindingLog;
 use calls::CallLog;
 use recorder::Recorder;
 use relay::Relay;
@@ -246,10 +249,11 @@ async fn run(
     let router = Arc::new(attachment.open_router()?);
     attachment.attach(&container, &router)?;
     let calls = Arc::new(CallLog::new(spec.is_unrecorded));
+    let bindings = Arc::new(BindingLog::open(&spec.dir)?);
     redirect::install(
         &container,
         attachment.address,
-        dns::start(&container, &spec, calls.clone())?,
+        dns::start(&container, &spec, bindings.clone(), calls.clone())?,
     )?;
     spec.fence.map_or(Ok(()), |lease| lease.install(&container))?;
     container.link_at(&spec.dir.join(NAMESPACE_LINK))?;
@@ -257,9 +261,14 @@ async fn run(
         udp::publish(container.clone(), attachment.clone(), spec.host_address(port), target)?;
     }
     synod_task::spawn(calls.clone().keep_saved(spec.dir.clone()));
-    let recorder =
-        Recorder::open([&container, &router], membership.clone(), &spec.dir, calls.clone())?;
-    RelayedCalls::start(&router, &spec.dir, membership, calls, connections.clone())?;
+    let recorder = Recorder::open(
+        [&container, &router],
+        membership.clone(),
+        &spec.dir,
+        bindings.clone(),
+        calls.clone(),
+    )?;
+    RelayedCalls::start(&router, &spec.dir, membership, bindings, calls, connections.clone())?;
     let bundle = spec.dir.clone();
     Relay::start([container, router.clone()], attachment, spec, connections)?;
     let _ = ready.send(());

@@ -107,7 +107,10 @@ impl NameTable {
     /// Returns each name of the container or of a service, with its address.
     fn addresses(&self) -> impl Iterator<Item = (Ipv4Addr, &String)> {
         let own = self.membership.as_ref().map_or(OLD_ADDRESS, |one| one.attachment.address);
-        let own_entries = self.own_names.iter().map(move |name| (own, name));
+        // The first is the host name. The others would hide the name server's longer answer.
+        let finds_replicas = self.membership.as_ref().is_some_and(|member| member.finds_replicas);
+        let listed = if finds_replicas { 1 } else { usize::MAX };
+        let own_entries = self.own_names.iter().take(listed).map(move |name| (own, name));
         let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
         own_entries.chain(addresses.zip(self.services.iter().map(|(name, _)| name)))
     }

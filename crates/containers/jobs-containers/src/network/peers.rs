@@ -1,7 +1,7 @@
 //! Names the addresses to which a container connects.
 
 use super::zones::Zones;
-use super::{NameTable, names};
+use super::{Bindings, NameTable, names};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
 use std::fs;
@@ -96,6 +96,7 @@ pub enum Destination<'a> {
 pub struct PeerNames {
     table: NameTable,
     zones: Zones,
+    bindings: Bindings,
     /// Lines in the format of `/etc/hosts`.
     pub hosts: String,
 }
@@ -118,7 +119,13 @@ impl PeerNames {
         let table = NameTable::load(bundle).unwrap_or_default();
         let resolved = fs::read_to_string(bundle.join(RESOLVED)).unwrap_or_default();
         let zones = table.membership.as_ref().and_then(|one| one.zones().ok()).unwrap_or_default();
-        PeerNames { hosts: names::host_lines(&table.extra_hosts) + &resolved, table, zones }
+        let bindings = Bindings::load(bundle).unwrap_or_default();
+        PeerNames {
+            hosts: names::host_lines(&table.extra_hosts) + &resolved,
+            table,
+            zones,
+            bindings,
+        }
     }
 
     /// Returns what is behind an address.
@@ -126,7 +133,9 @@ impl PeerNames {
         let range = self.table.membership.as_ref().map(|one| one.attachment.range.net());
         match address {
             IpAddr::V4(address) if range.is_some_and(|range| range.contains(&address)) => {
-                self.zones.job(address).map_or(Destination::Internal, Destination::Service)
+                let job = self.zones.job(self.bindings.name_of(address));
+                job.or_else(|| self.zones.job(address))
+                    .map_or(Destination::Internal, Destination::Service)
             }
             IpAddr::V4(address) if range.is_none() && matches!(address.octets(), [198, 19, ..]) => {
                 let instance = self.table.service(address).and_then(|(_, all)| all.first());

@@ -1,5 +1,6 @@
 //! Records a container's calls from a copy of its packets. A failure here cannot break a call.
 
+use super::bindings::BindingLog;
 use super::calls::{CallLog, Callee};
 use super::peers::{Failures, PeerNames, host_name};
 use super::tap::{Tap, packet_time_us};
@@ -34,6 +35,7 @@ const FRAGMENTATION_NEEDED: u8 = 4;
 struct Callees {
     membership: Membership,
     conntrack: Conntrack,
+    bindings: Arc<BindingLog>,
     /// The job that each address last led to, for the calls that find no instance.
     last_called: BTreeMap<Ipv4Addr, String>,
 }
@@ -42,7 +44,8 @@ impl Callees {
     /// Returns `None` for a connection that the relay counts, or that the container has not opened.
     fn find(&mut self, segment: &Segment<'_>) -> Option<Callee> {
         let own = SocketAddrV4::new(self.membership.attachment.address, segment.port);
-        let (called, zones) = (*segment.server.ip(), self.membership.zones().ok()?);
+        let called = self.bindings.current().name_of(*segment.server.ip());
+        let zones = self.membership.zones().ok()?;
         let endpoints = zones.endpoints(called).unwrap_or_default();
         // Scripts try again and again while they wait for a service's first instance.
         let is_starting = endpoints.iter().any(|one| one.is_starting);
@@ -96,6 +99,7 @@ impl Recorder {
         [container, router]: [&Arc<Namespace>; 2],
         membership: Membership,
         bundle: &Path,
+        bindings: Arc<BindingLog>,
         log: Arc<CallLog>,
     ) -> io::Result<Recorder> {
         let applied = Exclusions::default();
@@ -113,7 +117,7 @@ impl Recorder {
             container: container.clone(),
             sampler: Sampler::default(),
             applied,
-            callees: Callees { membership, conntrack, last_called: BTreeMap::new() },
+            callees: Callees { membership, conntrack, bindings, last_called: BTreeMap::new() },
             log,
             failures: Failures::new(bundle),
             handshakes: Handshakes::default(),

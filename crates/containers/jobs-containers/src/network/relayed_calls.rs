@@ -1,6 +1,7 @@
 //! Carries the calls of a container that the router cannot: those to the cluster's own APIs, to
 //! containers of release 0.3, and to nodes that WireGuard does not reach.
 
+use super::bindings::BindingLog;
 use super::calls::{CallLog, Meter};
 use super::encryption::TlsCache;
 use super::gateway::Gateway;
@@ -32,6 +33,7 @@ const UNAVAILABLE: u16 = 503;
 pub(super) struct RelayedCalls {
     bundle: PathBuf,
     membership: Membership,
+    bindings: Arc<BindingLog>,
     /// The round-robin counter that spreads calls over a service's instances.
     round_robin: AtomicUsize,
     calls: Arc<CallLog>,
@@ -45,13 +47,22 @@ impl RelayedCalls {
         router: &Namespace,
         bundle: &Path,
         membership: Membership,
+        bindings: Arc<BindingLog>,
         calls: Arc<CallLog>,
         connections: Arc<Semaphore>,
     ) -> io::Result<()> {
         let address = Subnet::relay_of(membership.attachment.address);
         let listener = router.enter(|| listen(address.into()))?;
         let (bundle, (round_robin, gateway, tls)) = (bundle.to_owned(), Default::default());
-        let relay = Arc::new(RelayedCalls { bundle, membership, round_robin, calls, gateway, tls });
+        let relay = Arc::new(RelayedCalls {
+            bundle,
+            membership,
+            bindings,
+            round_robin,
+            calls,
+            gateway,
+            tls,
+        });
         accept(listener, connections, move |mut client| {
             let relay = relay.clone();
             async move { relay.call(&mut client).await.err().map(|_| client) }
@@ -68,11 +79,12 @@ impl RelayedCalls {
         if let Some((_, position, _)) = api {
             return self.gateway.serve(&self.bundle, position, client).await;
         }
-        let (mut server, instance) = self.connect_to_service(destination).await?;
+        let name = self.bindings.current().name_of(*destination.ip());
+        let (mut server, instance) = self.connect_to_service(name, destination).await?;
         server.tcp().map(|server| server.set_nodelay(true)).transpose()?;
         let peer = server.tcp().map(Peer::watch).transpose()?;
         let is_primary = instance.route == Route::Primary;
-        let is_replaced = || is_primary && self.has_other_primary(*destination.ip(), &instance);
+        let is_replaced = || is_primary && self.has_other_primary(name, &instance);
         let callee = Arc::new((instance.service.clone(), instance.instance.clone()));
         let (meter, stale) = (Meter::new(&self.calls, callee), until_stale(peer, is_replaced));
         let copied = copy(client, &mut server, Some(meter), Some(stale)).await;
@@ -95,17 +107,20 @@ impl RelayedCalls {
         }
     }
 
-    /// Connects to an instance of the service that the container called.
+    /// Connects to an instance behind a name's virtual address. The one that has the address which the
+    /// container has called comes first.
     async fn connect_to_service(
         &self,
+        name: Ipv4Addr,
         destination: SocketAddrV4,
     ) -> io::Result<(Stream, Endpoint)> {
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let (deadline, mut service) = (Instant::now() + INSTANCE_TIMEOUT, String::new());
         while Instant::now() < deadline {
             let zones = self.membership.zones()?;
-            let instances = zones.endpoints(*destination.ip()).ok_or(ErrorKind::HostUnreachable)?;
-            let (last, first) = instances.split_at(turn % instances.len().max(1));
+            let instances = zones.endpoints(name).ok_or(ErrorKind::HostUnreachable)?;
+            let called = instances.iter().position(|to| to.container == Some(*destination.ip()));
+            let (last, first) = instances.split_at(called.unwrap_or(turn % instances.len().max(1)));
             for instance in first.iter().chain(last) {
                 service.clone_from(&instance.service);
                 let connecting = self.connect_to_instance(instance, destination.port());

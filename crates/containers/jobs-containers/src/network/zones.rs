@@ -1,7 +1,7 @@
 //! The names and the containers of each network, as the agent passes them to the keepers of a node.
 
-use super::Endpoint;
 use super::gateway::Gateway;
+use super::{Binding, Endpoint};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -29,6 +29,29 @@ pub struct Zone {
 pub struct ServiceName {
     pub address: Ipv4Addr,
     pub endpoints: Vec<Endpoint>,
+    /// Whether the name resolves to its containers' own addresses.
+    #[serde(default)]
+    pub resolves_directly: bool,
+    /// While it has no instance: the last one, which gets its address again if it restarts in place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vacated: Option<Binding>,
+}
+
+impl ServiceName {
+    /// Returns a name that resolves to its virtual address.
+    pub fn new(address: Ipv4Addr, endpoints: Vec<Endpoint>) -> ServiceName {
+        ServiceName { address, endpoints, resolves_directly: false, vacated: None }
+    }
+
+    /// Returns the address and the job of each container behind the name, or else of the last one.
+    pub fn containers(&self) -> impl Iterator<Item = (Ipv4Addr, &str)> {
+        let running = self.endpoints.iter().filter_map(|one| Some((one.container?, &*one.service)));
+        running.chain(self.vacated.iter().map(|last| (last.address, &*last.job)))
+    }
+
+    pub(super) fn leads_to(&self, container: Ipv4Addr) -> bool {
+        self.containers().any(|(address, _)| address == container)
+    }
 }
 
 /// A container on a network.
@@ -65,6 +88,11 @@ impl Zone {
         }
     }
 
+    /// Returns the zone that was last saved for a network.
+    pub fn saved(router_dir: &Path, network: &str) -> io::Result<Arc<Zone>> {
+        Zone::load(Zone::path(router_dir, network))
+    }
+
     fn load(path: PathBuf) -> io::Result<Arc<Zone>> {
         let inode = fs::metadata(&path)?.ino();
         let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -91,14 +119,14 @@ pub struct Membership {
     pub networks: Vec<String>,
     /// Its names for the cluster's own APIs.
     pub apis: Vec<String>,
-    /// Whether all names resolve to the containers' own addresses for it.
+    /// Whether its service's names resolve to the other replicas too, after its own address.
     #[serde(default)]
-    pub resolves_directly: bool,
+    pub finds_replicas: bool,
 }
 
 impl Membership {
     pub(super) fn zones(&self) -> io::Result<Zones> {
-        let load = |network: &String| Zone::load(Zone::path(&self.attachment.dir, network));
+        let load = |network: &String| Zone::saved(&self.attachment.dir, network);
         self.networks.iter().map(load).collect::<io::Result<_>>().map(Zones)
     }
 
@@ -133,9 +161,14 @@ impl Zones {
         self.0.iter().flat_map(|zone| &zone.members)
     }
 
+    /// Returns the name that has a virtual address.
+    pub fn name(&self, address: Ipv4Addr) -> Option<&ServiceName> {
+        self.names().map(|(_, name)| name).find(|name| name.address == address)
+    }
+
     /// Returns the instances behind a virtual address.
     pub fn endpoints(&self, address: Ipv4Addr) -> Option<&[Endpoint]> {
-        self.names().find(|(_, name)| name.address == address).map(|(_, name)| &*name.endpoints)
+        self.name(address).map(|name| &*name.endpoints)
     }
 
     pub fn member(&self, address: Ipv4Addr) -> Option<&Member> {

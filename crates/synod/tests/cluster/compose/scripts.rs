@@ -60,6 +60,11 @@ fn containers_have_addresses_and_reach_only_what_they_may() {
 }
 
 #[test]
+fn address_that_a_caller_keeps_follows_its_name() {
+    network("cached_addresses vacant_name reused_address");
+}
+
+#[test]
 fn machine_keeps_its_guests_and_faults_of_its_network_are_named() {
     network("guests large_packets blocked_output");
 }

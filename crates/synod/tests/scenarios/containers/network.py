@@ -10,6 +10,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -68,7 +69,8 @@ def router(machine: Machine, *command: str) -> str:
 
 def addresses() -> None:
     web, cache, db = map(Container, ("shop-web", "shop-cache", "shop-db"))
-    assert web.resolve("db") == web.resolve("db.shop_default") == cache.resolve("db") != web.resolve("cache")
+    assert web.resolve("db") == cache.resolve("db") == web.resolve("db.shop_default") == db.address
+    assert web.resolve("cache") == web.resolve("shop-cache-0") == cache.address
     capture = Capture()
     for name, server in {"cache": cache, "db": db}.items():
         listener, datagrams = listen(server.namespace, ("", 7000)), socket_in(server.namespace, socket.SOCK_DGRAM)
@@ -85,6 +87,98 @@ def addresses() -> None:
     capture.stop()
     assert capture.frames and not capture.has("marker-of-the")
     assert try_connect(web.namespace, (db.resolve("web"), 80)) == "none", "a container reaches its own service"
+
+
+def answers(caller: Container, address: str, count: int = 1) -> set[str]:
+    """Returns the pages at an address, without a look-up."""
+    return set(caller.run(f"for _ in $(seq {count}); do timeout 5 wget -qO- http://{address}/page; done").split())
+
+
+def cached_addresses() -> None:
+    """A caller keeps the addresses of its first look-up, as nginx does, through a move, a failed check and a stop."""
+
+    def web(node: str, release: int) -> Service:
+        service = on(node, f"echo web-{release} >/page; {serve('/')}", healthcheck=check("test -e /page"))
+        service["deploy"]["update_config"] = {"order": "start-first"}
+        return service
+
+    pool = on("n2", f"echo pool-$SYNOD_TASK >/page; {serve('/')}", healthcheck=check("test ! -e /sick", retries=1))
+    fixed = {"proxy": on("n1"), "pool": pool | {"deploy": {"replicas": 2}}}
+    deploy("site", fixed | {"web": web("n2", 1)})
+    proxy = Container("site-proxy")
+    cached, replica = proxy.resolve("web"), proxy.resolve("site-pool-0.synod.internal")
+    assert cached == Container("site-web").address
+    assert replica in proxy.run("nslookup -type=a pool.")
+    own = synod("job", "exec", "site-pool", "--task=0", "--", "sh", "-c", "nslookup -type=a pool. | grep -o '10[.].*'", input="").split()
+    assert own[0] == replica and len(own) == 2, "a replica finds itself, and then the other"
+
+    with ThreadPoolExecutor() as threads:
+        move, results = threads.submit(deploy, "site", fixed | {"web": web("n3", 2)}), []
+        while not move.done():
+            results.append(try_connect(proxy.namespace, (cached, 80), 5))
+            time.sleep(0.05)
+        move.result()
+    assert set(results) == {"none"}, results
+    assert answers(proxy, cached) == {"web-2"}
+    assert proxy.resolve("web") == Container("site-web").address != cached
+    MACHINES[0].crash()
+    assert answers(proxy, cached) == {"web-2"}, "the next agent forwards it too"
+
+    synod("job", "exec", "site-pool", "--task=0", "--", "touch", "/sick", input="")
+    wait_for("the other replica", lambda: answers(proxy, replica) == {"pool-1"})
+    synod("job", "exec", "site-pool", "--task=0", "--", "rm", "/sick", input="")
+    wait_for("its return", lambda: answers(proxy, replica, 4) == {"pool-0"})
+
+    synod("job", "stop", "site-web")
+    wait_for("the refusal", lambda: try_connect(proxy.namespace, (cached, 80), 2) == "ECONNREFUSED")
+    synod("stop", "site")
+
+
+def vacant_name() -> None:
+    """A service is not registered while its agent is down. A caller that first asks then still gets its own address."""
+    deploy("gap", {"store": on("n3"), "late": on("n1")})
+    late, address = Container("gap-late"), Container("gap-store").address
+
+    def ask_meanwhile() -> None:
+        MACHINES[2].node.kill()
+        wait_for("the end of its registration", lambda: not synod("get", "synod/service/gap-store/", "--prefix").strip())
+        time.sleep(1)
+        assert late.resolve("store") == address
+        assert try_connect(late.namespace, (address, 80)) == "none"
+
+    MACHINES[2].restart(ask_meanwhile)
+    synod("stop", "gap")
+
+
+def reused_address() -> None:
+    """An address goes to another application on a shared network, and its old caller does not follow it there."""
+    top = {"networks": {"default": {"name": "edge"}}}
+
+    def page(node: str, text: str) -> Service:
+        return on(node, f"echo {text} >/page; {serve('/')}")
+
+    deploy("first", {"proxy": on("n1"), "old": page("n3", "first")}, **top)
+    proxy = Container("first-proxy")
+    cached = proxy.resolve("old")
+    deploy("first", {"proxy": on("n1"), "old": page("n2", "first")}, **top)
+    wait_for("the free address", lambda: status()["n3"]["containers"] == 0)
+
+    def forget_leases() -> None:
+        """Stands in for 500 containers and ten minutes: all lower addresses are in quarantine, and this one is not."""
+        MACHINES[2].node.kill()
+        (file,) = Path().glob("*n3*/**/network/leases.json")
+        lower = range(int(cached.split(".")[3]) - 3)
+        file.write_text(json.dumps({index: {"released_ms": int(time.time() * 1000)} for index in lower}))
+
+    MACHINES[2].restart(forget_leases)
+    deploy("second", {"new": page("n3", "second")}, **top)
+    assert Container("second-new").address == cached
+    assert answers(proxy, cached) == {"first"}
+    assert answers(proxy, "new") == {"second"}
+    synod("job", "stop", "first-old")
+    wait_for("the refusal", lambda: try_connect(proxy.namespace, (cached, 80), 2) == "ECONNREFUSED")
+    for name in ("first", "second"):
+        synod("stop", name)
 
 
 def large_packets() -> None:
@@ -256,10 +350,12 @@ def firewalls() -> None:
 def blocked_port() -> None:
     """Calls go on through the relay, and Synod says what is missing."""
     web = Container("shop-web")
+    cached = web.resolve("db")
     run(*MACHINES[1].enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp dport 2380 drop; }; }")
     wait_for("the warning", lambda: "n1 cannot reach n2 by WireGuard" in attempt("doctor")[1], 60)
     assert f"let UDP pass to {MACHINES[1].address}:2380" in synod("network")
-    assert web.run("wget -qO- http://db/etc/hostname") == "shop-db-0"
+    for host in ("db", cached):
+        assert web.run(f"wget -qO- http://{host}/etc/hostname") == "shop-db-0"
     run(*MACHINES[1].enter, "nft", "delete table ip test")
     wait_for("the recovery", has_joined, 60)
 
@@ -359,12 +455,17 @@ def lost_machine() -> None:
 
 
 def round_robin() -> None:
-    deploy("pool", {"client": on("n1"), "worker": on("n2") | {"deploy": {"replicas": 3, "endpoint_mode": "dnsrr"}}})
+    balanced = on("n2") | {"deploy": {"replicas": 2, "endpoint_mode": "vip"}}
+    deploy("pool", {"client": on("n1"), "worker": on("n2") | {"deploy": {"replicas": 3}}, "balanced": balanced})
     client = Container("pool-client")
     own = {client.resolve(f"pool-worker-{task}.synod.internal") for task in range(3)}
     assert len(own) == 3
     assert set(client.run("nslookup -type=a worker. | grep -o '10[.].*'").split()) == own
     assert {client.resolve("worker") for _ in range(3)} == own, "the order rotates"
+
+    virtual = client.resolve("balanced")
+    assert virtual.startswith("10.79.")
+    assert set(client.run(f"for _ in 1 2 3 4; do wget -qO- http://{virtual}/etc/hostname; done").split()) == {"pool-balanced-0", "pool-balanced-1"}
     synod("stop", "pool")
 
 
@@ -382,7 +483,7 @@ def test() -> None:
     deploy("shop", {"web": on("n1") | public, "cache": on("n1"), "db": on("n2")})
     deploy("blog", {"near": on("n1"), "far": on("n2")})
     assert has_joined(), status()
-    names = (addresses, round_robin)
+    names = (addresses, round_robin, cached_addresses, vacant_name, reused_address)
     paths = (isolation, outbound, guests, long_silences, large_packets, blocked_output, firewalls)
     run_cases(*names, *paths, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
 

@@ -122,9 +122,9 @@ def test() -> None:
     synod("deploy", "--min-healthy-time=1s")
     client, server, closed = (namespace_of(f"net-{name}") for name in services)
     look_up = ["job", "exec", "net-client", "--", "nslookup", "-type=a", "server."]
-    virtual = wait_for("the name", lambda: re.search(r"100\.(8[89]|9[0-5])\.\d+\.\d+", synod(*look_up, input="")))[0]
+    address = wait_for("the name", lambda: re.search(r"100\.88\.\d+\.\d+", synod(*look_up, input="")))[0]
 
-    between = partial(connect, client, (virtual, 6379), listen(server, ("", 6379)))
+    between = partial(connect, client, (address, 6379), listen(server, ("", 6379)))
     check_counts(between)
     paths = {
         "between containers": between,
