@@ -1,6 +1,6 @@
 //! Finds the services that the loss of one machine would stop, for the plan of a deployment.
 
-use crate::Project;
+use crate::{Project, Siblings};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_records::{Job, JobSnapshot};
@@ -32,7 +32,7 @@ fn judge(application: &str, job: &Job, jobs: &[&Job]) -> Option<(&'static str, S
         let fix = "add `deploy: { replicas: 2 }`, if two can run at once";
         return (!has_peers && job.scaling.is_none()).then(|| ("a restart elsewhere", fix.into()));
     };
-    let is_shared = !job.volume_group.is_empty() || job.volumes.iter().any(|mount| mount.shared);
+    let is_shared = job.shares_volumes();
     let mounts = jobs.iter().flat_map(|job| &job.volumes).filter(|m| tied.contains(&m.name));
     if has_peers && !is_shared || mounts.clone().any(|mount| mount.max_loss_ms.is_some()) {
         return None;
@@ -43,14 +43,48 @@ fn judge(application: &str, job: &Job, jobs: &[&Job]) -> Option<(&'static str, S
     Some(("a manual recovery", format!("give volume {key} `{FAILOVER}`")))
 }
 
+/// Returns what ends the outage of a cluster's member, and the fix. A failover would bring it back
+/// without writes that it has acknowledged, so its peers are its protection.
+fn judge_member(job: &Job, members: &[&Job], view: &JobSnapshot) -> Option<(&'static str, String)> {
+    let home = |job: &Job| Some(&view.volumes.get(&job.colocated_keys(0).next()?)?.record.node);
+    let node = home(job)?;
+
+    let neighbours = members.iter().filter(|member| home(member) == Some(node)).count();
+    let fix = format!("move the volumes of one of them off the machine {node}");
+    (neighbours > 1 && neighbours * 2 >= members.len()).then_some(("it returns", fix))
+}
+
 impl Project {
+    /// Returns the jobs of each cluster that can spread over the machines.
+    fn clusters(&self) -> Vec<Vec<&Job>> {
+        let jobs_of = |siblings: Siblings| {
+            let members = self.services.iter().filter(|one| siblings.services.contains(&one.name));
+            Vec::from_iter(members.map(|member| &member.job))
+        };
+        let is_free = |job: &&Job| !job.shares_volumes();
+
+        // Constraints may keep the members apart, or together.
+        let can_spread = |jobs: &Vec<&Job>| {
+            let named = Vec::from_iter(jobs.iter().filter_map(|job| job.named_node()));
+            jobs.iter().all(is_free) && BTreeSet::from_iter(&named).len() == named.len()
+        };
+        let clusters = self.siblings().into_iter().filter(|siblings| siblings.is_cluster);
+        clusters.map(jobs_of).filter(can_spread).collect()
+    }
+
     /// Lists those among the selected services. On a single machine, nothing in the file would help.
     pub fn single_points(&self, view: &JobSnapshot) -> Vec<SinglePoint> {
         let machines = BTreeSet::from_iter(view.offers.values().map(|one| &one.record.machine));
         let jobs = Vec::from_iter(self.services.iter().map(|service| &service.job));
+        let clusters = self.clusters();
+
         let mut found: BTreeMap<_, Vec<String>> = BTreeMap::new();
         for service in self.selected().filter(|_| machines.len() > 1) {
-            if let Some(verdict) = judge(&self.name, &service.job, &jobs) {
+            let verdict = match clusters.iter().find(|members| members.contains(&&service.job)) {
+                Some(members) => judge_member(&service.job, members, view),
+                None => judge(&self.name, &service.job, &jobs),
+            };
+            if let Some(verdict) = verdict {
                 found.entry(verdict).or_default().push(service.name.clone());
             }
         }

@@ -5,6 +5,7 @@ mod images;
 mod lifecycle;
 mod remedies;
 mod routing;
+mod siblings;
 
 use crate::{
     Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, conflicts, orphans,

@@ -9,7 +9,8 @@ use std::sync::Arc;
 ///
 /// A plan treats such tasks as if they never ended and could not be preempted. That makes no
 /// difference unless a request [is blocked](crate::Plan::blocked) or has the strategy `Fast`. The
-/// tasks must not be stopping, and must not belong to a job that has pending requests.
+/// tasks must not be stopping, and must not belong to a job that has pending requests, or to
+/// its siblings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SettledUsage {
     pub(crate) nodes: BTreeMap<String, NodeUsage>,

@@ -45,7 +45,7 @@ pub(crate) struct Spread {
     nodes: Vec<Node>,
     /// By machine, bytes.
     expected_memory: Vec<u64>,
-    /// Task counts per node, for each job that is spread.
+    /// Task counts per node, for each job or set of siblings that is spread.
     jobs: BTreeMap<String, BTreeMap<usize, u32>>,
 }
 
@@ -63,8 +63,8 @@ impl Spread {
         }
         let mut jobs = BTreeMap::new();
         for request in state.pending.iter().filter(|request| request.spread) {
-            if !jobs.contains_key(&request.job) {
-                jobs.insert(request.job.clone(), BTreeMap::new());
+            if !jobs.contains_key(request.spread_key()) {
+                jobs.insert(request.spread_key().to_owned(), BTreeMap::new());
             }
         }
         Spread { expected_memory: vec![0; nodes.len()], nodes, jobs }
@@ -78,14 +78,14 @@ impl Spread {
 
     pub fn add_running(&mut self, node: usize, task: &RunningTask) {
         if !task.stopping && !task.temporary {
-            self.add(node, &task.job, task.starting);
+            self.add(node, task.siblings.as_ref().unwrap_or(&task.job), task.starting);
             self.add_memory(node, task.expected_memory());
         }
     }
 
     /// Counts a task that this round has placed.
     pub fn add_placed(&mut self, node: usize, request: &PlacementRequest) {
-        self.add(node, &request.job, true);
+        self.add(node, request.spread_key(), true);
         self.add_memory(node, request.expected_memory());
     }
 
@@ -127,7 +127,7 @@ impl Spread {
     }
 
     pub fn standing(&self, request: &PlacementRequest, node: usize) -> Standing {
-        let counts = self.counts(&request.job);
+        let counts = self.counts(request.spread_key());
         let fullness = self.fullness(request, node);
         let Node { machine, zone, .. } = self.nodes[node];
 
@@ -142,7 +142,7 @@ impl Spread {
 
     /// Orders the eligible nodes for a job's next instance, best first.
     pub fn order(&self, request: &PlacementRequest, ranking: &Ranking) -> Rc<[usize]> {
-        let counts = self.counts(&request.job);
+        let counts = self.counts(request.spread_key());
         let survives_a_machine = machines_in(&counts) > 1;
 
         let mut order: Vec<usize> = (0..ranking.nodes.len()).collect();

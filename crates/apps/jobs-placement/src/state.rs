@@ -82,6 +82,8 @@ pub struct PlacementRequest {
     /// Whether to prefer the machines, zones and racks with the fewest tasks of this job, and then
     /// the nodes with the fewest tasks of all jobs. That limits the impact of a failure.
     pub spread: bool,
+    /// The key of the jobs whose tasks are spread as if they were those of one job.
+    pub siblings: Option<String>,
     /// The nodes that hold the request's data, best first. The request has precedence on them over
     /// its job's other tasks, but does not wait for them.
     pub preferred_nodes: Vec<String>,
@@ -90,6 +92,11 @@ pub struct PlacementRequest {
 }
 
 impl PlacementRequest {
+    /// Returns the name under which its tasks are counted for spreading.
+    pub(crate) fn spread_key(&self) -> &str {
+        self.siblings.as_ref().unwrap_or(&self.job)
+    }
+
     pub(crate) fn expected_memory(&self) -> u64 {
         self.peak_memory.max(self.requirements.amounts.memory)
     }
@@ -124,6 +131,8 @@ pub struct RunningTask {
     pub starting: bool,
     /// Whether it is temporary. Spreading ignores such tasks.
     pub temporary: bool,
+    /// See [`PlacementRequest::siblings`].
+    pub siblings: Option<String>,
     /// Whether it is an external program's reservation, which is never preempted.
     pub is_reservation: bool,
     /// The machine, if the resources stay allocated after the node's offer is gone.

@@ -13,5 +13,6 @@ pub mod ownership;
 pub mod remedies;
 pub mod replication;
 pub mod routed;
+pub mod siblings;
 pub mod units;
 pub mod volume_mount;

@@ -114,7 +114,7 @@ impl Job {
     }
 
     /// Returns whether the job's tasks must run with those of other jobs, or with each other.
-    pub(crate) fn shares_volumes(&self) -> bool {
+    pub fn shares_volumes(&self) -> bool {
         self.volumes.iter().any(|mount| mount.shared) || !self.volume_group.is_empty()
     }
 

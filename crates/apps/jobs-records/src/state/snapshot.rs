@@ -331,6 +331,7 @@ impl JobSnapshot {
             starting: self.is_starting(job, *task),
             // A rollout's extra task is temporary.
             temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),
+            siblings: self.jobs.get(job).and_then(|stored| stored.record.job.sibling_key()),
             // Not needed: the grant expires together with its node's offer.
             machine: String::new(),
             is_reservation: false,
@@ -455,6 +456,7 @@ impl JobSnapshot {
             run_ms: job.run_s.map(|s| s.saturating_mul(1_000)),
             preferences: self.preferences_of(job, first),
             spread: job.is_service,
+            siblings: job.sibling_key(),
             peak_memory: self.peak_memory(job),
         }
     }
@@ -483,6 +485,7 @@ impl JobSnapshot {
             run_ms: None,
             preferences: Preferences::default(),
             spread: false,
+            siblings: None,
             peak_memory: 0,
             preferred_nodes: Vec::new(),
         }

@@ -160,6 +160,7 @@ pub(crate) fn reserved_capacity(
             allocation,
             queue,
             is_reservation: true,
+            siblings: user.and_then(|(job, _)| job.sibling_key()),
             peak_memory: user.map_or(0, |(job, _)| view.peak_memory(job)),
             ..RunningTask::default()
         });

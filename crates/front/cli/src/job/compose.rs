@@ -311,6 +311,7 @@ fn print_plan(
         object["release"] = json!(plan.release);
         object["services"] = steps.iter().map(step).collect();
         object["groups"] = json!(project.groups());
+        object["siblings"] = json!(project.siblings());
         object["volumes"] = json!(volumes);
         object["single_points"] = json!(single_points);
         object["orphans"] = json!(orphans);
@@ -331,6 +332,10 @@ fn print_plan(
         let (services, volumes) =
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
         line!("on one machine, to share {volumes}: {services}");
+    }
+    for synod_compose::Siblings { services, is_cluster } in project.siblings() {
+        let reason = if is_cluster { ", as the members of one cluster" } else { "" };
+        line!("restarted in turn{reason}: {}", services.join(", "));
     }
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let (used, node) =

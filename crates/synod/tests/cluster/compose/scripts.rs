@@ -80,6 +80,12 @@ fn containers_network_survives_faults_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn members_of_a_cluster_spread_and_restart_in_turn() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.siblings", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn containers_work_beside_ufw_firewalld_and_docker() {
     require_program("ufw", "apt-get install ufw");
     require_program("firewalld", "apt-get install firewalld");

@@ -23,7 +23,8 @@ def measure(node: int, count: int) -> float:
     """Returns the cost of a release that updates each service."""
     for version in "12":
         service = box(IDLE, image="box:1", pull_policy="never", environment={"V": version})
-        services = {f"s{number}": service for number in range(count)}
+        # Services whose names differ only in a number would be updated in turn.
+        services = {f"s{number}".translate(str.maketrans("0123456789", "abcdefghij")): service for number in range(count)}
         Path("compose.yaml").write_text(json.dumps({"name": f"shop{count}", "services": services}))
         before, began = cpu_seconds(node), time.monotonic()
         synod("deploy", "--min-healthy-time=0s")

@@ -5,6 +5,7 @@ use super::migrations::awaited_seeder;
 use super::probes::Verdict;
 use super::progress::{completion_progress, has_completed, rollout_progress, serves};
 use super::record::{Baseline, fingerprint, guarded, put_target, sized};
+use super::turns::awaits_turn;
 use super::{
     Action, Aftermath, Archive, Chores, Cluster, Failure, FailureAction, Intent, Progress,
     ReleaseRequest, Run, RunKind, RunState, Step, StepState, Target, routes,
@@ -294,6 +295,9 @@ impl Round<'_> {
                 run.steps[index].state = StepState::Failed(reason.into());
                 return Ok(false);
             }
+        }
+        if awaits_turn(view, run, index) {
+            return Ok(run.failures().next().is_none());
         }
         if !self.has_room() {
             return Ok(true);

@@ -11,6 +11,7 @@
 //! - A release does not overwrite what someone has done to a job or a route since it was submitted.
 //! - A secret's file keeps its value until the release that changes it has succeeded.
 //! - A service that a release leaves unchanged need only serve.
+//! - Siblings restart in turn.
 //! - A release that breaks a probe fails.
 //! - A rollback runs nothing that runs to completion, and lifts no restriction of a route.
 
@@ -28,6 +29,7 @@ mod rollback;
 mod route_plan;
 mod routes;
 mod submit;
+mod turns;
 pub mod verdict;
 
 use synod_jobs_records::releases::{

@@ -5,6 +5,7 @@ use super::progress::serves;
 use super::record::{Baseline, FailurePolicy, fingerprint, size_of, sized};
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
+use super::turns::describe_waits;
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
 use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, Stored, TaskState, Visibility};
@@ -256,6 +257,7 @@ impl Draft<'_> {
             specs.extend((action != Action::Unchanged).then_some((action, spec)));
         }
         self.check_steps(wanted, &specs)?;
+        describe_waits(view, &steps.all).into_iter().for_each(|wait| self.notice(wait));
         Ok(steps.all)
     }
 

@@ -42,6 +42,8 @@ enum Trigger {
     Load,
     /// A record of this volume changes, or a job that is awake mounts it.
     Volume(String),
+    /// A job that is awake has siblings with this key.
+    Siblings(String),
     /// A job that is awake has this port of this node in a volume's record.
     Port(String, u16),
     /// A blocked request may preempt tasks of this priority.
@@ -107,6 +109,12 @@ fn volume_names<'a>(view: &'a JobSnapshot) -> impl Iterator<Item = &'a String> {
     let allocations = view.grants.values().map(|grant| &grant.record.extras);
     let held = allocations.flat_map(|extras| extras.volumes.iter().chain(&extras.shared_volumes));
     jobs.flat_map(names).chain(held)
+}
+
+/// An instance is placed apart from those of its siblings that the snapshot shows.
+fn sibling_triggers(view: &JobSnapshot) -> impl Iterator<Item = Trigger> {
+    let jobs = view.jobs.values().flat_map(|stored| specs(&stored.record));
+    jobs.filter_map(Job::sibling_key).map(Trigger::Siblings)
 }
 
 /// An instance gives up a recorded port only if the snapshot shows the grant that has taken it.
@@ -206,6 +214,7 @@ impl Scheduler {
             volume_names(&self.view).cloned().map(Trigger::Volume).collect();
         self.fire(volumes);
         self.fire(recorded_ports(&self.view));
+        self.fire(Vec::from_iter(sibling_triggers(&self.view)));
         self.wake_oldest_finished();
         self.wake_contenders(now_ms);
         let view = &self.view;
@@ -419,6 +428,7 @@ fn unsettled_families(view: &JobSnapshot) -> BTreeSet<String> {
 fn triggers_of(records: &JobSnapshot, now_ms: u64) -> BTreeSet<Trigger> {
     let mut triggers: BTreeSet<Trigger> =
         volume_names(records).cloned().map(Trigger::Volume).collect();
+    triggers.extend(sibling_triggers(records));
     for record in records.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped) {
         let next_run_ms = record.job.schedule.as_ref().and(record.schedule.next_ms);
         triggers.extend(next_run_ms.map(Trigger::Time));

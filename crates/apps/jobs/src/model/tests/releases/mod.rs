@@ -5,6 +5,7 @@ mod history;
 mod ports;
 mod probes;
 mod removal;
+mod siblings;
 mod simulation;
 mod upgrades;
 mod verdicts;
