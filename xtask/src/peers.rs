@@ -140,6 +140,15 @@ const OPENTELEMETRY: [&str; 5] = [
 /// The last Kafka release that uses ZooKeeper, and its tools, from Maven.
 const KAFKA: [&str; 2] =
     ["org.apache.kafka:kafka_2.13:3.9.1", "org.apache.kafka:kafka-tools:3.9.1"];
+/// Cassandra's server.
+const CASSANDRA: [&str; 1] = ["org.apache.cassandra:cassandra-all:5.0.9"];
+/// Flink's job manager and task manager, and its plugin for S3, which has a class path of its own.
+const FLINK: [&str; 3] = [
+    "org.apache.flink:flink-container:2.3.0",
+    "org.apache.flink:flink-clients:2.3.0",
+    "org.slf4j:slf4j-simple:1.7.36",
+];
+const FLINK_S3: [&str; 1] = ["org.apache.flink:flink-s3-fs-presto:2.3.0"];
 /// Solr, with the embedded Jetty that starts its nodes.
 const SOLR: [&str; 1] = ["org.apache.solr:solr-test-framework:9.10.1"];
 /// HBase's servers and its client.
@@ -225,6 +234,9 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "shop", &SHOP)?;
     python(&dir, "otel", &OPENTELEMETRY)?;
     maven(&dir, "kafka", &KAFKA)?;
+    maven(&dir, "cassandra", &CASSANDRA)?;
+    maven(&dir, "flink", &FLINK)?;
+    maven(&dir.join("flink"), "s3", &FLINK_S3)?;
     maven(&dir, "hbase", &HBASE)?;
     maven(&dir, "solr", &SOLR)?;
     reference_zookeeper(root)?;

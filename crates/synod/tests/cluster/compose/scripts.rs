@@ -877,6 +877,26 @@ fn redis_sentinel_fails_over_as_under_docker() {
     compare_programs("sentinel", &[]);
 }
 
+/// Runs a scenario of `containers` whose image has a Java program from `target/peers`.
+fn java_cluster(name: &str) {
+    require_program("nft", "apt-get install nftables");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("zstd", "apt-get install zstd");
+    run(&format!("containers.{name}"), &["deb/runc", &format!("{name}/lib")], &[]);
+}
+
+#[test]
+fn cassandra_keeps_its_quorum_writes_through_a_lost_machine_and_a_release() {
+    java_cluster("cassandra");
+}
+
+#[test]
+fn flink_fails_over_with_synod_as_its_zookeeper_and_its_s3() {
+    require_program("curl", "apt-get install curl");
+    require_program("javac", "apt-get install default-jdk-headless");
+    java_cluster("flink");
+}
+
 #[test]
 fn rabbitmq_pair_is_whole_after_an_update_as_under_docker() {
     compare_programs("rabbitmq", &[]);
