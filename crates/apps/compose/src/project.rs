@@ -66,6 +66,9 @@ pub struct Project {
     pub stops_orphans: bool,
     /// The name of the machine on which the user works, which may be a node.
     pub local_machine: String,
+    /// The images that the caller stores in the cluster, each with its `VOLUME` paths. They are neither
+    /// built nor pulled.
+    pub supplied_images: BTreeMap<String, Vec<String>>,
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     /// Whether a release that fails is rolled back as a whole.
@@ -75,8 +78,8 @@ pub struct Project {
     pub(crate) directory: String,
     /// The node that the file names for the services that need a particular machine.
     pub(crate) node: Option<String>,
-    /// The volumes that have to exist already.
-    pub(crate) external_volumes: BTreeSet<String>,
+    /// The top-level `volumes`, by key.
+    pub(crate) volumes: BTreeMap<String, volumes::Declared>,
     /// All settings that are not applied as written.
     pub findings: Findings,
 }
@@ -145,8 +148,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     context.host.report_unused(&services, findings);
     let (secrets, host::Settings { node, undoes_failure, skips_restore_points, .. }) =
         (context.secrets, context.host);
-    let external = context.volumes.into_values().filter(|volume| volume.is_external);
-    let external_volumes = external.map(|volume| volume.name).collect();
+    let volumes = context.volumes;
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
@@ -171,7 +173,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         node,
         undoes_failure,
         skips_restore_points,
-        external_volumes,
+        volumes,
         ..Project::default()
     }
 }
