@@ -11,6 +11,8 @@ pub struct Siblings {
     pub services: Vec<String>,
     /// Whether the file shows that they form a cluster, which outlasts the loss of one.
     pub is_cluster: bool,
+    /// Those for which the file does not say when they are ready.
+    pub unchecked: Vec<String>,
 }
 
 impl Service {
@@ -21,6 +23,12 @@ impl Service {
             Source::File(_) => None,
         });
         self.job.env.values().chain(files).cloned().chain([self.job.command.join(" ")]).collect()
+    }
+
+    fn is_checked(&self) -> bool {
+        self.job.isolation.as_ref().is_some_and(|isolation| {
+            !isolation.health_check.test.is_empty() || !isolation.published.is_empty()
+        })
     }
 
     fn is_named_in(&self, text: &str) -> bool {
@@ -44,9 +52,14 @@ impl Project {
             }
         }
 
-        let describe = |members: Vec<&Service>| Siblings {
-            services: members.iter().map(|member| member.name.clone()).collect(),
-            is_cluster: self.forms_cluster(&members),
+        let describe = |members: Vec<&Service>| {
+            let unchecked = members.iter().filter(|member| !member.is_checked());
+
+            Siblings {
+                services: members.iter().map(|member| member.name.clone()).collect(),
+                is_cluster: self.forms_cluster(&members),
+                unchecked: unchecked.map(|member| member.name.clone()).collect(),
+            }
         };
         by_key.into_values().filter(|members| members.len() > 1).map(describe).collect()
     }

@@ -99,6 +99,20 @@ impl ContainerSupport {
         Ok(())
     }
 
+    /// Keeps the address of a run's container, if it gets one. A service gets it at once, because its
+    /// peers may start while its image is being pulled.
+    fn reserve_address(&self, job: &Job, spec: &LaunchSpec) -> Option<AddressGuard> {
+        let isolation = job.isolation.as_ref().filter(|_| !job.has_host_network())?;
+        let network = self.network.as_ref()?;
+        let run = run_name(&spec.dir);
+
+        let guard = network.guard(&run);
+        if job.is_service {
+            network.reserve(IsolatedTask::lease(job, isolation, &run, &spec.env));
+        }
+        Some(guard)
+    }
+
     /// Derives the settings of a new isolated container, and gives it an address unless it uses the
     /// machine's network. Rewrites `env` with the in-container values.
     async fn isolate(
@@ -107,25 +121,24 @@ impl ContainerSupport {
         (job, isolation): (&Job, &Isolation),
         (image, run_dir): (&Image, &Path),
         env: &mut BTreeMap<String, String>,
-    ) -> Result<(IsolatedTask, Peers, Option<AddressGuard>), String> {
+    ) -> Result<(IsolatedTask, Peers), String> {
         let (peers, bundle) = (self.directory.peers(&shared.client).await?, bundle_dir(run_dir));
         let (image, node) = (&image.config, &shared.settings);
         let task = IsolatedTask::new(job, isolation, image, &bundle, node, &peers.secret, env);
         let mut task = task.map_err(|e| e.to_string())?;
         if job.has_host_network() {
-            return Ok((task, peers, None));
+            return Ok((task, peers));
         }
         let network = self.network.as_ref().ok_or("this node cannot isolate containers")?;
-        let number = env.get("SYNOD_TASK").and_then(|text| text.parse().ok()).unwrap_or(0);
-        let lease = task.lease(job, isolation, &run_name(run_dir), number);
+        let lease = IsolatedTask::lease(job, isolation, &run_name(run_dir), env);
         let (networks, apis) = (lease.networks.clone(), crate::gateway::names(isolation));
         let apis = apis.map(str::to_owned).collect();
-        let (attachment, guard) = network.lease(lease).await?;
+        let attachment = network.lease(lease).await?;
         let finds_replicas = job.finds_replicas();
         task.network.membership = Some(Membership { attachment, networks, apis, finds_replicas });
         // The instances of a replicated service need each other's ports to become ready.
         task.network.closed_while = load_gate::closed_marker(run_dir).filter(|_| job.count == 1);
-        Ok((task, peers, Some(guard)))
+        Ok((task, peers))
     }
 
     /// Pulls an image unless the node has it. It stays while the result exists.
@@ -254,6 +267,7 @@ impl Container {
             shared.containers.as_ref().ok_or("this node cannot run container images")?;
         let failed = |reason: String| format!("image {}: {reason}", image.name);
         let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
+        let _address = containers.reserve_address(job, spec);
         let cached_image = containers.image(shared, digest).await.map_err(failed)?;
         let (name, dir) = (run_name(&spec.dir), bundle_dir(&spec.dir));
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
@@ -262,12 +276,10 @@ impl Container {
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
         let mounts = spec.volumes.iter().zip(&job.volumes);
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
-        let (mut isolated, mut _address) = (None, None);
+        let mut isolated = None;
         if let Some(isolation) = &job.isolation {
             let run = (&*cached_image, &*spec.dir);
-            let (task, peers, guard) =
-                containers.isolate(shared, (job, isolation), run, &mut env).await?;
-            (isolated, _address) = (Some((task, peers)), guard);
+            isolated = Some(containers.isolate(shared, (job, isolation), run, &mut env).await?);
         }
         let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
         let options = options.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! Watches the services of all applications, and keeps each isolated container's keys up to date.
 
 use crate::isolated::IsolatedTask;
+use crate::network::NameOwners;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -41,10 +42,11 @@ const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// offer while it restarts, but its containers keep running.
 const CLEAR_TEXT_GRACE: Duration = Duration::from_secs(60);
 
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Default)]
 pub(crate) struct Listing {
     secret: String,
     pub applications: Arc<Applications>,
+    pub owners: Arc<NameOwners>,
     /// The jobs whose volumes fail over.
     pub fenced_jobs: Arc<BTreeSet<String>>,
     /// Whether the cluster has relays without TLS.
@@ -179,6 +181,7 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     let (old_sender, mut old_relays) = watch::channel(None);
     poller.spawn(synod_task::boxed(watch_old_relays(client.mirror(OFFERS), old_sender)));
     let (mut jobs, mut decoded_revision) = (Vec::new(), 0);
+    let mut owners = Arc::default();
     let (mut is_outdated, mut due) = (false, Instant::now());
     loop {
         let changed = tokio::select! {
@@ -201,10 +204,13 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
         {
             if std::mem::replace(&mut decoded_revision, records.revision()) != records.revision() {
                 jobs = isolated_jobs(records.entries(), &jobs);
+                owners = Arc::new(NameOwners::of(&jobs));
             }
             let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
             let (applications, fenced_jobs) = (by_application.into(), fenced_jobs(&jobs).into());
-            let latest = Some(Listing { secret, applications, fenced_jobs, has_old_relays });
+            let owners = owners.clone();
+            let latest =
+                Some(Listing { secret, applications, owners, fenced_jobs, has_old_relays });
             if *sender.borrow() != latest {
                 sender.send_replace(latest);
             }

@@ -132,14 +132,21 @@ impl IsolatedTask {
         })
     }
 
-    /// Describes the container to the node's network.
-    pub fn lease(&self, job: &Job, isolation: &Isolation, run: &str, task: u32) -> Lease {
+    /// Describes the container of a run to the node's network. `env` has the task's variables.
+    pub fn lease(
+        job: &Job,
+        isolation: &Isolation,
+        run: &str,
+        env: &BTreeMap<String, String>,
+    ) -> Lease {
+        let task = env.get("SYNOD_TASK").map_or("0", String::as_str);
+
         Lease {
             run: run.to_owned(),
             application: isolation.application.clone(),
             job: job.name.clone(),
-            task,
-            hostname: self.hostname.clone(),
+            task: task.parse().unwrap_or(0),
+            hostname: isolation.hostname_of(&job.name, task),
             networks: isolation.network_order(),
             is_internal: isolation.internal,
             // The instances of a replicated service need each other's ports to become ready.

@@ -17,10 +17,13 @@ const FIRST_CONTAINER: u32 = 3;
 pub const CONTAINERS_MAX: u16 = (SUBNET_SIZE - FIRST_CONTAINER - 1) as u16;
 /// The number of virtual addresses that are kept for the names of the cluster's own APIs.
 pub const RESERVED_NAMES: u32 = 16;
-/// The default ranges, by preference. The first three avoid those of Docker, Kubernetes and the large
-/// clouds. The last has AWS's default VPC and half of Docker's pools, which may have no route yet.
-const CANDIDATES: [[u8; 2]; 4] = [[10, 72], [10, 56], [100, 88], [172, 24]];
-const DEFAULT_PREFIX: u8 = 13;
+/// The default ranges, by preference. They avoid those of Docker, Kubernetes, Tailscale and the clouds'
+/// default networks. Outside 10/8, that leaves only 172.16/16, whose lower half many networks use.
+const CANDIDATES: [Ipv4Net; 3] = [
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 72, 0, 0), 13),
+    Ipv4Net::new_assert(Ipv4Addr::new(10, 56, 0, 0), 13),
+    Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 128, 0), 17),
+];
 /// The unique local prefix of outbound IPv6.
 const IPV6_PREFIX: u128 = 0xfd73_796e_6f64 << 80;
 
@@ -36,8 +39,7 @@ fn offset(net: Ipv4Net, offset: u32) -> Ipv4Addr {
 impl Range {
     /// Returns the first default range that overlaps the fewest of the machines' routes.
     pub fn avoiding(routes: &[Ipv4Net]) -> Range {
-        let all = CANDIDATES
-            .map(|[a, b]| Range(Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), DEFAULT_PREFIX)));
+        let all = CANDIDATES.map(Range);
         let overlaps = |range: &Range| routes.iter().filter(|net| range.overlaps(net)).count();
         all.into_iter().min_by_key(overlaps).unwrap_or(all[0])
     }
@@ -201,9 +203,10 @@ mod tests {
         };
         assert_eq!(chosen(&["10.0.0.0/16", "172.17.0.0/16"]).to_string(), "10.72.0.0/13");
         assert_eq!(chosen(&["10.73.4.1/32"]).to_string(), "10.56.0.0/13");
-        assert_eq!(chosen(&["10.0.0.0/8", "172.31.0.0/20"]).to_string(), "100.88.0.0/13");
-        assert_eq!(chosen(&["10.0.0.0/8"]).to_string(), "100.88.0.0/13");
-        assert_eq!(chosen(&["10.0.0.0/8", "100.64.0.0/10"]).to_string(), "172.24.0.0/13");
+
+        let fallback = chosen(&["10.0.0.0/8", "172.16.0.0/20", "172.17.0.0/16", "172.31.0.0/20"]);
+        assert_eq!((fallback.to_string(), fallback.subnet_count()), ("172.16.128.0/17".into(), 56));
+        assert_eq!(fallback.to_string().parse(), Ok(fallback));
     }
 
     #[test]

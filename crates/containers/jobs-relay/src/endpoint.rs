@@ -35,10 +35,7 @@ pub struct Endpoint {
     /// Whether it has yet to pass its first health check.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
-    /// Whether its service's names resolve to their virtual addresses instead of `container`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_virtual: bool,
-    /// Whether they resolve to `container` even for a keeper of release 0.4.
+    /// Whether its service has `endpoint_mode: dnsrr`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
 }

@@ -17,6 +17,7 @@
 //! **Must not know**: jobs, the cluster.
 
 mod attachment;
+mod bell;
 mod conntrack;
 mod firewall;
 mod holder;
@@ -32,6 +33,7 @@ mod uplink;
 mod wireguard;
 
 pub use attachment::{Attachment, CONTAINER_LINK};
+pub use bell::ring_agent;
 pub use conntrack::{Conntrack, keep_half_closed};
 pub use holder::run_holder;
 pub use machine::{has_ipv6_route, routes};

@@ -7,7 +7,8 @@ use crate::probes::{Echoes, Probes};
 use crate::programs::{nft, replace_file, set_sysctl};
 use crate::uplink::{add_uplink, blocks_answers, remove_uplink};
 use crate::{
-    Attachment, Conntrack, Namespace, Peer, holder, keep_half_closed, machine, tunnel, wireguard,
+    Attachment, Conntrack, Namespace, Peer, bell, holder, keep_half_closed, machine, tunnel,
+    wireguard,
 };
 use ipnet::{IpNet, Ipv6Net};
 use rustix::process::Signal;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -300,6 +302,11 @@ impl Router {
         let (dir, range) = (self.dir.clone(), self.state.range);
         let has_ipv6 = self.mtu >= IPV6_MTU_MIN && machine::has_ipv6_route();
         Attachment { dir, range, address, has_ipv6, mtu: Some(self.mtu) }
+    }
+
+    /// Opens the socket at which keepers [ask for new rules](crate::ring_agent). It holds the namespace.
+    pub fn open_bell(&self) -> io::Result<UnixListener> {
+        bell::listen(&self.namespace)
     }
 
     /// Returns the router's address on the uplink, if the machine's firewall blocks output to it.

@@ -20,6 +20,7 @@ fn advice(setting: &str, client: &str, homes: &[&str]) -> Vec<String> {
         String::from_iter((1..=3).map(member))
     ));
     assert_eq!(project.siblings()[0].services, ["db1", "db2", "db3"]);
+    assert_eq!(project.siblings()[0].unchecked.len(), 3);
 
     let mut view = JobSnapshot::default();
     for node in ["a", "b", "c"] {

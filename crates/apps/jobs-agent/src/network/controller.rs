@@ -3,21 +3,23 @@
 //! **Invariant**: the rules change only when all records have been read. Until then, and while the
 //! cluster is unreachable, the containers keep the last ones.
 
-use super::forwards::{Forwards, keep_vacated};
+use super::forwards::Forwards;
+use super::names::NameOwners;
 use super::peers::Peers;
 use super::records::{LINK_LOCAL, NAMES, NETWORK, NODES, record};
 use super::topology::{Topology, add_zones};
-use crate::directory::{Directory, Updates};
+use crate::directory::{Directory, Listing, Updates};
 use crate::mirrored::Mirrored;
 use crate::registration::host_of;
 use crate::{NodeSettings, adopt, isolated, load_gate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use synod_client::Client;
-use synod_jobs::model::services::applications::Applications;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{NodeRecord, now_ms};
 use synod_jobs_containers::Zone;
@@ -26,6 +28,7 @@ use synod_jobs_network::{
     Subnet,
 };
 use synod_jobs_router::{Attachment, Peer, Router, replace_file};
+use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -71,6 +74,8 @@ pub(super) struct Controller {
     /// The services, which are followed from the first container on.
     services: Option<Updates>,
     router: Option<Router>,
+    /// The socket at which the keepers announce new bindings.
+    bell: Option<AsyncFd<UnixListener>>,
     created_at: Option<Instant>,
     peers: Peers,
     leases: Leases,
@@ -86,6 +91,14 @@ pub(super) struct Controller {
 async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) {
     if async { receiver?.changed().await.ok() }.await.is_none() {
         std::future::pending().await
+    }
+}
+
+/// Waits until a keeper has connected.
+async fn rung(bell: Option<&AsyncFd<UnixListener>>) {
+    match async { bell?.readable().await.ok() }.await {
+        Some(mut readiness) => readiness.clear_ready(),
+        None => std::future::pending().await,
     }
 }
 
@@ -117,6 +130,7 @@ impl Controller {
             services,
             created_at,
             leases,
+            bell: None,
             forwards: Forwards::default(),
             guarded,
             waiting,
@@ -160,6 +174,7 @@ impl Controller {
                 () = changed(nodes) => {}
                 () = changed(link_local) => {}
                 () = changed(self.services.as_mut()) => {}
+                () = rung(self.bell.as_ref()) => {}
             }
             let mut is_stale = !is_due || is_pending;
             if is_due && let Some(router) = &mut self.router {
@@ -180,11 +195,20 @@ impl Controller {
             }
             if self.release_unused() || is_stale {
                 let started = Instant::now();
+                let keepers = self.accept_keepers();
                 synced = self.sync().map_err(|e| e.to_string());
+                drop(keepers);
+
                 self.publish(synced.clone().and(maintained.clone()));
                 batch = started.elapsed().clamp(BATCH_MIN, BATCH_MAX);
             }
         }
+    }
+
+    /// Returns the connections of the keepers that wait for the next rules.
+    fn accept_keepers(&self) -> Vec<UnixStream> {
+        let connections = self.bell.iter().flat_map(|bell| bell.get_ref().incoming());
+        connections.map_while(Result::ok).collect()
     }
 
     /// Returns the reply to a request to remove the router.
@@ -197,7 +221,11 @@ impl Controller {
                 self.release_unused();
                 let full =
                     || format!("a node can run at most {CONTAINERS_MAX} isolated containers");
-                let index = self.leases.acquire(lease, now_ms()).ok_or_else(full);
+                let reserved = self.leases.held().find(|(_, held)| held.run == lease.run);
+                let reserved = reserved.map(|(index, _)| index);
+                let index =
+                    reserved.or_else(|| self.leases.acquire(lease, now_ms())).ok_or_else(full);
+
                 match index.and_then(|index| self.save_leases().map(|()| index)) {
                     Ok(index) => self.waiting.push((index, Instant::now(), reply)),
                     Err(error) => drop(reply.send(Err(error))),
@@ -235,6 +263,7 @@ impl Controller {
         };
         if let Some(router) = self.router.take_if(is_outdated) {
             tracing::warn!(address = %subnet.net(), "replacing this node's router; its containers restart");
+            self.bell = None;
             router.destroy();
         }
         if self.router.is_none() {
@@ -245,6 +274,11 @@ impl Controller {
             (self.peers, self.created_at) = (Peers::default(), Some(Instant::now()));
             // A failure is reported when this is repeated.
             let _ = self.router.insert(router).maintain();
+        }
+
+        // The last agent may still have the socket. Until then, only other changes update the rules.
+        if let Some(router) = self.router.as_ref().filter(|_| self.bell.is_none()) {
+            self.bell = router.open_bell().and_then(AsyncFd::new).ok();
         }
         Ok(())
     }
@@ -266,34 +300,26 @@ impl Controller {
         self.prepare_router(&record)?;
         let Some(mut plan) = self.plan(&record) else { return Ok(()) };
         let Some(router) = &mut self.router else { return Ok(()) };
-        keep_vacated(&mut plan.zones, |network| Zone::saved(&self.dir, network).ok());
+
+        let earlier = |network: &str| Zone::saved(&self.dir, network).ok();
+        plan.owners.answer(&mut plan.zones, &plan.policy, earlier);
+        self.forwards.reload(&self.settings.dir, &self.leases, router.subnet());
+        self.forwards.apply(&mut plan.policy, &plan.zones, &plan.direct, &plan.owners);
 
         // On a full disk, the rules must still follow the cluster.
         let has_peers = router.set_peers(&plan.peers);
-        let mut set_policy = |router: &mut Router| {
-            self.forwards.reload(&self.settings.dir, &self.leases, router.subnet());
-            self.forwards.apply(&mut plan.policy, &plan.zones, &plan.direct);
-            router.set_policy(&plan.policy)
-        };
-        set_policy(router)?;
-        router.set_gateways(plan.direct.clone())?;
+        router.set_policy(&plan.policy)?;
+        router.set_gateways(plan.direct)?;
 
         if !plan.zones.keys().eq(self.zones.keys()) {
             Zone::keep_only(&self.dir, plan.zones.keys());
             self.zones.retain(|network, _| plan.zones.contains_key(network));
         }
-        let mut has_new_zone = false;
-        for (network, zone) in &plan.zones {
-            if self.zones.get(network) != Some(zone) {
-                zone.save(&self.dir, network)?;
-                self.zones.insert(network.clone(), zone.clone());
-                has_new_zone = true;
+        for (network, zone) in plan.zones {
+            if self.zones.get(&network) != Some(&zone) {
+                zone.save(&self.dir, &network)?;
+                self.zones.insert(network, zone);
             }
-        }
-
-        // Until now, a keeper could give out an address from the old zone.
-        if has_new_zone {
-            set_policy(router)?;
         }
 
         let is_joining = !record.joined.contains(&self.settings.name)
@@ -323,12 +349,10 @@ impl Controller {
         }
         let topology = Topology { node, record, nodes };
         let peers = self.peers.update(router.public_key(), &topology);
-        let (applications, fenced_jobs) =
-            match self.services.as_mut().map(|all| all.borrow_and_update().clone()) {
-                Some(Some(listing)) => (listing.applications, listing.fenced_jobs),
-                Some(None) => return None,
-                None => (Applications::new().into(), Default::default()),
-            };
+        let Listing { applications, owners, fenced_jobs, .. } = match &mut self.services {
+            Some(services) => services.borrow_and_update().clone()?,
+            None => Listing::default(),
+        };
         let own = self.leases.addresses(router.subnet());
         let mut policy = Policy::empty(record.range, router.subnet(), router.uplink());
         for (index, lease) in self.leases.held() {
@@ -341,17 +365,17 @@ impl Controller {
             policy.containers.insert(router.subnet().container(index), container);
         }
         policy.silent = self.peers.silent();
-        let (direct, mut zones) = (
+        let (direct, zones) = (
             topology.direct(|subnet| self.peers.is_usable(subnet)),
             topology.zones(&own, names, &applications, &fenced_jobs),
         );
-        add_zones(&mut policy, &mut zones, &direct);
+        add_zones(&mut policy, &zones, &direct);
         let named = |network| applications.get(network).map_or(0, BTreeMap::len);
         let has_all_names = zones.iter().all(|(network, zone)| zone.names.len() == named(network));
         let report = nodes.get(node).and_then(|stored| stored.as_ref()?.network.as_ref());
         let listed = report.iter().flat_map(|report| &report.containers);
         let stored = listed.filter(|one| own.contains(one)).map(|one| one.address).collect();
-        Some(Plan { peers, policy, direct, zones, stored, has_all_names })
+        Some(Plan { peers, policy, direct, zones, owners, stored, has_all_names })
     }
 
     /// Updates what the node's record is to say.
@@ -406,6 +430,7 @@ struct Plan {
     /// The subnets to which the kernel carries calls.
     direct: BTreeSet<Subnet>,
     zones: BTreeMap<String, Zone>,
+    owners: Arc<NameOwners>,
     /// The addresses of this node's containers that the other nodes can know.
     stored: BTreeSet<Ipv4Addr>,
     has_all_names: bool,

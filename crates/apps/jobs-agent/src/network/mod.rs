@@ -3,9 +3,12 @@
 pub(crate) mod allocator;
 mod controller;
 mod forwards;
+mod names;
 mod peers;
 mod records;
 mod topology;
+
+pub(crate) use names::NameOwners;
 
 use crate::NodeSettings;
 use crate::directory::Directory;
@@ -57,7 +60,7 @@ impl NetworkHandle {
             (mpsc::unbounded_channel(), oneshot::channel());
         let (client, settings) = (client.clone(), settings.clone());
         let main = tokio::runtime::Handle::current();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The kernel's changes and the firewall's programs block, and must not delay the node's session.
         std::thread::Builder::new().name("network".into()).spawn(move || match Controller::new(
             client, settings, directory, main,
@@ -76,12 +79,17 @@ impl NetworkHandle {
         AddressGuard { requests: self.requests.clone(), run: run.to_owned() }
     }
 
-    /// Leases an address to a new container. Returns once the cluster has stored it.
-    pub async fn lease(&self, lease: Lease) -> Result<(Attachment, AddressGuard), String> {
-        let (guard, (reply, granted)) = (self.guard(&lease.run), oneshot::channel());
+    /// Sets an address aside for a container that cannot start yet, so that its names resolve meanwhile.
+    pub fn reserve(&self, lease: Lease) {
+        let _ = self.requests.send(Request::Lease(lease, oneshot::channel().0));
+    }
+
+    /// Leases an address to a new container, whose run is guarded. Returns once the cluster has stored it.
+    pub async fn lease(&self, lease: Lease) -> Result<Attachment, String> {
+        let (reply, granted) = oneshot::channel();
         let _ = self.requests.send(Request::Lease(lease, reply));
         let error = match tokio::time::timeout(LEASE_TIMEOUT, granted).await {
-            Ok(Ok(Ok(attachment))) => return Ok((attachment, guard)),
+            Ok(Ok(Ok(attachment))) => return Ok(attachment),
             Ok(Ok(Err(error))) => error,
             _ => match self.reports.borrow().clone() {
                 NodeNetwork { error, .. } if !error.is_empty() => error,

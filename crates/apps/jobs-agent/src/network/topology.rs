@@ -79,7 +79,8 @@ impl<'a> Topology<'a> {
             let indices = names.get(network).and_then(Option::as_ref);
             let named = |(name, endpoints): (&String, &Vec<Endpoint>)| {
                 let address = self.record.range.virtual_address(*indices?.names.get(name)?)?;
-                Some((name.clone(), ServiceName::new(address, endpoints.clone())))
+                let endpoints = endpoints.clone();
+                Some((name.clone(), ServiceName { address, endpoints, answer: None }))
             };
             zone.names =
                 applications.get(network).into_iter().flatten().filter_map(named).collect();
@@ -88,24 +89,20 @@ impl<'a> Topology<'a> {
     }
 }
 
-/// Adds the members and the names of these zones to a policy, and decides how each name resolves.
+/// Adds the members and the names of these zones to a policy.
 pub(super) fn add_zones(
     policy: &mut Policy,
-    zones: &mut BTreeMap<String, Zone>,
+    zones: &BTreeMap<String, Zone>,
     direct: &BTreeSet<Subnet>,
 ) {
-    for zone in zones.values_mut() {
+    for zone in zones.values() {
         policy.networks.push(zone.members.keys().copied().collect());
-        for ServiceName { address, endpoints, resolves_directly, .. } in zone.names.values_mut() {
+        for ServiceName { address, endpoints, .. } in zone.names.values() {
             let instances = Vec::from_iter(endpoints.iter().filter(|one| !one.address.is_empty()));
             let routed = instances.iter().filter_map(|one| one.container);
             let backends = Vec::from_iter(routed.filter(|to| direct.contains(&Subnet::of(*to))));
             let is_relayed = backends.len() < instances.len();
             let is_primary = instances.iter().any(|one| one.route == Route::Primary);
-            let is_virtual = instances.iter().any(|instance| instance.is_virtual);
-
-            // Only a virtual address follows a primary, or reaches the relay from the first call on.
-            *resolves_directly = !(is_virtual || is_primary || is_relayed);
             policy.services.insert(*address, Service { backends, is_relayed, is_primary });
         }
     }
@@ -115,32 +112,7 @@ pub(super) fn add_zones(
 mod tests {
     use super::*;
     use synod_jobs::NodeOffer;
-    use synod_jobs_network::{Range, Uplink};
-
-    #[test]
-    fn name_resolves_to_containers_unless_it_needs_its_virtual_address() {
-        let own = [10, 72, 2, 3].into();
-        let resolves_directly = |endpoint: Endpoint| {
-            let address = [10, 79, 0, 20].into();
-            let name = ServiceName::new(address, vec![endpoint]);
-            let zone = Zone { names: [("db".into(), name)].into(), ..Zone::default() };
-            let mut zones = BTreeMap::from([("net".to_owned(), zone)]);
-
-            let subnet = Subnet::of(own);
-            let mut policy = Policy::empty(Range::avoiding(&[]), subnet, Uplink(0));
-            add_zones(&mut policy, &mut zones, &[subnet].into());
-            zones["net"].names["db"].resolves_directly
-        };
-
-        let plain = Endpoint { address: "b:1".into(), container: Some(own), ..Endpoint::default() };
-        let unreached = Some([10, 72, 4, 3].into());
-
-        assert!(resolves_directly(plain.clone()));
-        assert!(!resolves_directly(Endpoint { is_virtual: true, ..plain.clone() }));
-        assert!(!resolves_directly(Endpoint { route: Route::Primary, ..plain.clone() }));
-        assert!(!resolves_directly(Endpoint { container: unreached, ..plain.clone() }));
-        assert!(!resolves_directly(Endpoint { container: None, ..plain }));
-    }
+    use synod_jobs_network::Range;
 
     #[test]
     fn only_a_fenced_container_leaves_its_network_when_its_node_is_lost() {

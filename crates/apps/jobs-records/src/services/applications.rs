@@ -41,7 +41,6 @@ fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> O
         route: Route::Any,
         container,
         is_starting: instance.is_starting_replica(),
-        is_virtual: false,
         is_direct: false,
     })
 }
@@ -84,11 +83,8 @@ pub fn applications(
         let Some(isolation) = &job.isolation else { continue };
         let (mut healthy, mut all) = (Vec::new(), Vec::new());
         for (name, instance) in instances(&job.name) {
-            let found = endpoint(&job.name, &name, &instance, secret).map(|found| Endpoint {
-                is_virtual: job.has_virtual_address(),
-                is_direct: isolation.dns_round_robin,
-                ..found
-            });
+            let found = endpoint(&job.name, &name, &instance, secret)
+                .map(|found| Endpoint { is_direct: isolation.dns_round_robin, ..found });
             healthy.extend(found.clone().filter(|_| instance.active && instance.weight != Some(0)));
             all.extend(found);
         }
@@ -154,6 +150,13 @@ fn fixed_ports(job: &Job) -> impl Iterator<Item = u16> {
 }
 
 impl Job {
+    /// Returns the names of the service's instances, each with its task.
+    pub fn instance_hosts(&self) -> impl Iterator<Item = (String, u32)> {
+        let own = (0..self.count.min(NAMED_INSTANCES_MAX)).map(|task| (task, task));
+        let numbers = own.chain([(self.count, 0)]);
+        numbers.map(|(number, task)| (instance_host(&self.name, &number.to_string()), task))
+    }
+
     /// Returns whether [`JobSnapshot::check_claims`] needs to see other jobs.
     pub fn has_claims(&self) -> bool {
         fixed_ports(self).next().is_some() || self.name.contains('.')

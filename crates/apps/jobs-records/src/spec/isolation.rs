@@ -171,25 +171,29 @@ pub fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
 
 impl Job {
     /// Returns whether the service's names resolve to virtual addresses. Callers that keep an address
-    /// would not find the instances that an autoscaler adds.
+    /// would not find the next primary, or the instances that an autoscaler or an operator adds.
     pub fn has_virtual_address(&self) -> bool {
         self.isolation.as_ref().is_some_and(|isolation| {
-            isolation.virtual_address || self.scaling.is_some() && !isolation.dns_round_robin
+            let may_grow = self.scaling.is_some() || self.count == 0;
+
+            isolation.virtual_address
+                || isolation.primary_check.is_some()
+                || may_grow && !isolation.dns_round_robin
         })
     }
 
-    /// Returns whether the service's names resolve to all its replicas within its own containers too.
+    /// Returns whether the service's names resolve to all who have them within its own containers too.
     pub fn finds_replicas(&self) -> bool {
         let Some(isolation) = &self.isolation else { return false };
+        let has_aliases = isolation.networks.iter().any(|network| !network.aliases.is_empty());
 
         // A check that calls the service by name would pass because of another replica.
         let is_called = |name: &String| {
             isolation.health_check.test.iter().any(|text| hosts_in(text).any(|host| host == name))
         };
 
-        (self.count > 1 || self.scaling.is_some())
+        (self.count > 1 || self.scaling.is_some() || has_aliases)
             && !self.has_virtual_address()
-            && isolation.primary_check.is_none()
             && !isolation.all_names().any(is_called)
     }
 
@@ -207,7 +211,7 @@ impl Job {
 
 impl Isolation {
     /// Returns the cluster-wide ID of each of the container's networks, with its aliases there.
-    pub(crate) fn network_ids(&self) -> Vec<(String, &[String])> {
+    pub fn network_ids(&self) -> Vec<(String, &[String])> {
         if self.networks.is_empty() {
             return vec![(format!("{}/{DEFAULT_NETWORK}", self.application), [].as_slice())];
         }

@@ -445,14 +445,17 @@ impl Job {
         Job { count: other.count, scaling: other.scaling.clone(), ..self.clone() }
     }
 
-    /// Returns whether the jobs differ only in their size, their remedies, or in how long a new version
-    /// is watched.
+    /// Returns whether the jobs differ only in their size, their remedies, in how long a new version is
+    /// watched, or in having a virtual address.
     pub fn has_instances_of(&self, other: &Job) -> bool {
-        let aligned = Job {
+        let mut aligned = Job {
             min_healthy_ms: other.min_healthy_ms,
             remedies: other.remedies.clone(),
             ..self.with_size_of(other)
         };
+        if let Some((own, other)) = aligned.isolation.as_mut().zip(other.isolation.as_ref()) {
+            own.virtual_address = other.virtual_address;
+        }
         aligned == *other
     }
 

@@ -17,8 +17,8 @@ impl Job {
         // Without data in the same place, only a number shows that two services run the same program.
         let paths = BTreeSet::from_iter(self.own_volumes().map(|mount| mount.path.as_str()));
         if paths.is_empty() {
-            let unnumbered = name.replace(|c: char| c.is_ascii_digit(), "");
-            return (unnumbered != name).then(|| format!("{application}/{unnumbered}"));
+            let letters = name.replace(|c: char| !c.is_ascii_alphabetic(), "");
+            return Some(format!("{application}/{letters}"));
         }
 
         let first_word = name.split(|c: char| !c.is_ascii_alphabetic()).next()?;
@@ -44,6 +44,7 @@ mod tests {
         for (one, other, expected) in [
             ("zoo1", "zoo2", true),
             ("kafka-1", "kafka-12", true),
+            ("zookeeper", "zookeeper-2", true),
             ("es01 /data", "es02 /data", true),
             ("cassandra-seed /data", "cassandra-node1 /data", true),
             ("app-web", "app-worker", false),

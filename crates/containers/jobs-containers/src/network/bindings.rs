@@ -5,15 +5,14 @@
 //!
 //! **Invariants**
 //! - An address is in the file before the container learns it.
-//! - While the container runs, an address passes to another name only if both lead to it.
+//! - While the container runs, an address passes to another name only if that is a name of the same job.
 
-use super::zones::{ServiceName, Zones};
+use super::zones::{Answer, Zones};
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use synod_jobs_relay::Route;
 use synod_jobs_router::replace_file;
 
 /// The file in the bundle.
@@ -35,23 +34,12 @@ pub struct Binding {
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Bindings(pub Vec<Binding>);
 
-/// The answer for a name.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) enum Resolution {
-    /// The containers' own addresses.
-    Direct(Vec<Ipv4Addr>),
-    Virtual,
-    /// Nothing runs, and neither the node nor the container has had an address for the name.
-    Vacant,
-    /// These must be recorded first.
-    Unbound(Vec<Binding>),
-}
-
-/// Orders the names that lead to one container. The narrowest decides where its address is forwarded, so
-/// that a call for one replica never reaches another.
-fn breadth(name: &ServiceName) -> (bool, usize) {
-    let is_of_replica = name.endpoints.iter().any(|endpoint| endpoint.route == Route::Replica);
-    (!is_of_replica, name.endpoints.len())
+/// What must be recorded before a container gets a name's addresses.
+#[derive(PartialEq, Eq, Debug, Default)]
+pub(super) struct Additions {
+    pub bindings: Vec<Binding>,
+    /// Whether the router's rules may have to change before the first call.
+    pub needs_rules: bool,
 }
 
 impl Bindings {
@@ -72,46 +60,41 @@ impl Bindings {
         self.get(address).map_or(address, |binding| binding.name)
     }
 
-    /// Decides what a name resolves to.
-    pub(super) fn resolve(&self, name: &ServiceName, zones: &Zones) -> Resolution {
-        if !name.resolves_directly {
-            return Resolution::Virtual;
-        }
+    /// Returns what to record for the answer of the name with the virtual address `name`, or `None` if
+    /// the container cannot be given that answer.
+    pub(super) fn additions(
+        &self,
+        name: Ipv4Addr,
+        answer: &Answer,
+        zones: &Zones,
+    ) -> Option<Additions> {
+        // The narrowest name decides where an address is forwarded, so that a call for one replica never
+        // reaches another.
+        let is_narrower = |other: Ipv4Addr| {
+            let other = zones.name(other).and_then(|other| other.answer.as_ref());
+            other.is_none_or(|other| answer.wanted < other.wanted)
+        };
 
-        let mut addresses = Vec::new();
-        let mut unbound = Vec::new();
-        for (address, job) in name.containers() {
-            addresses.push(address);
-
-            let is_due = match self.get(address) {
-                None => true,
-                Some(binding) if binding.name == name.address => false,
-                Some(binding) => match zones.name(binding.name) {
-                    Some(other) if other.leads_to(address) => breadth(name) < breadth(other),
-                    // The router takes this address to the instances of the other name.
-                    _ => return Resolution::Virtual,
-                },
-            };
-            if is_due {
-                unbound.push(Binding { address, name: name.address, job: job.to_owned() });
+        let mut additions = Additions::default();
+        for container in &answer.containers {
+            match self.get(container.address) {
+                None => additions.needs_rules |= !container.is_routed,
+                Some(known) if known.name == name && known.job == container.job => continue,
+                // The router takes this address to the instances of the other name.
+                Some(known) if known.name != name && known.job != container.job => return None,
+                Some(known) if known.name != name && !is_narrower(known.name) => continue,
+                Some(_) => additions.needs_rules = true,
             }
+
+            let job = container.job.clone();
+            additions.bindings.push(Binding { address: container.address, name, job });
         }
 
-        if addresses.is_empty() {
-            // A task that restarts gets its address again.
-            let last = self.0.iter().rfind(|binding| binding.name == name.address);
-            return last.map_or(Resolution::Vacant, |last| Resolution::Direct(vec![last.address]));
-        }
-
-        match unbound.len() {
-            0 => Resolution::Direct(addresses),
-            count if self.0.len() + count > BINDINGS_MAX => Resolution::Virtual,
-            _ => Resolution::Unbound(unbound),
-        }
+        (self.0.len() + additions.bindings.len() <= BINDINGS_MAX).then_some(additions)
     }
 
     /// Returns these bindings with more, which replace those of the same addresses.
-    pub(super) fn with(&self, added: Vec<Binding>) -> Bindings {
+    fn with(&self, added: Vec<Binding>) -> Bindings {
         let is_kept = |old: &&Binding| added.iter().all(|new| new.address != old.address);
         let kept = Vec::from_iter(self.0.iter().filter(is_kept).cloned());
         Bindings([kept, added].concat())
@@ -146,70 +129,66 @@ impl BindingLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Endpoint, Zone};
+    use crate::{Candidate, ServiceName, Zone};
     use std::sync::Arc;
 
     const FIRST: Ipv4Addr = Ipv4Addr::new(10, 72, 2, 3);
     const SECOND: Ipv4Addr = Ipv4Addr::new(10, 72, 4, 3);
 
-    fn name(index: u8, route: Route, containers: &[Ipv4Addr]) -> ServiceName {
-        let endpoint = |address: &Ipv4Addr| Endpoint {
-            container: Some(*address),
-            route,
-            ..Endpoint::default()
-        };
-        let endpoints = containers.iter().map(endpoint).collect();
-        ServiceName {
-            resolves_directly: true,
-            ..ServiceName::new([10, 79, 0, index].into(), endpoints)
-        }
+    /// Returns a name for the containers of a job, of which only `FIRST` is routed.
+    fn name(index: u8, job: &str, addresses: &[Ipv4Addr]) -> ServiceName {
+        let candidate =
+            |&address| Candidate { address, job: job.into(), is_routed: address == FIRST };
+        let containers = addresses.iter().map(candidate).collect();
+
+        let answer = Some(Answer { containers, wanted: addresses.len() });
+        ServiceName { address: [10, 79, 0, index].into(), endpoints: Vec::new(), answer }
     }
 
-    /// Resolves the first of a network's names, and records what it takes.
-    fn resolve(bindings: &mut Bindings, names: &[&ServiceName]) -> Resolution {
+    /// Records the first of a network's names. Returns whether that needs new rules.
+    fn bind(bindings: &mut Bindings, names: &[&ServiceName]) -> Option<bool> {
         let named = names.iter().map(|name| (name.address.to_string(), (*name).clone()));
         let zones = Zones(vec![Arc::new(Zone { names: named.collect(), ..Zone::default() })]);
 
-        if let Resolution::Unbound(added) = bindings.resolve(names[0], &zones) {
-            *bindings = bindings.with(added);
-        }
-        bindings.resolve(names[0], &zones)
+        let additions = bindings.additions(names[0].address, names[0].answer.as_ref()?, &zones)?;
+        *bindings = bindings.with(additions.bindings);
+        Some(additions.needs_rules)
     }
 
     #[test]
-    fn name_resolves_to_its_containers_and_to_the_last_one_while_none_runs() {
+    fn only_a_new_address_that_is_not_routed_needs_rules() {
         let mut bindings = Bindings::default();
-        let mut web = |containers| resolve(&mut bindings, &[&name(20, Route::Any, containers)]);
+        let mut web = |addresses| bind(&mut bindings, &[&name(20, "web", addresses)]);
 
-        assert_eq!(web(&[]), Resolution::Vacant);
-        assert_eq!(web(&[FIRST]), Resolution::Direct(vec![FIRST]));
-        assert_eq!(web(&[FIRST, SECOND]), Resolution::Direct(vec![FIRST, SECOND]));
-        assert_eq!(web(&[]), Resolution::Direct(vec![SECOND]));
+        assert_eq!(web(&[FIRST]), Some(false));
+        assert_eq!(web(&[FIRST, SECOND]), Some(true));
+        assert_eq!(web(&[FIRST, SECOND]), Some(false));
     }
 
     #[test]
     fn address_that_has_gone_to_another_service_keeps_its_meaning() {
         let mut bindings = Bindings::default();
-        resolve(&mut bindings, &[&name(20, Route::Any, &[FIRST])]);
+        bind(&mut bindings, &[&name(20, "shop", &[FIRST])]);
 
-        let shop = name(20, Route::Any, &[SECOND]);
-        let blog = name(21, Route::Any, &[FIRST]);
+        let shop = name(20, "shop", &[SECOND]);
+        let blog = name(21, "blog", &[FIRST]);
 
-        assert_eq!(resolve(&mut bindings, &[&blog, &shop]), Resolution::Virtual);
-        assert_eq!(resolve(&mut bindings, &[&blog]), Resolution::Virtual);
+        assert_eq!(bind(&mut bindings, &[&blog, &shop]), None);
+        assert_eq!(bind(&mut bindings, &[&blog]), None);
         assert_eq!(bindings.name_of(FIRST), shop.address);
     }
 
     #[test]
     fn address_follows_its_replica_rather_than_its_service() {
-        let service = name(20, Route::Any, &[FIRST]);
-        let replica = name(21, Route::Replica, &[FIRST]);
+        let service = name(20, "db", &[FIRST, SECOND]);
+        let replica = name(21, "db", &[FIRST]);
         let mut bindings = Bindings::default();
 
         for names in [[&service, &replica], [&replica, &service], [&service, &replica]] {
-            assert_eq!(resolve(&mut bindings, &names), Resolution::Direct(vec![FIRST]));
+            assert!(bind(&mut bindings, &names).is_some());
         }
         assert_eq!(bindings.name_of(FIRST), replica.address);
+        assert_eq!(bindings.name_of(SECOND), service.address);
     }
 
     #[test]

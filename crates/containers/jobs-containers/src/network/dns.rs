@@ -1,16 +1,15 @@
 //! A container's name server. It answers for the names of services, and forwards all other queries
 //! to the machine's name servers.
 
-use super::bindings::{Binding, BindingLog, Bindings, Resolution};
+use super::bindings::BindingLog;
 use super::calls::CallLog;
 use super::peers::Answers;
-use super::zones::Zones;
+use super::zones::{Answer, ServiceName, Zone, Zones};
 use super::{DNS_ADDRESS, Membership, NameTable, NetworkSpec};
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -18,9 +17,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_call_parser::AttemptKind;
-use synod_jobs_router::Namespace;
+use synod_jobs_router::{Namespace, ring_agent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,14 +30,13 @@ const TTL: u32 = 600;
 const CONTAINER_TTL: u32 = 5;
 /// The most addresses in an answer, so that it fits in a datagram of 512 bytes.
 const ADDRESSES_MAX: usize = 24;
-/// How long a query waits for a container that has just started on another node.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long the first query for a name waits for an instance whose image is still being pulled. Resolvers
-/// give up after 5 s.
+/// How long a query waits for the names of its network, or for the forwards of its addresses.
+const AGENT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the first query for a name waits for an instance to be placed. Resolvers give up after 5 s.
 const FIRST_INSTANCE_TIMEOUT: Duration = Duration::from_secs(4);
-const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of counters among which names are hashed to rotate their addresses.
-const TURN_COUNTERS: usize = 32;
+/// How long it waits for the other replicas, because the caller may never ask again.
+const REPLICAS_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of queries and connections in progress.
 const IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of the machine's name servers that are used.
@@ -71,30 +69,23 @@ struct Server {
     own_names: Vec<String>,
     membership: Membership,
     bindings: Arc<BindingLog>,
-    /// The virtual addresses that the container has been given.
-    given: Mutex<BTreeSet<Ipv4Addr>>,
+    router: Arc<Namespace>,
+    /// The number of answers for each name, by its virtual address.
+    turns: Mutex<BTreeMap<Ipv4Addr, usize>>,
     /// Whether the container may reach only services. Queries would carry data out.
     is_internal: bool,
     /// The position of the name server that answered last.
     preferred: AtomicUsize,
-    /// The numbers of answers with several addresses. With a single counter, two names that are asked for
-    /// alternately would each keep their order.
-    turns: [AtomicUsize; TURN_COUNTERS],
     in_flight: Arc<Semaphore>,
     answers: Answers,
     log: Arc<CallLog>,
 }
 
 /// What a question about the container's network leads to.
-#[derive(PartialEq, Debug)]
-enum Lookup {
-    Answer(ResponseCode, Vec<Record>),
-    /// The name resolves to this virtual address.
-    Virtual(Ipv4Addr),
-    /// The name with this virtual address has no instance yet.
-    Vacant(Ipv4Addr),
-    /// The name with this virtual address has an answer once these are recorded.
-    Unbound(Ipv4Addr, Vec<Binding>),
+enum Lookup<'a> {
+    Records(ResponseCode, Vec<Record>),
+    /// The question is for the addresses of another service.
+    Service(&'a ServiceName),
 }
 
 /// Returns the name in a question. `Name::to_ascii` would format each byte by itself.
@@ -117,6 +108,7 @@ fn counted_name(question: &Query) -> String {
 /// Listens in the container's namespace, and serves on the current runtime.
 pub(super) fn start(
     namespace: &Namespace,
+    router: Arc<Namespace>,
     spec: &NetworkSpec,
     bindings: Arc<BindingLog>,
     log: Arc<CallLog>,
@@ -131,10 +123,10 @@ pub(super) fn start(
         own_names: NameTable::load(&spec.dir)?.own_names,
         membership: spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?,
         bindings,
-        given: Mutex::default(),
+        router,
+        turns: Mutex::default(),
         is_internal: spec.is_internal,
         preferred: AtomicUsize::new(0),
-        turns: Default::default(),
         in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         answers: Answers::default(),
         log,
@@ -213,17 +205,6 @@ impl Server {
             _ => (ResponseCode::FormErr, Vec::new()),
         };
         (response.metadata.response_code, response.answers) = answer;
-        // Programs use the first address. The container's own stays there, so that it can listen on it.
-        if let count @ 2.. = response.answers.len() {
-            let own = RData::A(A(self.membership.attachment.address));
-            let fixed =
-                usize::from(self.membership.finds_replicas && response.answers[0].data == own);
-            let hash =
-                BuildHasherDefault::<DefaultHasher>::new().hash_one(&response.answers[0].name);
-            let turn = self.turns[hash as usize % TURN_COUNTERS].fetch_add(1, Ordering::Relaxed);
-            response.answers[fixed..].rotate_left(turn % (count - fixed));
-            response.answers.truncate(ADDRESSES_MAX);
-        }
         response.to_vec().ok()
     }
 
@@ -232,43 +213,77 @@ impl Server {
         let start = Instant::now();
 
         loop {
-            let lookup = match self.membership.zones() {
-                Ok(zones) => {
-                    let bindings = self.bindings.current();
-                    look_up(&self.own_names, &self.membership, &zones, &bindings, question)?
-                }
-                Err(_) => Lookup::Answer(ResponseCode::ServFail, Vec::new()),
-            };
-
-            let waited = start.elapsed();
-            match lookup {
-                Lookup::Answer(ResponseCode::ServFail, _) if waited < PROPAGATION_TIMEOUT => {}
-                Lookup::Answer(code, records) => return Some((code, records)),
-                // Only the first queries wait, so that the calls to a service that is down fail at once.
-                Lookup::Vacant(name)
-                    if waited < FIRST_INSTANCE_TIMEOUT && !self.given().contains(&name) => {}
-                Lookup::Vacant(name) | Lookup::Virtual(name) => {
-                    return Some(self.give_virtual(question, name));
-                }
-                Lookup::Unbound(name, added) => match self.bindings.record(added) {
-                    // The agent writes a zone and then reads the bindings. The opposite order here lets
-                    // one of the two see the other's change.
-                    Ok(()) => continue,
-                    Err(_) => return Some(self.give_virtual(question, name)),
+            match self.membership.zones() {
+                Ok(zones) => match look_up(&self.own_names, &self.membership, &zones, question)? {
+                    Lookup::Records(code, records) => return Some((code, records)),
+                    Lookup::Service(name) if start.elapsed() < self.patience(name) => {}
+                    Lookup::Service(name) => {
+                        return Some(self.answer_for_service(question, name, &zones).await);
+                    }
                 },
+                Err(_) if start.elapsed() < AGENT_TIMEOUT => {}
+                Err(_) => return Some((ResponseCode::ServFail, Vec::new())),
             }
-            sleep(PROPAGATION_POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn given(&self) -> MutexGuard<'_, BTreeSet<Ipv4Addr>> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+    fn turns(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, usize>> {
+        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers with a name's virtual address. The name may soon resolve to containers again.
-    fn give_virtual(&self, question: &Query, name: Ipv4Addr) -> (ResponseCode, Vec<Record>) {
-        self.given().insert(name);
-        (ResponseCode::NoError, address_records(question, &[name], CONTAINER_TTL))
+    /// Returns how long a query waits for a name's missing instances. Only the first ones do, so that a
+    /// service that stays incomplete does not slow its callers.
+    fn patience(&self, name: &ServiceName) -> Duration {
+        match name.answer.as_ref().filter(|_| !self.turns().contains_key(&name.address)) {
+            Some(answer) if answer.containers.is_empty() => FIRST_INSTANCE_TIMEOUT,
+            Some(answer) if answer.containers.len() < answer.wanted => REPLICAS_TIMEOUT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    async fn answer_for_service(
+        &self,
+        question: &Query,
+        name: &ServiceName,
+        zones: &Zones,
+    ) -> (ResponseCode, Vec<Record>) {
+        // Callers that ask only once would otherwise all choose the same replica.
+        let first_turn = self.membership.attachment.address.to_bits() as usize;
+        let next = |turn: &mut usize| *turn = turn.wrapping_add(1);
+        let turn = *self.turns().entry(name.address).and_modify(next).or_insert(first_turn);
+
+        let addresses = match &name.answer {
+            Some(answer) if self.bind(name.address, answer, zones).await => rotated(answer, turn),
+            _ => vec![name.address],
+        };
+
+        // Unlike "no such name", a failure makes resolvers try again.
+        let code =
+            if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
+        (code, address_records(question, &addresses, CONTAINER_TTL))
+    }
+
+    /// Records the addresses of an answer, and tells the agent. Returns whether they may be given out.
+    async fn bind(&self, name: Ipv4Addr, answer: &Answer, zones: &Zones) -> bool {
+        let Some(additions) = self.bindings.current().additions(name, answer, zones) else {
+            return false;
+        };
+        if additions.bindings.is_empty() {
+            return true;
+        }
+        if self.bindings.record(additions.bindings).is_err() {
+            return false;
+        }
+
+        // The name may have changed since the zone was read. An agent that is down reads the file later.
+        let agent = ring_agent(&self.router).and_then(UnixStream::from_std);
+        if let Ok(mut agent) = agent
+            && additions.needs_rules
+        {
+            let _ = timeout(AGENT_TIMEOUT, agent.read_u8()).await;
+        }
+        true
     }
 
     async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -283,6 +298,18 @@ impl Server {
     }
 }
 
+/// Returns an answer's addresses. Most programs use the first, so those that take calls lead, in turn.
+fn rotated(answer: &Answer, turn: usize) -> Vec<Ipv4Addr> {
+    let mut containers = Vec::from_iter(&answer.containers);
+    containers.sort_by_key(|container| !container.is_routed);
+
+    let routed = containers.iter().filter(|container| container.is_routed).count();
+    let leading = if routed == 0 { containers.len() } else { routed };
+    containers[..leading].rotate_left(turn % leading.max(1));
+
+    containers.iter().map(|container| container.address).collect()
+}
+
 fn asks_for_addresses(question: &Query) -> bool {
     matches!(question.query_type(), RecordType::A | RecordType::ANY)
 }
@@ -291,17 +318,17 @@ fn address_records(question: &Query, addresses: &[Ipv4Addr], ttl: u32) -> Vec<Re
     let record = |address: &Ipv4Addr| {
         Record::from_rdata(question.name().clone(), ttl, RData::A(A(*address)))
     };
-    addresses.iter().filter(|_| asks_for_addresses(question)).map(record).collect()
+    let wanted = addresses.iter().filter(|_| asks_for_addresses(question));
+    wanted.take(ADDRESSES_MAX).map(record).collect()
 }
 
 /// Answers a question about the container's network. Returns `None` for other names.
-fn look_up(
+fn look_up<'a>(
     own_names: &[String],
     membership: &Membership,
-    zones: &Zones,
-    bindings: &Bindings,
+    zones: &'a Zones,
     question: &Query,
-) -> Option<Lookup> {
+) -> Option<Lookup<'a>> {
     let name = question.name().to_ascii().to_ascii_lowercase();
     let name = name.trim_end_matches('.');
     if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
@@ -309,43 +336,38 @@ fn look_up(
         return Some(look_up_address(own_names, membership, zones, question, address));
     }
 
-    let answer = |addresses: &[Ipv4Addr], ttl| {
-        Lookup::Answer(ResponseCode::NoError, address_records(question, addresses, ttl))
+    let found = |addresses: &[Ipv4Addr], ttl| {
+        Lookup::Records(ResponseCode::NoError, address_records(question, addresses, ttl))
     };
-    let find = |name: &str, visible: &Zones| {
+    let find = |name: &str, visible: &'a [Arc<Zone>]| {
+        let mut names = visible.iter().flat_map(|zone| &zone.names);
+        let service = names.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, one)| one);
+
         if let Some(position) = own_names.iter().position(|own| own.eq_ignore_ascii_case(name)) {
             // The first is the host name.
-            let has_replicas = membership.finds_replicas && position > 0;
-            return Some(answer(&own_addresses(membership, visible, has_replicas), CONTAINER_TTL));
+            let replicas = service.filter(|_| membership.finds_replicas && position > 0);
+            return Some(found(&own_addresses(membership, replicas), CONTAINER_TTL));
         }
         if let Some((.., address)) = membership.api_addresses().find(|(api, ..)| *api == name) {
-            return Some(answer(&[address], TTL));
+            return Some(found(&[address], TTL));
         }
 
-        let Some((_, service)) =
-            visible.names().find(|(known, _)| known.eq_ignore_ascii_case(name))
-        else {
-            return host_address(visible, name).map(|address| answer(&[address], CONTAINER_TTL));
-        };
-        if !asks_for_addresses(question) {
-            return Some(answer(&[], TTL));
+        match service {
+            Some(service) if asks_for_addresses(question) => Some(Lookup::Service(service)),
+            Some(_) => Some(found(&[], TTL)),
+            None => Some(found(&[host_address(visible, name)?], CONTAINER_TTL)),
         }
-
-        Some(match bindings.resolve(service, zones) {
-            Resolution::Direct(addresses) => answer(&addresses, CONTAINER_TTL),
-            Resolution::Virtual => Lookup::Virtual(service.address),
-            Resolution::Vacant => Lookup::Vacant(service.address),
-            Resolution::Unbound(added) => Lookup::Unbound(service.address, added),
-        })
     };
 
     if let Some(hostname) = name.strip_suffix(CONTAINER_DOMAIN) {
-        let found = host_address(zones, hostname).map(|address| answer(&[address], CONTAINER_TTL));
-        return found.or(Some(Lookup::Answer(ResponseCode::NXDomain, Vec::new())));
+        return Some(match host_address(&zones.0, hostname) {
+            Some(address) => found(&[address], CONTAINER_TTL),
+            None => Lookup::Records(ResponseCode::NXDomain, Vec::new()),
+        });
     }
-    find(name, zones).or_else(|| {
+    find(name, &zones.0).or_else(|| {
         let (name, position) = membership.split_network(name)?;
-        find(name, &Zones(vec![zones.0.get(position)?.clone()]))
+        find(name, zones.0.get(position..=position)?)
     })
 }
 
@@ -356,7 +378,7 @@ fn look_up_address(
     zones: &Zones,
     question: &Query,
     address: Ipv4Addr,
-) -> Lookup {
+) -> Lookup<'static> {
     let own = own_names.iter().map(|name| (&**name, membership.attachment.address));
     let apis = membership.api_addresses().map(|(name, _, address)| (name, address));
     let services = zones.names().map(|(name, found)| (&**name, found.address));
@@ -365,36 +387,33 @@ fn look_up_address(
     // Servers check that the name leads back to the address, which a service's name may not.
     let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
     let Some(host) = named.map(|(name, _)| name.to_owned()).or_else(member) else {
-        return Lookup::Answer(ResponseCode::NXDomain, Vec::new());
+        return Lookup::Records(ResponseCode::NXDomain, Vec::new());
     };
 
     let host =
         Name::from_ascii(host + ".").ok().filter(|_| question.query_type() == RecordType::PTR);
     let record =
         |host| Record::from_rdata(question.name().clone(), CONTAINER_TTL, RData::PTR(PTR(host)));
-    Lookup::Answer(ResponseCode::NoError, Vec::from_iter(host.map(record)))
+    Lookup::Records(ResponseCode::NoError, Vec::from_iter(host.map(record)))
 }
 
 /// Returns the address of the container with a host name.
-fn host_address(zones: &Zones, hostname: &str) -> Option<Ipv4Addr> {
+fn host_address(zones: &[Arc<Zone>], hostname: &str) -> Option<Ipv4Addr> {
     let is_wanted = |host: &String| host.eq_ignore_ascii_case(hostname);
-    let found = zones.members().find(|(_, member)| member.hostname.as_ref().is_some_and(is_wanted));
+    let mut members = zones.iter().flat_map(|zone| &zone.members);
+
+    let found = members.find(|(_, member)| member.hostname.as_ref().is_some_and(is_wanted));
     found.map(|(address, _)| *address)
 }
 
-/// Returns the container's address, and then those of the other replicas. They are listed whether or not
-/// they are healthy, because they may need each other for that.
-fn own_addresses(membership: &Membership, zones: &Zones, has_replicas: bool) -> Vec<Ipv4Addr> {
+/// Returns the container's address, so that it can listen on its name, and then those of the `replicas`.
+/// They are never forwarded, because replicas may need each other to become healthy.
+fn own_addresses(membership: &Membership, replicas: Option<&ServiceName>) -> Vec<Ipv4Addr> {
     let own = membership.attachment.address;
-    let mut addresses = vec![own];
-    let Some(job) = zones.job(own).filter(|_| has_replicas) else { return addresses };
+    let containers = replicas.iter().flat_map(|name| &name.answer).flat_map(|one| &one.containers);
 
-    for (address, member) in zones.members() {
-        if member.job == job && member.hostname.is_some() && !addresses.contains(address) {
-            addresses.push(*address);
-        }
-    }
-    addresses
+    let others = containers.map(|container| container.address).filter(|address| *address != own);
+    [own].into_iter().chain(others).collect()
 }
 
 /// Returns the address that a reverse lookup asks for.
@@ -489,7 +508,7 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Member, ServiceName, Zone};
+    use crate::{Candidate, Member};
     use synod_jobs_network::Range;
     use synod_jobs_router::Attachment;
 
@@ -502,7 +521,8 @@ mod tests {
         let apis = vec!["synod-s3".into()];
         let membership = Membership { attachment, networks, apis, finds_replicas: false };
         let zone = |last: u8| {
-            let name = ServiceName::new([10, 79, 0, last].into(), Vec::new());
+            let address = [10, 79, 0, last].into();
+            let name = ServiceName { address, endpoints: Vec::new(), answer: None };
             let member =
                 Member { job: "db".into(), instance: "0@n".into(), hostname: Some("pg".into()) };
             let members = [([10, 72, 2, last].into(), member)].into();
@@ -511,14 +531,11 @@ mod tests {
         let zones = Zones(vec![zone(20), zone(30)]);
         let answer = |name: &str, kind: RecordType| {
             let question = Query::query(Name::from_ascii(name).unwrap(), kind);
-            let found =
-                look_up(&["web-0".into()], &membership, &zones, &Bindings::default(), &question)?;
-            let (code, record) = match found {
-                Lookup::Answer(code, records) => (code, records),
-                Lookup::Virtual(name) => {
-                    (ResponseCode::NoError, address_records(&question, &[name], TTL))
+            let (code, record) = match look_up(&["web-0".into()], &membership, &zones, &question)? {
+                Lookup::Records(code, records) => (code, records),
+                Lookup::Service(name) => {
+                    (ResponseCode::NoError, address_records(&question, &[name.address], TTL))
                 }
-                _ => panic!("{found:?}"),
             };
             Some((code, record.iter().map(|record| record.data.to_string()).collect::<String>()))
         };
@@ -541,6 +558,24 @@ mod tests {
         assert_eq!(answer("my_db.blog_default.", RecordType::A), None);
         assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
+    }
+
+    #[test]
+    fn addresses_that_take_calls_lead_in_turn() {
+        let order = |routed: [bool; 3], turn| {
+            let candidate = |(last, is_routed)| Candidate {
+                address: Ipv4Addr::new(10, 72, 0, last),
+                job: "web".into(),
+                is_routed,
+            };
+            let answer =
+                Answer { containers: (1..).zip(routed).map(candidate).collect(), wanted: 3 };
+            Vec::from_iter(rotated(&answer, turn).iter().map(|address| address.octets()[3]))
+        };
+
+        assert_eq!(order([false, true, true], 0), [2, 3, 1]);
+        assert_eq!(order([false, true, true], 1), [3, 2, 1]);
+        assert_eq!(order([false; 3], 2), [3, 1, 2]);
     }
 
     #[tokio::test]

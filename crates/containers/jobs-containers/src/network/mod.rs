@@ -33,7 +33,7 @@ pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
 pub use names::NameTable;
 pub use peers::{Destination, PeerNames, host_name};
 pub use synod_jobs_relay::{Endpoint, Services};
-pub use zones::{Member, Membership, ServiceName, Zone};
+pub use zones::{Answer, Candidate, Member, Membership, ServiceName, Zone};
 
 use bindings::BindingLog;
 use calls::CallLog;
@@ -253,7 +253,7 @@ async fn run(
     redirect::install(
         &container,
         attachment.address,
-        dns::start(&container, &spec, bindings.clone(), calls.clone())?,
+        dns::start(&container, router.clone(), &spec, bindings.clone(), calls.clone())?,
     )?;
     spec.fence.map_or(Ok(()), |lease| lease.install(&container))?;
     container.link_at(&spec.dir.join(NAMESPACE_LINK))?;

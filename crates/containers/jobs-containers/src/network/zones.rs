@@ -1,7 +1,7 @@
 //! The names and the containers of each network, as the agent passes them to the keepers of a node.
 
+use super::Endpoint;
 use super::gateway::Gateway;
-use super::{Binding, Endpoint};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -29,29 +29,26 @@ pub struct Zone {
 pub struct ServiceName {
     pub address: Ipv4Addr,
     pub endpoints: Vec<Endpoint>,
-    /// Whether the name resolves to its containers' own addresses.
-    #[serde(default)]
-    pub resolves_directly: bool,
-    /// While it has no instance: the last one, which gets its address again if it restarts in place.
+    /// `None` if the name resolves to its virtual address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vacated: Option<Binding>,
+    pub answer: Option<Answer>,
 }
 
-impl ServiceName {
-    /// Returns a name that resolves to its virtual address.
-    pub fn new(address: Ipv4Addr, endpoints: Vec<Endpoint>) -> ServiceName {
-        ServiceName { address, endpoints, resolves_directly: false, vacated: None }
-    }
+/// The containers to whose own addresses a name resolves.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Answer {
+    pub containers: Vec<Candidate>,
+    /// The number of instances that the name should have.
+    pub wanted: usize,
+}
 
-    /// Returns the address and the job of each container behind the name, or else of the last one.
-    pub fn containers(&self) -> impl Iterator<Item = (Ipv4Addr, &str)> {
-        let running = self.endpoints.iter().filter_map(|one| Some((one.container?, &*one.service)));
-        running.chain(self.vacated.iter().map(|last| (last.address, &*last.job)))
-    }
-
-    pub(super) fn leads_to(&self, container: Ipv4Addr) -> bool {
-        self.containers().any(|(address, _)| address == container)
-    }
+/// A container that has a name, is about to have it, or has had it last.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Candidate {
+    pub address: Ipv4Addr,
+    pub job: String,
+    /// Whether it takes the name's calls, and the kernel reaches it. Otherwise its address may need a forward.
+    pub is_routed: bool,
 }
 
 /// A container on a network.
@@ -62,6 +59,12 @@ pub struct Member {
     pub instance: String,
     /// `None` if its node is down, because its replacement has the same name.
     pub hostname: Option<String>,
+}
+
+impl Member {
+    pub fn is_on_silent_node(&self) -> bool {
+        self.hostname.is_none()
+    }
 }
 
 /// The parsed zones, each with its file. That keeps a later version from getting the same inode.
@@ -155,10 +158,6 @@ pub(super) struct Zones(pub Vec<Arc<Zone>>);
 impl Zones {
     pub fn names(&self) -> impl Iterator<Item = (&String, &ServiceName)> {
         self.0.iter().flat_map(|zone| &zone.names)
-    }
-
-    pub fn members(&self) -> impl Iterator<Item = (&Ipv4Addr, &Member)> {
-        self.0.iter().flat_map(|zone| &zone.members)
     }
 
     /// Returns the name that has a virtual address.

@@ -359,9 +359,16 @@ fn print_plan(
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
         line!("on one machine, to share {volumes}: {services}");
     }
-    for synod_compose::Siblings { services, is_cluster } in project.siblings() {
+    for synod_compose::Siblings { services, is_cluster, unchecked } in project.siblings() {
         let reason = if is_cluster { ", as the members of one cluster" } else { "" };
         line!("restarted in turn{reason}: {}", services.join(", "));
+
+        if is_cluster && !unchecked.is_empty() {
+            let names = unchecked.join(", ");
+            line!(
+                "  without a `healthcheck`, the next may restart before one has rejoined: {names}"
+            );
+        }
     }
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let (used, node) =

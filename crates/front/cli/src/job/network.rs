@@ -33,7 +33,7 @@ enum NetworkCommand {
     Status,
     /// Take the containers' addresses from another range. All isolated containers restart at once
     SetRange {
-        /// A private range from /11 to /18, such as 100.88.0.0/13
+        /// A private range from /11 to /18, such as 10.200.0.0/13
         range: Range,
         /// Do not ask before the restart
         #[arg(short, long)]
