@@ -65,13 +65,18 @@ impl Leases {
     }
 
     /// Lists the containers for the other nodes.
-    pub fn addresses(&self, subnet: Subnet) -> Vec<ContainerAddress> {
+    pub fn addresses(
+        &self,
+        subnet: Subnet,
+        is_unloaded: impl Fn(&Lease) -> bool,
+    ) -> Vec<ContainerAddress> {
         let address = |(index, lease): (u16, &Lease)| ContainerAddress {
             address: subnet.container(index),
             job: lease.job.clone(),
             task: lease.task,
             hostname: lease.hostname.clone(),
             networks: lease.networks.clone(),
+            is_unloaded: is_unloaded(lease),
         };
         self.held().map(address).collect()
     }

@@ -95,4 +95,7 @@ pub struct ContainerAddress {
     pub hostname: String,
     /// The IDs of its networks.
     pub networks: Vec<String>,
+    /// Whether its volumes wait for their data, so that no name may lead to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unloaded: bool,
 }

@@ -132,6 +132,11 @@ fn stored_operations_survive_an_upgrade_from_0_4() {
 }
 
 #[test]
+fn nginx_loses_no_request_in_an_upgrade_from_0_4() {
+    run_with_containers("containers.nginx", &["deb/nginx"], &[release("SYNOD_0_4")]);
+}
+
+#[test]
 fn backup_from_0_3_restores_its_newest_replica() {
     run_with_containers("data.replicas", &[], &["unmarked".into(), release("SYNOD_0_3")]);
 }

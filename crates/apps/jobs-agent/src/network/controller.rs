@@ -94,6 +94,10 @@ async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) {
     }
 }
 
+fn is_unloaded(settings: &NodeSettings, lease: &Lease) -> bool {
+    load_gate::closed_marker(&settings.dir.join(&lease.run)).is_some()
+}
+
 /// Waits until a keeper has connected.
 async fn rung(bell: Option<&AsyncFd<UnixListener>>) {
     match async { bell?.readable().await.ok() }.await {
@@ -353,14 +357,14 @@ impl Controller {
             Some(services) => services.borrow_and_update().clone()?,
             None => Listing::default(),
         };
-        let own = self.leases.addresses(router.subnet());
+        let is_unloaded = |lease: &Lease| is_unloaded(&self.settings, lease);
+        let own = self.leases.addresses(router.subnet(), is_unloaded);
         let mut policy = Policy::empty(record.range, router.subnet(), router.uplink());
         for (index, lease) in self.leases.held() {
-            let run_dir = self.settings.dir.join(&lease.run);
             let container = LocalContainer {
                 is_internal: lease.is_internal,
                 has_link_local: link_local.get(&lease.application) == Some(&Some(true)),
-                is_closed: lease.is_gated && load_gate::closed_marker(&run_dir).is_some(),
+                is_closed: lease.is_gated && is_unloaded(lease),
             };
             policy.containers.insert(router.subnet().container(index), container);
         }
@@ -383,12 +387,13 @@ impl Controller {
         let router = self.router.as_ref();
         let stored = self.network.borrow().as_ref().and_then(record).cloned();
         let range = router.map(Router::range).or(stored.as_ref().map(|record| record.range));
+        let is_unloaded = |lease: &Lease| is_unloaded(&self.settings, lease);
         let mut report = NodeNetwork {
             routes: synod_jobs_router::routes(range),
             subnet: router.map(Router::subnet).or_else(|| Router::last_subnet(&self.dir)),
             tunnel: router.map(|router| router.tunnel(&host_of(&self.settings.address))),
             containers: router
-                .map(|router| self.leases.addresses(router.subnet()))
+                .map(|router| self.leases.addresses(router.subnet(), is_unloaded))
                 .unwrap_or_default(),
             blocked_uplink: router.and_then(Router::blocked_uplink),
             error: result.err().unwrap_or_default(),

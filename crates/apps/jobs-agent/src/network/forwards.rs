@@ -45,10 +45,10 @@ impl Forwards {
         direct: &BTreeSet<Subnet>,
         owners: &NameOwners,
     ) {
-        let still_runs = |binding: &Binding| {
-            let mut members = zones.values().filter_map(|zone| zone.members.get(&binding.address));
-            direct.contains(&Subnet::of(binding.address))
-                && members.any(|member| member.job == binding.job)
+        let running = |binding: &Binding| {
+            let members = zones.values().filter_map(|zone| zone.members.get(&binding.address));
+            let mut reached = members.filter(|_| direct.contains(&Subnet::of(binding.address)));
+            reached.find(|member| member.job == binding.job)
         };
 
         let names = zones.values().flat_map(|zone| zone.names.values());
@@ -62,12 +62,15 @@ impl Forwards {
                 return false;
             }
 
-            // A container is not registered while its agent is down. A member of a cluster becomes
-            // healthy only if its peers reach it, and no other can answer in its place.
-            let is_irreplaceable = backends.is_empty()
-                || owners.are_peers(&caller.job, &binding.job)
-                || round_robin.contains(&binding.name);
-            !(is_irreplaceable && still_runs(binding))
+            let Some(member) = running(binding) else { return true };
+
+            // A member of a cluster becomes healthy only if its peers reach it.
+            if owners.are_peers(&caller.job, &binding.job) {
+                return false;
+            }
+
+            // A container is not registered while its agent is down, and may be the only one.
+            member.is_unloaded || !(backends.is_empty() || round_robin.contains(&binding.name))
         };
 
         let mut forwards = BTreeMap::new();
@@ -83,7 +86,7 @@ impl Forwards {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::names::tests::{NAME, address, network, service};
+    use crate::network::names::tests::{NAME, NETWORK, address, network, service};
 
     /// Returns whether `caller`'s calls to the address 4 of `web` are forwarded, if `holder` has it now.
     fn is_forwarded(caller: &str, serving: &[u8], holder: &str, is_reached: bool) -> bool {
@@ -94,7 +97,11 @@ mod tests {
 
         let jobs = [("web", "app:2"), ("seed", "app:1"), ("proxy", "nginx")];
         let owners = NameOwners::of(&jobs.map(|(name, image)| service(name, image, 2)));
-        let (zones, mut policy) = network(serving, &[(4, holder)]);
+        let (mut zones, mut policy) =
+            network(serving, &[(4, holder.trim_start_matches("unloaded "))]);
+        let member = zones.get_mut(NETWORK).unwrap().members.get_mut(&address(4)).unwrap();
+        member.is_unloaded = holder.starts_with("unloaded ");
+
         let direct = is_reached.then(|| Subnet::of(address(4))).into_iter().collect();
         forwards.apply(&mut policy, &zones, &direct, &owners);
 
@@ -119,5 +126,6 @@ mod tests {
         assert!(!is_forwarded("proxy", &[], "web", true), "its agent is down");
         assert!(is_forwarded("proxy", &[], "web", false), "its machine is silent");
         assert!(is_forwarded("proxy", &[], "blog", true), "another application has it");
+        assert!(is_forwarded("proxy", &[], "unloaded web", true), "it has no data yet");
     }
 }

@@ -201,7 +201,15 @@ pub(super) mod tests {
 
         let member = |(task, &(last, job)): (usize, &(u8, &str))| {
             let instance = format!("{task}@n");
-            (address(last), Member { job: job.into(), instance, hostname: Some(job.into()) })
+            (
+                address(last),
+                Member {
+                    job: job.into(),
+                    instance,
+                    hostname: Some(job.into()),
+                    is_unloaded: false,
+                },
+            )
         };
         let members = members.iter().enumerate().map(member).collect();
         let zones =

@@ -66,13 +66,15 @@ impl<'a> Topology<'a> {
         let remote =
             remote.filter(|(node, one)| !(self.is_lost(node) && fenced_jobs.contains(&one.job)));
         for (node, container) in own.iter().map(|one| (self.node, one)).chain(remote) {
-            let ContainerAddress { address, job, task, hostname, networks } = container;
+            let ContainerAddress { address, job, task, hostname, networks, is_unloaded } =
+                container;
             for network in networks {
                 let Some(zone) = zones.get_mut(network) else { continue };
                 let has_name = node == self.node || self.is_live(node);
                 let (job, hostname) = (job.clone(), has_name.then(|| hostname.clone()));
                 let instance = instance_name(*task, node);
-                zone.members.insert(*address, Member { job, instance, hostname });
+                let is_unloaded = *is_unloaded;
+                zone.members.insert(*address, Member { job, instance, hostname, is_unloaded });
             }
         }
         for (network, zone) in &mut zones {
@@ -124,6 +126,7 @@ mod tests {
             task: 0,
             hostname: job.into(),
             networks: vec!["net".into()],
+            is_unloaded: false,
         };
         let (own, fenced) = ([container("a", 1, "web")], BTreeSet::from(["db".to_owned()]));
         for (state, expected) in

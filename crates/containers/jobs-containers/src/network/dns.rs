@@ -523,8 +523,12 @@ mod tests {
         let zone = |last: u8| {
             let address = [10, 79, 0, last].into();
             let name = ServiceName { address, endpoints: Vec::new(), answer: None };
-            let member =
-                Member { job: "db".into(), instance: "0@n".into(), hostname: Some("pg".into()) };
+            let member = Member {
+                job: "db".into(),
+                instance: "0@n".into(),
+                hostname: Some("pg".into()),
+                is_unloaded: false,
+            };
             let members = [([10, 72, 2, last].into(), member)].into();
             Arc::new(Zone { names: [("my_db".into(), name)].into(), members })
         };

@@ -59,6 +59,9 @@ pub struct Member {
     pub instance: String,
     /// `None` if its node is down, because its replacement has the same name.
     pub hostname: Option<String>,
+    /// Whether its volumes wait for their data.
+    #[serde(default)]
+    pub is_unloaded: bool,
 }
 
 impl Member {

@@ -98,7 +98,13 @@ fn containers_have_addresses_and_reach_only_what_they_may() {
 
 #[test]
 fn address_that_a_caller_keeps_follows_its_name() {
-    network("cached_addresses vacant_name reused_address");
+    network("cached_addresses vacant_name late_peer reused_address");
+}
+
+#[test]
+fn nginx_loses_no_request_while_its_replicas_change() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.nginx", &["deb/runc", "deb/busybox-static", "deb/nginx"], &[]);
 }
 
 #[test]

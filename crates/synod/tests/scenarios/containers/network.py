@@ -150,6 +150,30 @@ def vacant_name() -> None:
     synod("stop", "gap")
 
 
+def late_peer() -> None:
+    """A service has its address while its image is being pulled. One that is not placed has none."""
+    push_box(f"{MACHINES[0].address}:9000", key_pair(), release="late")
+    run(*MACHINES[2].enter, "nft", "table ip test { chain output { type filter hook output priority 0; tcp dport 9000 drop; }; }")
+    synod("job", "drain", "n2", "--detach")
+    services = {"early": on("n1"), "slow": on("n3"), "absent": on("n2")}
+
+    with ThreadPoolExecutor() as threads:
+        deployment = threads.submit(deploy, "late", services)
+        try:
+            early = wait_for("the first container", lambda: Container("late-early"))
+            reserved = early.resolve("slow")
+            assert not attempt("job", "exec", "late-slow", "--", "true")[0], "it has started"
+            assert "SERVFAIL" in early.run("nslookup -type=a absent. 2>&1 || true")
+        finally:
+            run(*MACHINES[2].enter, "nft", "delete table ip test")
+            synod("job", "drain", "n2", "--off")
+        deployment.result()
+
+    assert reserved == Container("late-slow").address
+    assert early.resolve("absent") == Container("late-absent").address
+    synod("stop", "late")
+
+
 def reused_address() -> None:
     """An address goes to another application on a shared network, and its old caller does not follow it there."""
     top = {"networks": {"default": {"name": "edge"}}}
@@ -483,7 +507,7 @@ def test() -> None:
     deploy("shop", {"web": on("n1") | public, "cache": on("n1"), "db": on("n2")})
     deploy("blog", {"near": on("n1"), "far": on("n2")})
     assert has_joined(), status()
-    names = (addresses, round_robin, cached_addresses, vacant_name, reused_address)
+    names = (addresses, round_robin, cached_addresses, vacant_name, late_peer, reused_address)
     paths = (isolation, outbound, guests, long_silences, large_packets, blocked_output, firewalls)
     run_cases(*names, *paths, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
 

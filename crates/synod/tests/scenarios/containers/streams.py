@@ -122,7 +122,7 @@ def test() -> None:
     synod("deploy", "--min-healthy-time=1s")
     client, server, closed = (namespace_of(f"net-{name}") for name in services)
     look_up = ["job", "exec", "net-client", "--", "nslookup", "-type=a", "server."]
-    address = wait_for("the name", lambda: re.search(r"100\.88\.\d+\.\d+", synod(*look_up, input="")))[0]
+    address = wait_for("the name", lambda: re.search(r"172\.16\.\d+\.\d+", synod(*look_up, input="")))[0]
 
     between = partial(connect, client, (address, 6379), listen(server, ("", 6379)))
     check_counts(between)
