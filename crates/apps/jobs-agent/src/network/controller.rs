@@ -15,9 +15,9 @@ use crate::{NodeSettings, adopt, isolated, load_gate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use synod_client::Client;
 use synod_jobs::model::state::records::{decode, encode};
@@ -28,7 +28,7 @@ use synod_jobs_network::{
     Subnet,
 };
 use synod_jobs_router::{Attachment, Peer, Router, replace_file};
-use tokio::io::unix::AsyncFd;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -75,7 +75,7 @@ pub(super) struct Controller {
     services: Option<Updates>,
     router: Option<Router>,
     /// The socket at which the keepers announce new bindings.
-    bell: Option<AsyncFd<UnixListener>>,
+    bell: Option<UnixListener>,
     created_at: Option<Instant>,
     peers: Peers,
     leases: Leases,
@@ -98,10 +98,10 @@ fn is_unloaded(settings: &NodeSettings, lease: &Lease) -> bool {
     load_gate::closed_marker(&settings.dir.join(&lease.run)).is_some()
 }
 
-/// Waits until a keeper has connected.
-async fn rung(bell: Option<&AsyncFd<UnixListener>>) {
-    match async { bell?.readable().await.ok() }.await {
-        Some(mut readiness) => readiness.clear_ready(),
+/// Returns the connection of the next keeper that asks for new rules.
+async fn rung(bell: Option<&UnixListener>) -> UnixStream {
+    match async { bell?.accept().await.ok() }.await {
+        Some((keeper, _)) => keeper,
         None => std::future::pending().await,
     }
 }
@@ -158,6 +158,7 @@ impl Controller {
             let is_pending = synced.is_err() || !self.waiting.is_empty();
             let interval = interval.into_iter().chain(is_pending.then_some(RETRY_DELAY)).min();
             let (mut request, mut is_due) = (None, false);
+            let mut keepers = Vec::new();
             let (names, nodes, link_local) = match &mut self.sources {
                 Some(all) => {
                     (Some(&mut all.names), Some(&mut all.nodes), Some(&mut all.link_local))
@@ -178,7 +179,7 @@ impl Controller {
                 () = changed(nodes) => {}
                 () = changed(link_local) => {}
                 () = changed(self.services.as_mut()) => {}
-                () = rung(self.bell.as_ref()) => {}
+                keeper = rung(self.bell.as_ref()) => keepers.push(keeper),
             }
             let mut is_stale = !is_due || is_pending;
             if is_due && let Some(router) = &mut self.router {
@@ -199,7 +200,7 @@ impl Controller {
             }
             if self.release_unused() || is_stale {
                 let started = Instant::now();
-                let keepers = self.accept_keepers();
+                self.accept_keepers(&mut keepers);
                 synced = self.sync().map_err(|e| e.to_string());
                 drop(keepers);
 
@@ -209,10 +210,14 @@ impl Controller {
         }
     }
 
-    /// Returns the connections of the keepers that wait for the next rules.
-    fn accept_keepers(&self) -> Vec<UnixStream> {
-        let connections = self.bell.iter().flat_map(|bell| bell.get_ref().incoming());
-        connections.map_while(Result::ok).collect()
+    /// Adds the connections of further keepers that wait for the next rules.
+    fn accept_keepers(&self, keepers: &mut Vec<UnixStream>) {
+        let Some(bell) = &self.bell else { return };
+        let mut context = Context::from_waker(Waker::noop());
+
+        while let Poll::Ready(Ok((keeper, _))) = bell.poll_accept(&mut context) {
+            keepers.push(keeper);
+        }
     }
 
     /// Returns the reply to a request to remove the router.
@@ -282,7 +287,7 @@ impl Controller {
 
         // The last agent may still have the socket. Until then, only other changes update the rules.
         if let Some(router) = self.router.as_ref().filter(|_| self.bell.is_none()) {
-            self.bell = router.open_bell().and_then(AsyncFd::new).ok();
+            self.bell = router.open_bell().and_then(UnixListener::from_std).ok();
         }
         Ok(())
     }
