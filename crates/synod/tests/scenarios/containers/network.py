@@ -49,9 +49,9 @@ def on(node: str, script: str = serve("/"), **settings: object) -> Service:
     return box(script, image="box:1", pull_policy="never", restart="always", deploy=placement) | settings
 
 
-def deploy(name: str, services: dict[str, Service], **top: object) -> None:
+def deploy(name: str, services: dict[str, Service], *options: str, **top: object) -> None:
     Path(f"{name}.yaml").write_text(json.dumps({"name": name, "services": services} | top))
-    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s")
+    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s", *options)
 
 
 def status() -> dict[str, Any]:
@@ -158,7 +158,7 @@ def late_peer() -> None:
     services = {"early": on("n1"), "slow": on("n3"), "absent": on("n2")}
 
     with ThreadPoolExecutor() as threads:
-        deployment = threads.submit(deploy, "late", services)
+        deployment = threads.submit(deploy, "late", services, "--anyway")
         try:
             early = wait_for("the first container", lambda: Container("late-early"))
             reserved = early.resolve("slow")
