@@ -35,7 +35,7 @@ pub struct Endpoint {
     /// Whether it has yet to pass its first health check.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_starting: bool,
-    /// Whether names resolve to `container` instead of a virtual address.
+    /// Whether its service has `endpoint_mode: dnsrr`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
 }

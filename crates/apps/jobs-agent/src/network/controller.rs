@@ -3,10 +3,12 @@
 //! **Invariant**: the rules change only when all records have been read. Until then, and while the
 //! cluster is unreachable, the containers keep the last ones.
 
+use super::forwards::Forwards;
+use super::names::NameOwners;
 use super::peers::Peers;
 use super::records::{LINK_LOCAL, NAMES, NETWORK, NODES, record};
 use super::topology::{Topology, add_zones};
-use crate::directory::{Directory, Updates};
+use crate::directory::{Directory, Listing, Updates};
 use crate::mirrored::Mirrored;
 use crate::registration::host_of;
 use crate::{NodeSettings, adopt, isolated, load_gate};
@@ -14,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use synod_client::Client;
-use synod_jobs::model::services::applications::Applications;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{NodeRecord, now_ms};
 use synod_jobs_containers::Zone;
@@ -25,6 +28,7 @@ use synod_jobs_network::{
     Subnet,
 };
 use synod_jobs_router::{Attachment, Peer, Router, replace_file};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -70,9 +74,12 @@ pub(super) struct Controller {
     /// The services, which are followed from the first container on.
     services: Option<Updates>,
     router: Option<Router>,
+    /// The socket at which the keepers announce new bindings.
+    bell: Option<UnixListener>,
     created_at: Option<Instant>,
     peers: Peers,
     leases: Leases,
+    forwards: Forwards,
     guarded: BTreeSet<String>,
     waiting: Vec<(u16, Instant, Reply)>,
     /// The zones that are on disk.
@@ -84,6 +91,18 @@ pub(super) struct Controller {
 async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) {
     if async { receiver?.changed().await.ok() }.await.is_none() {
         std::future::pending().await
+    }
+}
+
+fn is_unloaded(settings: &NodeSettings, lease: &Lease) -> bool {
+    load_gate::closed_marker(&settings.dir.join(&lease.run)).is_some()
+}
+
+/// Returns the connection of the next keeper that asks for new rules.
+async fn rung(bell: Option<&UnixListener>) -> UnixStream {
+    match async { bell?.accept().await.ok() }.await {
+        Some((keeper, _)) => keeper,
+        None => std::future::pending().await,
     }
 }
 
@@ -115,6 +134,8 @@ impl Controller {
             services,
             created_at,
             leases,
+            bell: None,
+            forwards: Forwards::default(),
             guarded,
             waiting,
             zones,
@@ -137,6 +158,7 @@ impl Controller {
             let is_pending = synced.is_err() || !self.waiting.is_empty();
             let interval = interval.into_iter().chain(is_pending.then_some(RETRY_DELAY)).min();
             let (mut request, mut is_due) = (None, false);
+            let mut keepers = Vec::new();
             let (names, nodes, link_local) = match &mut self.sources {
                 Some(all) => {
                     (Some(&mut all.names), Some(&mut all.nodes), Some(&mut all.link_local))
@@ -157,11 +179,13 @@ impl Controller {
                 () = changed(nodes) => {}
                 () = changed(link_local) => {}
                 () = changed(self.services.as_mut()) => {}
+                keeper = rung(self.bell.as_ref()) => keepers.push(keeper),
             }
             let mut is_stale = !is_due || is_pending;
             if is_due && let Some(router) = &mut self.router {
                 is_stale |= self.peers.probe(router, &self.dir) || router.is_broken();
                 let result = router.maintain().map_err(|e| e.to_string());
+                is_stale |= router.blocked_uplink() != self.report.borrow().blocked_uplink;
                 is_stale |= std::mem::replace(&mut maintained, result) != maintained;
             } else {
                 sleep(batch).await;
@@ -176,10 +200,23 @@ impl Controller {
             }
             if self.release_unused() || is_stale {
                 let started = Instant::now();
+                self.accept_keepers(&mut keepers);
                 synced = self.sync().map_err(|e| e.to_string());
+                drop(keepers);
+
                 self.publish(synced.clone().and(maintained.clone()));
                 batch = started.elapsed().clamp(BATCH_MIN, BATCH_MAX);
             }
+        }
+    }
+
+    /// Adds the connections of further keepers that wait for the next rules.
+    fn accept_keepers(&self, keepers: &mut Vec<UnixStream>) {
+        let Some(bell) = &self.bell else { return };
+        let mut context = Context::from_waker(Waker::noop());
+
+        while let Poll::Ready(Ok((keeper, _))) = bell.poll_accept(&mut context) {
+            keepers.push(keeper);
         }
     }
 
@@ -193,7 +230,11 @@ impl Controller {
                 self.release_unused();
                 let full =
                     || format!("a node can run at most {CONTAINERS_MAX} isolated containers");
-                let index = self.leases.acquire(lease, now_ms()).ok_or_else(full);
+                let reserved = self.leases.held().find(|(_, held)| held.run == lease.run);
+                let reserved = reserved.map(|(index, _)| index);
+                let index =
+                    reserved.or_else(|| self.leases.acquire(lease, now_ms())).ok_or_else(full);
+
                 match index.and_then(|index| self.save_leases().map(|()| index)) {
                     Ok(index) => self.waiting.push((index, Instant::now(), reply)),
                     Err(error) => drop(reply.send(Err(error))),
@@ -231,6 +272,7 @@ impl Controller {
         };
         if let Some(router) = self.router.take_if(is_outdated) {
             tracing::warn!(address = %subnet.net(), "replacing this node's router; its containers restart");
+            self.bell = None;
             router.destroy();
         }
         if self.router.is_none() {
@@ -241,6 +283,11 @@ impl Controller {
             (self.peers, self.created_at) = (Peers::default(), Some(Instant::now()));
             // A failure is reported when this is repeated.
             let _ = self.router.insert(router).maintain();
+        }
+
+        // The last agent may still have the socket. Until then, only other changes update the rules.
+        if let Some(router) = self.router.as_ref().filter(|_| self.bell.is_none()) {
+            self.bell = router.open_bell().and_then(UnixListener::from_std).ok();
         }
         Ok(())
     }
@@ -260,12 +307,19 @@ impl Controller {
         }
         drop(following);
         self.prepare_router(&record)?;
-        let Some(plan) = self.plan(&record) else { return Ok(()) };
+        let Some(mut plan) = self.plan(&record) else { return Ok(()) };
         let Some(router) = &mut self.router else { return Ok(()) };
+
+        let earlier = |network: &str| Zone::saved(&self.dir, network).ok();
+        plan.owners.answer(&mut plan.zones, &plan.policy, earlier);
+        self.forwards.reload(&self.settings.dir, &self.leases, router.subnet());
+        self.forwards.apply(&mut plan.policy, &plan.zones, &plan.direct, &plan.owners);
+
         // On a full disk, the rules must still follow the cluster.
         let has_peers = router.set_peers(&plan.peers);
         router.set_policy(&plan.policy)?;
         router.set_gateways(plan.direct)?;
+
         if !plan.zones.keys().eq(self.zones.keys()) {
             Zone::keep_only(&self.dir, plan.zones.keys());
             self.zones.retain(|network, _| plan.zones.contains_key(network));
@@ -276,6 +330,7 @@ impl Controller {
                 self.zones.insert(network, zone);
             }
         }
+
         let is_joining = !record.joined.contains(&self.settings.name)
             && self.created_at.is_some_and(|at| at.elapsed() < JOIN_TIMEOUT);
         let subnet = router.subnet();
@@ -303,20 +358,18 @@ impl Controller {
         }
         let topology = Topology { node, record, nodes };
         let peers = self.peers.update(router.public_key(), &topology);
-        let (applications, fenced_jobs) =
-            match self.services.as_mut().map(|all| all.borrow_and_update().clone()) {
-                Some(Some(listing)) => (listing.applications, listing.fenced_jobs),
-                Some(None) => return None,
-                None => (Applications::new().into(), Default::default()),
-            };
-        let own = self.leases.addresses(router.subnet());
+        let Listing { applications, owners, fenced_jobs, .. } = match &mut self.services {
+            Some(services) => services.borrow_and_update().clone()?,
+            None => Listing::default(),
+        };
+        let is_unloaded = |lease: &Lease| is_unloaded(&self.settings, lease);
+        let own = self.leases.addresses(router.subnet(), is_unloaded);
         let mut policy = Policy::empty(record.range, router.subnet(), router.uplink());
         for (index, lease) in self.leases.held() {
-            let run_dir = self.settings.dir.join(&lease.run);
             let container = LocalContainer {
                 is_internal: lease.is_internal,
                 has_link_local: link_local.get(&lease.application) == Some(&Some(true)),
-                is_closed: lease.is_gated && load_gate::closed_marker(&run_dir).is_some(),
+                is_closed: lease.is_gated && is_unloaded(lease),
             };
             policy.containers.insert(router.subnet().container(index), container);
         }
@@ -331,7 +384,7 @@ impl Controller {
         let report = nodes.get(node).and_then(|stored| stored.as_ref()?.network.as_ref());
         let listed = report.iter().flat_map(|report| &report.containers);
         let stored = listed.filter(|one| own.contains(one)).map(|one| one.address).collect();
-        Some(Plan { peers, policy, direct, zones, stored, has_all_names })
+        Some(Plan { peers, policy, direct, zones, owners, stored, has_all_names })
     }
 
     /// Updates what the node's record is to say.
@@ -339,13 +392,15 @@ impl Controller {
         let router = self.router.as_ref();
         let stored = self.network.borrow().as_ref().and_then(record).cloned();
         let range = router.map(Router::range).or(stored.as_ref().map(|record| record.range));
+        let is_unloaded = |lease: &Lease| is_unloaded(&self.settings, lease);
         let mut report = NodeNetwork {
             routes: synod_jobs_router::routes(range),
             subnet: router.map(Router::subnet).or_else(|| Router::last_subnet(&self.dir)),
             tunnel: router.map(|router| router.tunnel(&host_of(&self.settings.address))),
             containers: router
-                .map(|router| self.leases.addresses(router.subnet()))
+                .map(|router| self.leases.addresses(router.subnet(), is_unloaded))
                 .unwrap_or_default(),
+            blocked_uplink: router.and_then(Router::blocked_uplink),
             error: result.err().unwrap_or_default(),
             ..NodeNetwork::default()
         };
@@ -360,6 +415,9 @@ impl Controller {
                     report.reached.insert(name.to_owned());
                 } else if liveness.is_silent(subnet) && topology.is_live(name) {
                     report.unreachable.insert(name.to_owned());
+                }
+                if self.peers.loses_large_packets(subnet) {
+                    report.loses_large_packets.insert(name.to_owned());
                 }
             }
         }
@@ -382,6 +440,7 @@ struct Plan {
     /// The subnets to which the kernel carries calls.
     direct: BTreeSet<Subnet>,
     zones: BTreeMap<String, Zone>,
+    owners: Arc<NameOwners>,
     /// The addresses of this node's containers that the other nodes can know.
     stored: BTreeSet<Ipv4Addr>,
     has_all_names: bool,

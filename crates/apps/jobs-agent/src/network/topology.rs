@@ -66,20 +66,23 @@ impl<'a> Topology<'a> {
         let remote =
             remote.filter(|(node, one)| !(self.is_lost(node) && fenced_jobs.contains(&one.job)));
         for (node, container) in own.iter().map(|one| (self.node, one)).chain(remote) {
-            let ContainerAddress { address, job, task, hostname, networks } = container;
+            let ContainerAddress { address, job, task, hostname, networks, is_unloaded } =
+                container;
             for network in networks {
                 let Some(zone) = zones.get_mut(network) else { continue };
                 let has_name = node == self.node || self.is_live(node);
                 let (job, hostname) = (job.clone(), has_name.then(|| hostname.clone()));
                 let instance = instance_name(*task, node);
-                zone.members.insert(*address, Member { job, instance, hostname });
+                let is_unloaded = *is_unloaded;
+                zone.members.insert(*address, Member { job, instance, hostname, is_unloaded });
             }
         }
         for (network, zone) in &mut zones {
             let indices = names.get(network).and_then(Option::as_ref);
             let named = |(name, endpoints): (&String, &Vec<Endpoint>)| {
                 let address = self.record.range.virtual_address(*indices?.names.get(name)?)?;
-                Some((name.clone(), ServiceName { address, endpoints: endpoints.clone() }))
+                let endpoints = endpoints.clone();
+                Some((name.clone(), ServiceName { address, endpoints, answer: None }))
             };
             zone.names =
                 applications.get(network).into_iter().flatten().filter_map(named).collect();
@@ -96,7 +99,7 @@ pub(super) fn add_zones(
 ) {
     for zone in zones.values() {
         policy.networks.push(zone.members.keys().copied().collect());
-        for ServiceName { address, endpoints } in zone.names.values() {
+        for ServiceName { address, endpoints, .. } in zone.names.values() {
             let instances = Vec::from_iter(endpoints.iter().filter(|one| !one.address.is_empty()));
             let routed = instances.iter().filter_map(|one| one.container);
             let backends = Vec::from_iter(routed.filter(|to| direct.contains(&Subnet::of(*to))));
@@ -123,6 +126,7 @@ mod tests {
             task: 0,
             hostname: job.into(),
             networks: vec!["net".into()],
+            is_unloaded: false,
         };
         let (own, fenced) = ([container("a", 1, "web")], BTreeSet::from(["db".to_owned()]));
         for (state, expected) in

@@ -150,6 +150,13 @@ fn fixed_ports(job: &Job) -> impl Iterator<Item = u16> {
 }
 
 impl Job {
+    /// Returns the names of the service's instances, each with its task.
+    pub fn instance_hosts(&self) -> impl Iterator<Item = (String, u32)> {
+        let own = (0..self.count.min(NAMED_INSTANCES_MAX)).map(|task| (task, task));
+        let numbers = own.chain([(self.count, 0)]);
+        numbers.map(|(number, task)| (instance_host(&self.name, &number.to_string()), task))
+    }
+
     /// Returns whether [`JobSnapshot::check_claims`] needs to see other jobs.
     pub fn has_claims(&self) -> bool {
         fixed_ports(self).next().is_some() || self.name.contains('.')

@@ -1,37 +1,42 @@
 //! A container's name server. It answers for the names of services, and forwards all other queries
 //! to the machine's name servers.
 
+use super::bindings::BindingLog;
 use super::calls::CallLog;
 use super::peers::Answers;
-use super::zones::Zones;
-use super::{DNS_ADDRESS, Endpoint, Membership, NameTable, NetworkSpec};
+use super::zones::{Answer, ServiceName, Zone, Zones};
+use super::{DNS_ADDRESS, Membership, NameTable, NetworkSpec};
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_call_parser::AttemptKind;
-use synod_jobs_relay::Route;
-use synod_jobs_router::Namespace;
+use synod_jobs_router::{Namespace, ring_agent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Docker's TTL, in seconds. A service's name keeps its address.
+/// Docker's TTL, in seconds, for the answers that never change.
 const TTL: u32 = 600;
-/// The TTL of a container's own address, which changes when it moves.
+/// The TTL of a service's or a container's address, which changes when an instance moves.
 const CONTAINER_TTL: u32 = 5;
 /// The most addresses in an answer, so that it fits in a datagram of 512 bytes.
 const ADDRESSES_MAX: usize = 24;
-/// How long a query waits for a container that has just started on another node.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(1_500);
-const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a query waits for the names of its network, or for the forwards of its addresses.
+const AGENT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the first query for a name waits for an instance to be placed. Resolvers give up after 5 s.
+const FIRST_INSTANCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long it waits for the other replicas, because the caller may never ask again.
+const REPLICAS_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of queries and connections in progress.
 const IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of the machine's name servers that are used.
@@ -63,15 +68,24 @@ struct Server {
     dir: PathBuf,
     own_names: Vec<String>,
     membership: Membership,
+    bindings: Arc<BindingLog>,
+    router: Arc<Namespace>,
+    /// The number of answers for each name, by its virtual address.
+    turns: Mutex<BTreeMap<Ipv4Addr, usize>>,
     /// Whether the container may reach only services. Queries would carry data out.
     is_internal: bool,
     /// The position of the name server that answered last.
     preferred: AtomicUsize,
-    /// The number of answers with several addresses.
-    turn: AtomicUsize,
     in_flight: Arc<Semaphore>,
     answers: Answers,
     log: Arc<CallLog>,
+}
+
+/// What a question about the container's network leads to.
+enum Lookup<'a> {
+    Records(ResponseCode, Vec<Record>),
+    /// The question is for the addresses of another service.
+    Service(&'a ServiceName),
 }
 
 /// Returns the name in a question. `Name::to_ascii` would format each byte by itself.
@@ -94,7 +108,9 @@ fn counted_name(question: &Query) -> String {
 /// Listens in the container's namespace, and serves on the current runtime.
 pub(super) fn start(
     namespace: &Namespace,
+    router: Arc<Namespace>,
     spec: &NetworkSpec,
+    bindings: Arc<BindingLog>,
     log: Arc<CallLog>,
 ) -> io::Result<Ports> {
     let udp = namespace.enter(|| std::net::UdpSocket::bind((DNS_ADDRESS, 0)))?;
@@ -106,9 +122,11 @@ pub(super) fn start(
         dir: spec.dir.clone(),
         own_names: NameTable::load(&spec.dir)?.own_names,
         membership: spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?,
+        bindings,
+        router,
+        turns: Mutex::default(),
         is_internal: spec.is_internal,
         preferred: AtomicUsize::new(0),
-        turn: AtomicUsize::new(0),
         in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         answers: Answers::default(),
         log,
@@ -187,27 +205,85 @@ impl Server {
             _ => (ResponseCode::FormErr, Vec::new()),
         };
         (response.metadata.response_code, response.answers) = answer;
-        // Programs use the first address.
-        if let count @ 2.. = response.answers.len() {
-            response.answers.rotate_left(self.turn.fetch_add(1, Ordering::Relaxed) % count);
-            response.answers.truncate(ADDRESSES_MAX);
-        }
         response.to_vec().ok()
     }
 
     /// Calls [`look_up`], and waits briefly for an answer that is not known yet.
     async fn resolve(&self, question: &Query) -> Option<(ResponseCode, Vec<Record>)> {
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let start = Instant::now();
+
         loop {
-            let answer = match self.membership.zones() {
-                Ok(zones) => look_up(&self.own_names, &self.membership, &zones, question)?,
-                Err(_) => (ResponseCode::ServFail, Vec::new()),
-            };
-            if answer.0 != ResponseCode::ServFail || Instant::now() >= deadline {
-                return Some(answer);
+            match self.membership.zones() {
+                Ok(zones) => match look_up(&self.own_names, &self.membership, &zones, question)? {
+                    Lookup::Records(code, records) => return Some((code, records)),
+                    Lookup::Service(name) if start.elapsed() < self.patience(name) => {}
+                    Lookup::Service(name) => {
+                        return Some(self.answer_for_service(question, name, &zones).await);
+                    }
+                },
+                Err(_) if start.elapsed() < AGENT_TIMEOUT => {}
+                Err(_) => return Some((ResponseCode::ServFail, Vec::new())),
             }
-            sleep(PROPAGATION_POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
+    }
+
+    fn turns(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, usize>> {
+        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns how long a query waits for a name's missing instances. Only the first ones do, so that a
+    /// service that stays incomplete does not slow its callers.
+    fn patience(&self, name: &ServiceName) -> Duration {
+        match name.answer.as_ref().filter(|_| !self.turns().contains_key(&name.address)) {
+            Some(answer) if answer.containers.is_empty() => FIRST_INSTANCE_TIMEOUT,
+            Some(answer) if answer.containers.len() < answer.wanted => REPLICAS_TIMEOUT,
+            _ => Duration::ZERO,
+        }
+    }
+
+    async fn answer_for_service(
+        &self,
+        question: &Query,
+        name: &ServiceName,
+        zones: &Zones,
+    ) -> (ResponseCode, Vec<Record>) {
+        // Callers that ask only once would otherwise all choose the same replica.
+        let first_turn = self.membership.attachment.address.to_bits() as usize;
+        let next = |turn: &mut usize| *turn = turn.wrapping_add(1);
+        let turn = *self.turns().entry(name.address).and_modify(next).or_insert(first_turn);
+
+        let addresses = match &name.answer {
+            Some(answer) if self.bind(name.address, answer, zones).await => rotated(answer, turn),
+            _ => vec![name.address],
+        };
+
+        // Unlike "no such name", a failure makes resolvers try again.
+        let code =
+            if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
+        (code, address_records(question, &addresses, CONTAINER_TTL))
+    }
+
+    /// Records the addresses of an answer, and tells the agent. Returns whether they may be given out.
+    async fn bind(&self, name: Ipv4Addr, answer: &Answer, zones: &Zones) -> bool {
+        let Some(additions) = self.bindings.current().additions(name, answer, zones) else {
+            return false;
+        };
+        if additions.bindings.is_empty() {
+            return true;
+        }
+        if self.bindings.record(additions.bindings).is_err() {
+            return false;
+        }
+
+        // The name may have changed since the zone was read. An agent that is down reads the file later.
+        let agent = ring_agent(&self.router).and_then(UnixStream::from_std);
+        if let Ok(mut agent) = agent
+            && additions.needs_rules
+        {
+            let _ = timeout(AGENT_TIMEOUT, agent.read_u8()).await;
+        }
+        true
     }
 
     async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -222,57 +298,122 @@ impl Server {
     }
 }
 
+/// Returns an answer's addresses. Most programs use the first, so those that take calls lead, in turn.
+fn rotated(answer: &Answer, turn: usize) -> Vec<Ipv4Addr> {
+    let mut containers = Vec::from_iter(&answer.containers);
+    containers.sort_by_key(|container| !container.is_routed);
+
+    let routed = containers.iter().filter(|container| container.is_routed).count();
+    let leading = if routed == 0 { containers.len() } else { routed };
+    containers[..leading].rotate_left(turn % leading.max(1));
+
+    containers.iter().map(|container| container.address).collect()
+}
+
+fn asks_for_addresses(question: &Query) -> bool {
+    matches!(question.query_type(), RecordType::A | RecordType::ANY)
+}
+
+fn address_records(question: &Query, addresses: &[Ipv4Addr], ttl: u32) -> Vec<Record> {
+    let record = |address: &Ipv4Addr| {
+        Record::from_rdata(question.name().clone(), ttl, RData::A(A(*address)))
+    };
+    let wanted = addresses.iter().filter(|_| asks_for_addresses(question));
+    wanted.take(ADDRESSES_MAX).map(record).collect()
+}
+
 /// Answers a question about the container's network. Returns `None` for other names.
-fn look_up(
+fn look_up<'a>(
+    own_names: &[String],
+    membership: &Membership,
+    zones: &'a Zones,
+    question: &Query,
+) -> Option<Lookup<'a>> {
+    let name = question.name().to_ascii().to_ascii_lowercase();
+    let name = name.trim_end_matches('.');
+    if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
+    {
+        return Some(look_up_address(own_names, membership, zones, question, address));
+    }
+
+    let found = |addresses: &[Ipv4Addr], ttl| {
+        Lookup::Records(ResponseCode::NoError, address_records(question, addresses, ttl))
+    };
+    let find = |name: &str, visible: &'a [Arc<Zone>]| {
+        let mut names = visible.iter().flat_map(|zone| &zone.names);
+        let service = names.find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, one)| one);
+
+        if let Some(position) = own_names.iter().position(|own| own.eq_ignore_ascii_case(name)) {
+            // The first is the host name.
+            let replicas = service.filter(|_| membership.finds_replicas && position > 0);
+            return Some(found(&own_addresses(membership, replicas), CONTAINER_TTL));
+        }
+        if let Some((.., address)) = membership.api_addresses().find(|(api, ..)| *api == name) {
+            return Some(found(&[address], TTL));
+        }
+
+        match service {
+            Some(service) if asks_for_addresses(question) => Some(Lookup::Service(service)),
+            Some(_) => Some(found(&[], TTL)),
+            None => Some(found(&[host_address(visible, name)?], CONTAINER_TTL)),
+        }
+    };
+
+    if let Some(hostname) = name.strip_suffix(CONTAINER_DOMAIN) {
+        return Some(match host_address(&zones.0, hostname) {
+            Some(address) => found(&[address], CONTAINER_TTL),
+            None => Lookup::Records(ResponseCode::NXDomain, Vec::new()),
+        });
+    }
+    find(name, &zones.0).or_else(|| {
+        let (name, position) = membership.split_network(name)?;
+        find(name, zones.0.get(position..=position)?)
+    })
+}
+
+/// Answers a reverse lookup of an address in the cluster's range.
+fn look_up_address(
     own_names: &[String],
     membership: &Membership,
     zones: &Zones,
     question: &Query,
-) -> Option<(ResponseCode, Vec<Record>)> {
-    let name = question.name().to_ascii().to_ascii_lowercase();
-    let (name, kind) = (name.trim_end_matches('.'), question.query_type());
+    address: Ipv4Addr,
+) -> Lookup<'static> {
     let own = own_names.iter().map(|name| (&**name, membership.attachment.address));
     let apis = membership.api_addresses().map(|(name, _, address)| (name, address));
     let services = zones.names().map(|(name, found)| (&**name, found.address));
-    let mut names = own.chain(apis).chain(services);
-    let record = |data, ttl| Record::from_rdata(question.name().clone(), ttl, data);
-    let unknown = (ResponseCode::NXDomain, Vec::new());
-    if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
-    {
-        // Servers check that the name leads back to the address, which a service's name does not.
-        let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
-        let named = names.find(|(_, known)| *known == address).map(|(name, _)| name.to_owned());
-        let Some(host) = named.or_else(member) else { return Some(unknown) };
-        let host = Name::from_ascii(host + ".").ok().filter(|_| kind == RecordType::PTR);
-        let found = host.map(|host| record(RData::PTR(PTR(host)), CONTAINER_TTL));
-        return Some((ResponseCode::NoError, Vec::from_iter(found)));
-    }
-    let hostname = name.strip_suffix(CONTAINER_DOMAIN);
-    let is_member = |host: &str| host.eq_ignore_ascii_case(hostname.unwrap_or(name));
-    let (addresses, ttl) = match names.find(|(known, _)| known.eq_ignore_ascii_case(name)) {
-        Some((_, address)) => zones
-            .endpoints(address)
-            .and_then(|endpoints| own_addresses(endpoints, membership.resolves_directly))
-            .map_or((vec![address], TTL), |own| (own, CONTAINER_TTL)),
-        None => match zones
-            .members()
-            .find(|(_, member)| member.hostname.as_deref().is_some_and(is_member))
-        {
-            Some((address, _)) => (vec![*address], CONTAINER_TTL),
-            None => return hostname.map(|_| unknown),
-        },
+    let named = own.chain(apis).chain(services).find(|(_, known)| *known == address);
+
+    // Servers check that the name leads back to the address, which a service's name may not.
+    let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
+    let Some(host) = named.map(|(name, _)| name.to_owned()).or_else(member) else {
+        return Lookup::Records(ResponseCode::NXDomain, Vec::new());
     };
-    let code = if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
-    let wanted = addresses.into_iter().filter(|_| matches!(kind, RecordType::A | RecordType::ANY));
-    Some((code, wanted.map(|address| record(RData::A(A(address)), ttl)).collect()))
+
+    let host =
+        Name::from_ascii(host + ".").ok().filter(|_| question.query_type() == RecordType::PTR);
+    let record =
+        |host| Record::from_rdata(question.name().clone(), CONTAINER_TTL, RData::PTR(PTR(host)));
+    Lookup::Records(ResponseCode::NoError, Vec::from_iter(host.map(record)))
 }
 
-/// Returns the addresses of a name's containers, if they take the place of its virtual address.
-fn own_addresses(endpoints: &[Endpoint], is_wanted: bool) -> Option<Vec<Ipv4Addr>> {
-    // Only a virtual address follows a primary.
-    let own = |one: &Endpoint| one.container.filter(|_| one.route != Route::Primary);
-    let is_direct = is_wanted || endpoints.iter().any(|one| one.is_direct);
-    is_direct.then(|| endpoints.iter().filter(|one| !one.address.is_empty()).map(own).collect())?
+/// Returns the address of the container with a host name.
+fn host_address(zones: &[Arc<Zone>], hostname: &str) -> Option<Ipv4Addr> {
+    let is_wanted = |host: &String| host.eq_ignore_ascii_case(hostname);
+    let mut members = zones.iter().flat_map(|zone| &zone.members);
+
+    let found = members.find(|(_, member)| member.hostname.as_ref().is_some_and(is_wanted));
+    found.map(|(address, _)| *address)
+}
+
+/// Returns the container's address, so that it can listen on its name, and then those of the `replicas`.
+/// They are never forwarded, because replicas may need each other to become healthy.
+fn own_addresses(membership: &Membership, replicas: Option<&ServiceName>) -> Vec<Ipv4Addr> {
+    let own = membership.attachment.address;
+    let containers = replicas.iter().flat_map(|name| &name.answer).flat_map(|one| &one.containers);
+
+    let others = containers.map(|container| container.address).filter(|address| *address != own);
+    [own].into_iter().chain(others).collect()
 }
 
 /// Returns the address that a reverse lookup asks for.
@@ -367,27 +508,39 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Member, ServiceName, Zone};
+    use crate::{Candidate, Member};
     use synod_jobs_network::Range;
     use synod_jobs_router::Attachment;
 
     #[test]
     fn services_resolve_in_both_directions_and_other_names_are_forwarded() {
         let (range, address) = (Range::avoiding(&[]), Ipv4Addr::new(10, 72, 0, 3));
-        let attachment = Attachment { dir: PathBuf::new(), range, address, has_ipv6: false };
-        let (networks, apis) = (vec![], vec!["synod-s3".into()]);
-        let membership = Membership { attachment, networks, apis, resolves_directly: false };
+        let attachment =
+            Attachment { dir: PathBuf::new(), range, address, has_ipv6: false, mtu: None };
+        let networks = vec!["shop/default".into(), "/edge".into()];
+        let apis = vec!["synod-s3".into()];
+        let membership = Membership { attachment, networks, apis, finds_replicas: false };
         let zone = |last: u8| {
-            let name = ServiceName { address: [10, 79, 0, last].into(), endpoints: Vec::new() };
-            let member =
-                Member { job: "db".into(), instance: "0@n".into(), hostname: Some("pg".into()) };
+            let address = [10, 79, 0, last].into();
+            let name = ServiceName { address, endpoints: Vec::new(), answer: None };
+            let member = Member {
+                job: "db".into(),
+                instance: "0@n".into(),
+                hostname: Some("pg".into()),
+                is_unloaded: false,
+            };
             let members = [([10, 72, 2, last].into(), member)].into();
             Arc::new(Zone { names: [("my_db".into(), name)].into(), members })
         };
         let zones = Zones(vec![zone(20), zone(30)]);
         let answer = |name: &str, kind: RecordType| {
             let question = Query::query(Name::from_ascii(name).unwrap(), kind);
-            let (code, record) = look_up(&["web-0".into()], &membership, &zones, &question)?;
+            let (code, record) = match look_up(&["web-0".into()], &membership, &zones, &question)? {
+                Lookup::Records(code, records) => (code, records),
+                Lookup::Service(name) => {
+                    (ResponseCode::NoError, address_records(&question, &[name.address], TTL))
+                }
+            };
             Some((code, record.iter().map(|record| record.data.to_string()).collect::<String>()))
         };
         let found = |data: &str| Some((ResponseCode::NoError, data.to_owned()));
@@ -403,21 +556,30 @@ mod tests {
         assert_eq!(answer("pg.synod.internal.", RecordType::A), found("10.72.2.20"));
         let unknown = answer("4.0.72.10.in-addr.arpa.", RecordType::PTR);
         assert_eq!(unknown, Some((ResponseCode::NXDomain, String::new())));
+        assert_eq!(answer("my_db.shop_default.", RecordType::A), found("10.79.0.20"));
+        assert_eq!(answer("my_db.edge.", RecordType::A), found("10.79.0.30"));
+        assert_eq!(answer("pg.edge.", RecordType::A), found("10.72.2.30"));
+        assert_eq!(answer("my_db.blog_default.", RecordType::A), None);
         assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
     }
 
     #[test]
-    fn name_resolves_to_containers_only_on_request_and_never_for_a_primary() {
-        let own = Ipv4Addr::new(10, 72, 2, 3);
-        let plain = Endpoint { address: "b:1".into(), container: Some(own), ..Endpoint::default() };
-        let answer = |endpoint: Endpoint, is_wanted| own_addresses(&[endpoint], is_wanted);
-        assert_eq!(answer(plain.clone(), false), None);
-        assert_eq!(answer(plain.clone(), true), Some(vec![own]));
-        assert_eq!(answer(Endpoint { is_direct: true, ..plain.clone() }, false), Some(vec![own]));
-        assert_eq!(answer(Endpoint { route: Route::Primary, ..plain.clone() }, true), None);
-        assert_eq!(answer(Endpoint { container: None, ..plain }, true), None);
-        assert_eq!(own_addresses(&[], true), Some(vec![]));
+    fn addresses_that_take_calls_lead_in_turn() {
+        let order = |routed: [bool; 3], turn| {
+            let candidate = |(last, is_routed)| Candidate {
+                address: Ipv4Addr::new(10, 72, 0, last),
+                job: "web".into(),
+                is_routed,
+            };
+            let answer =
+                Answer { containers: (1..).zip(routed).map(candidate).collect(), wanted: 3 };
+            Vec::from_iter(rotated(&answer, turn).iter().map(|address| address.octets()[3]))
+        };
+
+        assert_eq!(order([false, true, true], 0), [2, 3, 1]);
+        assert_eq!(order([false, true, true], 1), [3, 2, 1]);
+        assert_eq!(order([false; 3], 2), [3, 1, 2]);
     }
 
     #[tokio::test]

@@ -29,6 +29,26 @@ pub struct Zone {
 pub struct ServiceName {
     pub address: Ipv4Addr,
     pub endpoints: Vec<Endpoint>,
+    /// `None` if the name resolves to its virtual address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answer: Option<Answer>,
+}
+
+/// The containers to whose own addresses a name resolves.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Answer {
+    pub containers: Vec<Candidate>,
+    /// The number of instances that the name should have.
+    pub wanted: usize,
+}
+
+/// A container that has a name, is about to have it, or has had it last.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Candidate {
+    pub address: Ipv4Addr,
+    pub job: String,
+    /// Whether it takes the name's calls, and the kernel reaches it. Otherwise its address may need a forward.
+    pub is_routed: bool,
 }
 
 /// A container on a network.
@@ -39,6 +59,15 @@ pub struct Member {
     pub instance: String,
     /// `None` if its node is down, because its replacement has the same name.
     pub hostname: Option<String>,
+    /// Whether its volumes wait for their data.
+    #[serde(default)]
+    pub is_unloaded: bool,
+}
+
+impl Member {
+    pub fn is_on_silent_node(&self) -> bool {
+        self.hostname.is_none()
+    }
 }
 
 /// The parsed zones, each with its file. That keeps a later version from getting the same inode.
@@ -63,6 +92,11 @@ impl Zone {
         for file in files.map(|entry| entry.path()).filter(|file| !kept.contains(file)) {
             let _ = fs::remove_file(file);
         }
+    }
+
+    /// Returns the zone that was last saved for a network.
+    pub fn saved(router_dir: &Path, network: &str) -> io::Result<Arc<Zone>> {
+        Zone::load(Zone::path(router_dir, network))
     }
 
     fn load(path: PathBuf) -> io::Result<Arc<Zone>> {
@@ -91,15 +125,24 @@ pub struct Membership {
     pub networks: Vec<String>,
     /// Its names for the cluster's own APIs.
     pub apis: Vec<String>,
-    /// Whether all names resolve to the containers' own addresses for it.
+    /// Whether its service's names resolve to the other replicas too, after its own address.
     #[serde(default)]
-    pub resolves_directly: bool,
+    pub finds_replicas: bool,
 }
 
 impl Membership {
     pub(super) fn zones(&self) -> io::Result<Zones> {
-        let load = |network: &String| Zone::load(Zone::path(&self.attachment.dir, network));
+        let load = |network: &String| Zone::saved(&self.attachment.dir, network);
         self.networks.iter().map(load).collect::<io::Result<_>>().map(Zones)
+    }
+
+    /// Splits `NAME.NETWORK` into the name and the position of the network. Docker calls the network
+    /// `default` of the project `shop` `shop_default`.
+    pub(super) fn split_network<'a>(&self, name: &'a str) -> Option<(&'a str, usize)> {
+        self.networks.iter().enumerate().find_map(|(position, id)| {
+            let network = id.trim_start_matches('/').replacen('/', "_", 1).to_ascii_lowercase();
+            Some((name.strip_suffix(&network)?.strip_suffix('.')?, position))
+        })
     }
 
     /// Returns each name of the cluster's APIs, with its position at the gateway and its address.
@@ -120,13 +163,14 @@ impl Zones {
         self.0.iter().flat_map(|zone| &zone.names)
     }
 
-    pub fn members(&self) -> impl Iterator<Item = (&Ipv4Addr, &Member)> {
-        self.0.iter().flat_map(|zone| &zone.members)
+    /// Returns the name that has a virtual address.
+    pub fn name(&self, address: Ipv4Addr) -> Option<&ServiceName> {
+        self.names().map(|(_, name)| name).find(|name| name.address == address)
     }
 
     /// Returns the instances behind a virtual address.
     pub fn endpoints(&self, address: Ipv4Addr) -> Option<&[Endpoint]> {
-        self.names().find(|(_, name)| name.address == address).map(|(_, name)| &*name.endpoints)
+        self.name(address).map(|name| &*name.endpoints)
     }
 
     pub fn member(&self, address: Ipv4Addr) -> Option<&Member> {

@@ -338,6 +338,7 @@ fn print_plan(
         object["release"] = json!(plan.release);
         object["services"] = steps.iter().map(step).collect();
         object["groups"] = json!(project.groups());
+        object["siblings"] = json!(project.siblings());
         object["volumes"] = json!(volumes);
         object["single_points"] = json!(single_points);
         object["orphans"] = json!(orphans);
@@ -358,6 +359,17 @@ fn print_plan(
         let (services, volumes) =
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
         line!("on one machine, to share {volumes}: {services}");
+    }
+    for synod_compose::Siblings { services, is_cluster, unchecked } in project.siblings() {
+        let reason = if is_cluster { ", as the members of one cluster" } else { "" };
+        line!("restarted in turn{reason}: {}", services.join(", "));
+
+        if is_cluster && !unchecked.is_empty() {
+            let names = unchecked.join(", ");
+            line!(
+                "  without a `healthcheck`, the next may restart before one has rejoined: {names}"
+            );
+        }
     }
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let (used, node) =

@@ -107,8 +107,35 @@ fn containers_have_addresses_and_reach_only_what_they_may() {
 }
 
 #[test]
+fn address_that_a_caller_keeps_follows_its_name() {
+    network("cached_addresses vacant_name late_peer reused_address");
+}
+
+#[test]
+fn nginx_loses_no_request_while_its_replicas_change() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.nginx", &["deb/runc", "deb/busybox-static", "deb/nginx"], &[]);
+}
+
+#[test]
+fn machine_keeps_its_guests_and_faults_of_its_network_are_named() {
+    network("guests large_packets blocked_output");
+}
+
+#[test]
+fn silent_peers_still_get_their_answers() {
+    network("long_silences");
+}
+
+#[test]
 fn containers_network_survives_faults_and_leaves_nothing_behind() {
     network("blocked_port restarts demotion leftovers new_range lost_machine");
+}
+
+#[test]
+fn members_of_a_cluster_spread_and_restart_in_turn() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.siblings", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
@@ -915,6 +942,26 @@ fn closed_ports_callers_and_datagrams_appear_as_under_docker() {
 #[test]
 fn redis_sentinel_fails_over_as_under_docker() {
     compare_programs("sentinel", &[]);
+}
+
+/// Runs a scenario of `containers` whose image has a Java program from `target/peers`.
+fn java_cluster(name: &str) {
+    require_program("nft", "apt-get install nftables");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("zstd", "apt-get install zstd");
+    run(&format!("containers.{name}"), &["deb/runc", &format!("{name}/lib")], &[]);
+}
+
+#[test]
+fn cassandra_keeps_its_quorum_writes_through_a_lost_machine_and_a_release() {
+    java_cluster("cassandra");
+}
+
+#[test]
+fn flink_fails_over_with_synod_as_its_zookeeper_and_its_s3() {
+    require_program("curl", "apt-get install curl");
+    require_program("javac", "apt-get install default-jdk-headless");
+    java_cluster("flink");
 }
 
 #[test]

@@ -10,13 +10,14 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from scenarios.harness.base import SCALE, SYNOD, Machine, key_pair, main, run, start, start_cluster, synod, wait_for
-from scenarios.harness.boxes import Service, box, push_box, serve
+from scenarios.harness.boxes import Service, box, check, push_box, serve
 from scenarios.harness.capture import Capture
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.judge import OUTSIDE
@@ -48,9 +49,9 @@ def on(node: str, script: str = serve("/"), **settings: object) -> Service:
     return box(script, image="box:1", pull_policy="never", restart="always", deploy=placement) | settings
 
 
-def deploy(name: str, services: dict[str, Service], **top: object) -> None:
+def deploy(name: str, services: dict[str, Service], *options: str, **top: object) -> None:
     Path(f"{name}.yaml").write_text(json.dumps({"name": name, "services": services} | top))
-    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s")
+    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s", *options)
 
 
 def status() -> dict[str, Any]:
@@ -68,7 +69,8 @@ def router(machine: Machine, *command: str) -> str:
 
 def addresses() -> None:
     web, cache, db = map(Container, ("shop-web", "shop-cache", "shop-db"))
-    assert web.resolve("db") == cache.resolve("db") != web.resolve("cache")
+    assert web.resolve("db") == cache.resolve("db") == web.resolve("db.shop_default") == db.address
+    assert web.resolve("cache") == web.resolve("shop-cache-0") == cache.address
     capture = Capture()
     for name, server in {"cache": cache, "db": db}.items():
         listener, datagrams = listen(server.namespace, ("", 7000)), socket_in(server.namespace, socket.SOCK_DGRAM)
@@ -85,6 +87,201 @@ def addresses() -> None:
     capture.stop()
     assert capture.frames and not capture.has("marker-of-the")
     assert try_connect(web.namespace, (db.resolve("web"), 80)) == "none", "a container reaches its own service"
+
+
+def answers(caller: Container, address: str, count: int = 1) -> set[str]:
+    """Returns the pages at an address, without a look-up."""
+    return set(caller.run(f"for _ in $(seq {count}); do timeout 5 wget -qO- http://{address}/page; done").split())
+
+
+def cached_addresses() -> None:
+    """A caller keeps the addresses of its first look-up, as nginx does, through a move, a failed check and a stop."""
+
+    def web(node: str, release: int) -> Service:
+        service = on(node, f"echo web-{release} >/page; {serve('/')}", healthcheck=check("test -e /page"))
+        service["deploy"]["update_config"] = {"order": "start-first"}
+        return service
+
+    pool = on("n2", f"echo pool-$SYNOD_TASK >/page; {serve('/')}", healthcheck=check("test ! -e /sick", retries=1))
+    fixed = {"proxy": on("n1"), "pool": pool | {"deploy": {"replicas": 2}}}
+    deploy("site", fixed | {"web": web("n2", 1)})
+    proxy = Container("site-proxy")
+    cached, replica = proxy.resolve("web"), proxy.resolve("site-pool-0.synod.internal")
+    assert cached == Container("site-web").address
+    assert replica in proxy.run("nslookup -type=a pool.")
+    own = synod("job", "exec", "site-pool", "--task=0", "--", "sh", "-c", "nslookup -type=a pool. | grep -o '10[.].*'", input="").split()
+    assert own[0] == replica and len(own) == 2, "a replica finds itself, and then the other"
+
+    with ThreadPoolExecutor() as threads:
+        move, results = threads.submit(deploy, "site", fixed | {"web": web("n3", 2)}), []
+        while not move.done():
+            results.append(try_connect(proxy.namespace, (cached, 80), 5))
+            time.sleep(0.05)
+        move.result()
+    assert set(results) == {"none"}, results
+    assert answers(proxy, cached) == {"web-2"}
+    assert proxy.resolve("web") == Container("site-web").address != cached
+    MACHINES[0].crash()
+    assert answers(proxy, cached) == {"web-2"}, "the next agent forwards it too"
+
+    synod("job", "exec", "site-pool", "--task=0", "--", "touch", "/sick", input="")
+    wait_for("the other replica", lambda: answers(proxy, replica) == {"pool-1"})
+    synod("job", "exec", "site-pool", "--task=0", "--", "rm", "/sick", input="")
+    wait_for("its return", lambda: answers(proxy, replica, 4) == {"pool-0"})
+
+    synod("job", "stop", "site-web")
+    wait_for("the refusal", lambda: try_connect(proxy.namespace, (cached, 80), 2) == "ECONNREFUSED")
+    synod("stop", "site")
+
+
+def vacant_name() -> None:
+    """A service is not registered while its agent is down. A caller that first asks then still gets its own address."""
+    deploy("gap", {"store": on("n3"), "late": on("n1")})
+    late, address = Container("gap-late"), Container("gap-store").address
+
+    def ask_meanwhile() -> None:
+        MACHINES[2].node.kill()
+        wait_for("the end of its registration", lambda: not synod("get", "synod/service/gap-store/", "--prefix").strip())
+        time.sleep(1)
+        assert late.resolve("store") == address
+        assert try_connect(late.namespace, (address, 80)) == "none"
+
+    MACHINES[2].restart(ask_meanwhile)
+    synod("stop", "gap")
+
+
+def late_peer() -> None:
+    """A service has its address while its image is being pulled. One that is not placed has none."""
+    push_box(f"{MACHINES[0].address}:9000", key_pair(), release="late")
+    run(*MACHINES[2].enter, "nft", "table ip test { chain output { type filter hook output priority 0; tcp dport 9000 drop; }; }")
+    synod("job", "drain", "n2", "--detach")
+    services = {"early": on("n1"), "slow": on("n3"), "absent": on("n2")}
+
+    with ThreadPoolExecutor() as threads:
+        deployment = threads.submit(deploy, "late", services, "--anyway")
+        try:
+            early = wait_for("the first container", lambda: Container("late-early"))
+            reserved = early.resolve("slow")
+            assert not attempt("job", "exec", "late-slow", "--", "true")[0], "it has started"
+            assert "SERVFAIL" in early.run("nslookup -type=a absent. 2>&1 || true")
+        finally:
+            run(*MACHINES[2].enter, "nft", "delete table ip test")
+            synod("job", "drain", "n2", "--off")
+        deployment.result()
+
+    assert reserved == Container("late-slow").address
+    assert early.resolve("absent") == Container("late-absent").address
+    synod("stop", "late")
+
+
+def reused_address() -> None:
+    """An address goes to another application on a shared network, and its old caller does not follow it there."""
+    top = {"networks": {"default": {"name": "edge"}}}
+
+    def page(node: str, text: str) -> Service:
+        return on(node, f"echo {text} >/page; {serve('/')}")
+
+    deploy("first", {"proxy": on("n1"), "old": page("n3", "first")}, **top)
+    proxy = Container("first-proxy")
+    cached = proxy.resolve("old")
+    deploy("first", {"proxy": on("n1"), "old": page("n2", "first")}, **top)
+    wait_for("the free address", lambda: status()["n3"]["containers"] == 0)
+
+    def forget_leases() -> None:
+        """Stands in for 500 containers and ten minutes: all lower addresses are in quarantine, and this one is not."""
+        MACHINES[2].node.kill()
+        (file,) = Path().glob("*n3*/**/network/leases.json")
+        lower = range(int(cached.split(".")[3]) - 3)
+        file.write_text(json.dumps({index: {"released_ms": int(time.time() * 1000)} for index in lower}))
+
+    MACHINES[2].restart(forget_leases)
+    deploy("second", {"new": page("n3", "second")}, **top)
+    assert Container("second-new").address == cached
+    assert answers(proxy, cached) == {"first"}
+    assert answers(proxy, "new") == {"second"}
+    synod("job", "stop", "first-old")
+    wait_for("the refusal", lambda: try_connect(proxy.namespace, (cached, 80), 2) == "ECONNREFUSED")
+    for name in ("first", "second"):
+        synod("stop", name)
+
+
+def large_packets() -> None:
+    """The first datagram of the full size arrives, and a path that drops such packets is named."""
+    web, db = Container("shop-web"), Container("shop-db")
+    datagrams = socket_in(db.namespace, socket.SOCK_DGRAM)
+    datagrams.bind(("", 7010))
+    socket_in(web.namespace, socket.SOCK_DGRAM).sendto(bytes(1432), (db.address, 7010))
+    assert len(datagrams.recv(2000)) == 1432
+    assert "mtu 1420" in web.run("ip link show eth0")
+
+    run(*MACHINES[1].enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp length > 1380 drop; }; }")
+    wait_for("the warning", lambda: "Large packets are lost between n1 and n2" in attempt("doctor")[1], 60)
+    for machine in MACHINES:
+        run(*machine.enter, "ip", "link", "set", "eth0", "mtu", "1400")
+    wait_for("the advised remedy", has_joined)
+
+    run(*MACHINES[1].enter, "nft", "delete table ip test")
+    for machine in MACHINES:
+        run(*machine.enter, "ip", "link", "set", "eth0", "mtu", "1500")
+
+
+def blocked_output() -> None:
+    """A common guard of the metadata service also blocks the machine's answers to its containers."""
+    web, machine = Container("shop-web"), MACHINES[0]
+    run(*machine.enter, "nft", "table ip test { chain output { type filter hook output priority 0; ip daddr 169.254.0.0/16 reject; }; }")
+    assert try_connect(web.namespace, (machine.address, 2379), 1) == "ETIMEDOUT"
+    wait_for("the warning", lambda: "The firewall of n1 blocks output to 169.254.213.1" in attempt("doctor")[1])
+
+    run(*machine.enter, "nft", 'insert rule ip test output oifname "synod*" accept')
+    wait_for("the advised remedy", has_joined)
+    assert try_connect(web.namespace, (machine.address, 2379)) == "none"
+    run(*machine.enter, "nft", "delete table ip test")
+
+
+def add_guests(machine: Machine) -> None:
+    """Gives a machine a bridge with two guests, as a hypervisor has. With `br_netfilter`, its firewall sees their frames."""
+    run(*machine.enter, "sh", "-c", "echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables", check=False)
+    run(*machine.enter, "ip", "link", "add", "guests", "up", "type", "bridge")
+    for number in (1, 2):
+        name = f"guest{number}"
+        run("ip", "netns", "add", name)
+        run(*machine.enter, "ip", "link", "add", name, "up", "master", "guests", "type", "veth", "peer", "name", "eth0", "netns", name)
+        run("ip", "-netns", name, "address", "add", f"192.0.2.{number}/24", "dev", "eth0")
+        run("ip", "-netns", name, "link", "set", "eth0", "up")
+
+
+def guests() -> None:
+    """The table that keeps the machine from routing leaves its bridge alone."""
+    assert "synod-forwarding" in run(*MACHINES[2].enter, "nft", "list", "tables")
+    with listen("/run/netns/guest2", ("192.0.2.2", 7011)) as listener:
+        assert try_connect("/run/netns/guest1", listener.getsockname(), 5) == "none"
+
+
+def long_silences() -> None:
+    """A reply comes 75 s after a half-close, and datagrams go to a client that has been silent for four minutes."""
+    server = on("n2", ports=["7012:7012", "7013:7013/udp"], healthcheck=check("true"))
+    # Only a translated connection depends on the router's memory.
+    server["deploy"]["endpoint_mode"] = "vip"
+    deploy("quiet", {"client": on("n1"), "server": server})
+    client, inside = Container("quiet-client"), namespace_of("quiet-server")
+    listener = listen(inside, ("", 7012))
+    pairs = [connect(client.namespace, (client.resolve("server"), 7012), listener), connect(HERE, (MACHINES[1].address, 7012), listener)]
+    for caller, callee in pairs:
+        caller.shutdown(socket.SHUT_WR)
+        assert callee.recv(1) == b""
+
+    sender, receiver = socket_in(inside, socket.SOCK_DGRAM), socket_in(HERE, socket.SOCK_DGRAM)
+    sender.bind(("", 7013))
+    receiver.sendto(b"subscribe", (MACHINES[1].address, 7013))
+    subscriber = sender.recvfrom(99)[1]
+    for second in range(250):
+        time.sleep(1)
+        sender.sendto(b"news", subscriber)
+        assert receiver.recv(99) == b"news"
+        for caller, callee in pairs if second == 75 else []:
+            callee.sendall(b"late")
+            assert caller.recv(99) == b"late"
+    synod("stop", "quiet")
 
 
 def assert_closed() -> None:
@@ -177,10 +374,12 @@ def firewalls() -> None:
 def blocked_port() -> None:
     """Calls go on through the relay, and Synod says what is missing."""
     web = Container("shop-web")
+    cached = web.resolve("db")
     run(*MACHINES[1].enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp dport 2380 drop; }; }")
     wait_for("the warning", lambda: "n1 cannot reach n2 by WireGuard" in attempt("doctor")[1], 60)
     assert f"let UDP pass to {MACHINES[1].address}:2380" in synod("network")
-    assert web.run("wget -qO- http://db/etc/hostname") == "shop-db-0"
+    for host in ("db", cached):
+        assert web.run(f"wget -qO- http://{host}/etc/hostname") == "shop-db-0"
     run(*MACHINES[1].enter, "nft", "delete table ip test")
     wait_for("the recovery", has_joined, 60)
 
@@ -280,12 +479,17 @@ def lost_machine() -> None:
 
 
 def round_robin() -> None:
-    deploy("pool", {"client": on("n1"), "worker": on("n2") | {"deploy": {"replicas": 3, "endpoint_mode": "dnsrr"}}})
+    balanced = on("n2") | {"deploy": {"replicas": 2, "endpoint_mode": "vip"}}
+    deploy("pool", {"client": on("n1"), "worker": on("n2") | {"deploy": {"replicas": 3}}, "balanced": balanced})
     client = Container("pool-client")
     own = {client.resolve(f"pool-worker-{task}.synod.internal") for task in range(3)}
     assert len(own) == 3
     assert set(client.run("nslookup -type=a worker. | grep -o '10[.].*'").split()) == own
     assert {client.resolve("worker") for _ in range(3)} == own, "the order rotates"
+
+    virtual = client.resolve("balanced")
+    assert virtual.startswith("10.79.")
+    assert set(client.run(f"for _ in 1 2 3 4; do wget -qO- http://{virtual}/etc/hostname; done").split()) == {"pool-balanced-0", "pool-balanced-1"}
     synod("stop", "pool")
 
 
@@ -297,12 +501,15 @@ def test() -> None:
         for gateway in (OUTSIDE, OUTSIDE_IPV6):
             run(*machine.enter, "ip", "route", "add", "default", "via", gateway)
     run(*MACHINES[0].enter, "ip", "route", "add", "10.9.0.0/16", "via", OUTSIDE)
+    add_guests(MACHINES[2])
     push_box(f"{MACHINES[0].address}:9000", key_pair())
     public = {"x-synod": {"hosts": ["shop.example"], "port": 80}}
     deploy("shop", {"web": on("n1") | public, "cache": on("n1"), "db": on("n2")})
     deploy("blog", {"near": on("n1"), "far": on("n2")})
     assert has_joined(), status()
-    run_cases(addresses, round_robin, isolation, outbound, firewalls, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
+    names = (addresses, round_robin, cached_addresses, vacant_name, late_peer, reused_address)
+    paths = (isolation, outbound, guests, long_silences, large_packets, blocked_output, firewalls)
+    run_cases(*names, *paths, blocked_port, restarts, demotion, leftovers, new_range, lost_machine)
 
 
 main(test)
