@@ -16,7 +16,7 @@ fn deploy(world: &mut World, version: u64, is_chain: bool) -> Vec<String> {
         let mut job = Job {
             command: vec!["serve".into(), format!("db{number} {version}")],
             image: Some(PinnedImage { name: "image".into(), digest: None }),
-            volumes: vec![VolumeMount::new(&format!("data{number}"), "/data")],
+            volumes: vec![VolumeMount::new(format!("data{number}"), "/data")],
             min_healthy_ms: Some(3_000),
             stop_first: true,
             ..Job::service(&format!("db{number}"))
