@@ -15,7 +15,7 @@ from scenarios.year import images
 
 IMAGE = images.Image("flink:2", "default-jre-headless", "taskmanager", 8081, peer="flink")
 MANAGERS = ("jobmanager1", "jobmanager2")
-#: Flink's scripts would derive the last eight from the size of the process.
+#: Flink's scripts would derive the task manager's resources from the size of the process.
 SETTINGS = """
 high-availability.type: zookeeper
 high-availability.zookeeper.quorum: {zookeeper}
@@ -33,7 +33,10 @@ rest.address: {name}
 rest.bind-address: 0.0.0.0
 pekko.ask.timeout: 60 s
 taskmanager.cpu.cores: 1
+taskmanager.memory.framework.heap.size: 128m
+taskmanager.memory.framework.off-heap.size: 128m
 taskmanager.memory.task.heap.size: 128m
+taskmanager.memory.task.off-heap.size: 0m
 taskmanager.memory.managed.size: 0m
 taskmanager.memory.network.min: 16m
 taskmanager.memory.network.max: 16m
