@@ -18,6 +18,8 @@ pub enum Ending {
     Returned,
     /// The cluster has services or data of the application that no adoption may replace.
     Occupied,
+    /// The copy of an earlier attempt ties services to a node that is down.
+    NodeDown,
     /// The project has moved to a cluster, and this one lacks its volumes.
     Elsewhere,
     /// The command has lost sight of a release that may go on.
@@ -117,6 +119,14 @@ impl Ending {
                     false => String::new(),
                 }
             )),
+            Ending::NodeDown => {
+                let volumes = seen.cluster.lost_volumes.iter();
+                let commands = volumes.map(|name| synod_advice::volume_forget(name).to_string());
+                Err(format!(
+                    "{UNCHANGED}: a node that is down has the copy of an earlier attempt. Wait for it, or give that copy up with {}, and adopt {name} again",
+                    Vec::from_iter(commands).join(" and ")
+                ))
+            }
             Ending::Elsewhere => Err(format!(
                 "{UNCHANGED}: {name} has moved from Docker to a cluster, but this one lacks its volumes. If Docker's data is the one to use, {start}, and adopt it again"
             )),

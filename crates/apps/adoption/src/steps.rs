@@ -73,6 +73,8 @@ pub struct Cluster {
     pub foreign_volumes: BTreeSet<String>,
     /// A node that is down, and has one of the volumes. A release would wait for it without a limit.
     pub lost_node: Option<String>,
+    /// The names of the volumes on nodes that are down.
+    pub lost_volumes: Vec<String>,
 }
 
 impl Cluster {
@@ -90,7 +92,7 @@ impl Cluster {
         let mut volumes = Vec::from_iter(view.volumes.iter().map(|(key, it)| (&key.0, &it.record)));
         volumes.retain(|(name, it)| targets.contains(name) || it.application_name() == application);
         let foreign = volumes.iter().filter(|(_, it)| it.application_name() != application);
-        let mut nodes = volumes.iter().map(|(_, it)| &it.node);
+        let lost = volumes.iter().filter(|(_, it)| !view.offers.contains_key(&it.node));
 
         Cluster {
             has_jobs: jobs.iter().any(|stored| !view.has_ended(&stored.record)),
@@ -100,7 +102,8 @@ impl Cluster {
             is_closed: can_close && target.is_some_and(|target| target.is_closed),
             volumes: volumes.iter().map(|(name, it)| (name.to_string(), it.created_ms)).collect(),
             foreign_volumes: foreign.map(|(name, _)| name.to_string()).collect(),
-            lost_node: nodes.find(|node| !view.offers.contains_key(*node)).cloned(),
+            lost_node: lost.clone().next().map(|(_, it)| it.node.clone()),
+            lost_volumes: lost.map(|(name, _)| name.to_string()).collect(),
         }
     }
 
@@ -228,6 +231,7 @@ fn begin(progress: &Progress, seen: &Observation, journal: Option<&Journal>) -> 
         Progress::Begun | Progress::Copied(_) if !seen.cluster.is_replaceable(journal) => {
             Step::End(Ending::Occupied)
         }
+        Progress::Begun if seen.cluster.lost_node.is_some() => Step::End(Ending::NodeDown),
         Progress::Begun => Step::Copy,
         Progress::Copied(copies) => {
             pause(seen, (&seen.running, &seen.dormant), copies | &seen.cluster.volumes)

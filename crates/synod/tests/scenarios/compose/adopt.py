@@ -574,6 +574,8 @@ def lost_machine() -> None:
                 machine.crash()
                 site.addresses.insert(0, f"{machine.address}:{site.port}")
 
+        said = site.adopt("a node that is down", succeeds=False)
+        site.paste(said, "lost_data --forget", " --yes")
         site.adopt("runs on Synod")
         site.check_data(is_on_docker=False)
 
