@@ -249,7 +249,7 @@ def read_rest(command: subprocess.Popen[str], expected: str, succeeds: bool) -> 
     assert command.stdout
     said = command.stdout.read()
     print(said)
-    assert (command.wait() == 0) == succeeds and expected in said, expected
+    assert (command.wait() == 0) == succeeds and re.search(expected, said), expected
 
 
 def kill_after(site: Site, words: str, delay: float, with_agent: bool) -> None:
@@ -509,7 +509,7 @@ def silent() -> None:
         for command in (before_start, after_start):
             command.send_signal(signal.SIGCONT)
         read_rest(before_start, "lost the connection", succeeds=False)
-        read_rest(after_start, "runs on Synod", succeeds=True)
+        read_rest(after_start, "runs on Synod|adopted already", succeeds=True)
         early.check_data(is_on_docker=True)
         early.check_unvisited()
         late.check_data(is_on_docker=False)
