@@ -19,7 +19,7 @@ def write_file(release: str) -> None:
     services = {"client": box(IDLE) | BOX, "cache": box(IDLE, mem_reservation="3g") | BOX}
     for name in MEMBERS:
         script = f"test $RELEASE != broken || exit 1; sleep 2; {serve('/')}"
-        settings = {"environment": {"SEEDS": "db1", "RELEASE": release}, "healthcheck": check("nc -z 127.0.0.1 80")}
+        settings = {"environment": {"SEEDS": "db1", "RELEASE": release}, "healthcheck": check("wget -qO- 127.0.0.1/etc/hostname")}
         services[name] = box(script, f"{name}:/data", depends_on=after(cache="started")) | settings | BOX
     Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": services, "volumes": dict.fromkeys(MEMBERS)}))
 
