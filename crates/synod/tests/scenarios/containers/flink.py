@@ -82,7 +82,7 @@ def test() -> None:
         settings = SETTINGS.format(zookeeper=",".join(f"{one.address}:2181" for one in machines), keys=keys, name=name)
         environment = {"FLINK_PROPERTIES": settings, "AWS_REGION": "us-east-1", "AWS_EC2_METADATA_DISABLED": "true"}
         common = {"image": IMAGE.tag, "pull_policy": "never", "restart": "always", "volumes": ["./job:/job:ro"], "x-synod": {"s3": True}}
-        return common | {"command": command, "environment": environment}
+        return {**common, "command": command, "environment": environment}
 
     services = {name: service(name, "standalone-job --job-classname Counter") for name in MANAGERS}
     services["taskmanager"] = service(MANAGERS[0], "taskmanager") | {"depends_on": list(MANAGERS)}
