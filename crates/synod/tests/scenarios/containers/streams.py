@@ -110,6 +110,8 @@ def test() -> None:
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)
     # The containers' range must avoid this route, and also the usual addresses of clouds and of Docker.
     run(*machine.enter, "ip", "route", "add", "10.0.0.0/8", "via", OUTSIDE)
+    # A node without a router reports the routes that it has found at its start.
+    machine.crash()
     push_box(f"{machine.address}:9000", key_pair())
     idle = box("exec sleep 900", image="box:1", stop_grace_period="1s")
     services = {
