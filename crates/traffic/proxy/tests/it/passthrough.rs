@@ -131,7 +131,7 @@ async fn default_application_gets_only_public_requests_for_hosts_without_a_route
 #[tokio::test]
 async fn instance_that_asks_for_it_learns_its_clients_address() {
     for (tag, has_header) in
-        [("synod-proxy-protocol=443", true), ("synod-proxy-protocol=22", false)]
+        [("synod-proxy-protocol=443/20001", true), ("synod-proxy-protocol=22/20001", false)]
     {
         let mut instance = echo("mail").await;
         instance.record.tags.push(tag.into());

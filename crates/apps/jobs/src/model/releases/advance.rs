@@ -300,7 +300,7 @@ impl Round<'_> {
                 return Ok(false);
             }
         }
-        if awaits_turn(view, run, index) {
+        if awaits_turn(view, run, index, self.cluster.now_ms) {
             return Ok(run.failures().next().is_none());
         }
         if !self.has_room() {

@@ -4,7 +4,8 @@
 
 use super::progress::serves;
 use super::{Action, Run, Step, StepState};
-use crate::JobSnapshot;
+use crate::model::services::rollout::healthy_deadline_ms;
+use crate::{Job, JobSnapshot, RunEnd, TaskState};
 
 /// Returns the steps for the siblings of a step's service, if the step would stop an instance that serves.
 fn sibling_steps<'a>(view: &JobSnapshot, steps: &'a [Step], step: &Step) -> Vec<&'a Step> {
@@ -21,8 +22,22 @@ fn sibling_steps<'a>(view: &JobSnapshot, steps: &'a [Step], step: &Step) -> Vec<
     steps.iter().filter(is_sibling).collect()
 }
 
+/// Returns whether a member has lost its machine, and has not yet had its time to become healthy again.
+fn is_returning(view: &JobSnapshot, job: &Job, now_ms: u64) -> bool {
+    let Some(task) = view.task(&job.name, 0) else { return false };
+    if task.attempts.last().is_none_or(|run| run.end != RunEnd::NodeLost) {
+        return false;
+    }
+
+    match task.state {
+        TaskState::Running { since_ms, .. } => now_ms < since_ms + healthy_deadline_ms(job),
+        TaskState::Waiting | TaskState::Granted { .. } => true,
+        _ => false,
+    }
+}
+
 /// Returns whether a step has to wait for a sibling.
-pub(super) fn awaits_turn(view: &JobSnapshot, run: &Run, index: usize) -> bool {
+pub(super) fn awaits_turn(view: &JobSnapshot, run: &Run, index: usize, now_ms: u64) -> bool {
     let is_due = |step: &Step| {
         let mut needed = step.after.iter().filter_map(|(other, _)| run.steps.get(*other));
         needed.all(|other| other.state.is_ready())
@@ -30,8 +45,12 @@ pub(super) fn awaits_turn(view: &JobSnapshot, run: &Run, index: usize) -> bool {
 
     // One that is down goes first. If it needs this step, only the loss of its machine is worth the wait.
     let goes_first = |other: &Step| {
-        view.record(&other.job).is_some_and(|record| !serves(view, record))
-            && (is_due(other) || view.describe_lost_volume(&other.job).is_some())
+        let down = view.record(&other.job).filter(|record| !serves(view, record));
+        down.is_some_and(|record| {
+            is_due(other)
+                || view.describe_lost_volume(&other.job).is_some()
+                || is_returning(view, &record.job, now_ms)
+        })
     };
 
     sibling_steps(view, &run.steps, &run.steps[index]).iter().any(|other| match other.state {
