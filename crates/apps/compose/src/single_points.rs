@@ -61,7 +61,8 @@ impl Project {
     /// Returns the jobs of each cluster that can spread over the machines.
     fn clusters(&self) -> Vec<Vec<&Job>> {
         let jobs_of = |siblings: Siblings| {
-            let members = self.services.iter().filter(|one| siblings.services.contains(&one.name));
+            let members =
+                self.services.iter().filter(|service| siblings.services.contains(&service.name));
             Vec::from_iter(members.map(|member| &member.job))
         };
         let is_free = |job: &&Job| !job.shares_volumes();

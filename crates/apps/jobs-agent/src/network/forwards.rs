@@ -52,7 +52,8 @@ impl Forwards {
         };
 
         let names = zones.values().flat_map(|zone| zone.names.values());
-        let round_robin = names.filter(|name| name.endpoints.iter().any(|one| one.is_direct));
+        let round_robin =
+            names.filter(|name| name.endpoints.iter().any(|endpoint| endpoint.is_direct));
         let round_robin = BTreeSet::from_iter(round_robin.map(|name| name.address));
 
         let is_forwarded = |caller: &Caller, binding: &Binding| {
@@ -75,7 +76,8 @@ impl Forwards {
 
         let mut forwards = BTreeMap::new();
         for caller in self.0.values() {
-            for binding in caller.bindings.0.iter().filter(|one| is_forwarded(caller, one)) {
+            for binding in caller.bindings.0.iter().filter(|binding| is_forwarded(caller, binding))
+            {
                 forwards.insert((caller.address, binding.address), binding.name);
             }
         }

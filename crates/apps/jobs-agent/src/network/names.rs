@@ -100,7 +100,7 @@ impl NameOwners {
 
             for (text, name) in names {
                 let owners = self.owners.get(network).and_then(|names| names.get(text));
-                let backends = policy.services.get(&name.address).map(|one| &*one.backends);
+                let backends = policy.services.get(&name.address).map(|service| &*service.backends);
                 name.answer = answer_of(
                     name,
                     owners.map_or(&[], Vec::as_slice),
@@ -109,7 +109,9 @@ impl NameOwners {
                 );
 
                 // nginx does not start if a name is unknown, and a task that restarts gets its address again.
-                if let Some(answer) = name.answer.as_mut().filter(|one| one.containers.is_empty()) {
+                if let Some(answer) =
+                    name.answer.as_mut().filter(|answer| answer.containers.is_empty())
+                {
                     let last = earlier.as_ref().and_then(|zone| zone.names.get(text));
                     answer.containers = vacated(last, &holders);
                 }
@@ -135,7 +137,7 @@ fn answer_of(
         is_routed: backends.contains(&address),
     };
     let mut containers = Vec::new();
-    for instance in name.endpoints.iter().filter(|one| !one.address.is_empty()) {
+    for instance in name.endpoints.iter().filter(|instance| !instance.address.is_empty()) {
         containers.push(candidate(instance.container?, &instance.service));
     }
 
