@@ -3,7 +3,7 @@
 //! **Invariant**: each place in which a container keeps data is copied, refused, or named in a warning.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_compose::{Project, Service};
 use synod_oci::MountSource;
@@ -43,6 +43,8 @@ pub struct Container {
     /// The value of `docker update --restart`.
     pub restart: String,
     pub mounts: Vec<Mount>,
+    /// The TCP ports on which it listens, if it runs and they could be read.
+    pub listening: Option<BTreeSet<u16>>,
 }
 
 /// Containers that stop together. Each has its restart policy, by its ID.
@@ -116,6 +118,7 @@ impl Inventory {
                 inventory.add_image(&project.name, service, container);
                 inventory.add_volumes(&project.name, service, container);
                 inventory.check_other_mounts(service, container);
+                inventory.check_http_port(&project.name, service, container);
             }
         }
         inventory.check_missing_volumes(project);
@@ -222,6 +225,25 @@ impl Inventory {
         }
     }
 
+    /// Refuses a route that would lead nowhere. The balancers can probe it only after the commit.
+    fn check_http_port(&mut self, project: &str, service: &Service, container: &Container) {
+        let Some(port) = service.http_port() else { return };
+        let Some(listening) = &container.listening else { return };
+        if listening.contains(&port) {
+            return;
+        }
+
+        let found = match Vec::from_iter(listening.iter().map(u16::to_string)).join(", ") {
+            ports if ports.is_empty() => "no port".to_owned(),
+            ports => ports,
+        };
+        self.refusals.push(format!(
+            "{}: its routes lead to port {port}, but under Docker it listens on {found}. Correct `x-synod.port`, or run {} if the program's port has changed",
+            service.name,
+            compose_up(project)
+        ));
+    }
+
     fn check_other_writer(&mut self, other: &Container) {
         for mount in other.mounts.iter().filter(|mount| mount.is_writable) {
             if self.volumes.values().any(|source| is_within(&mount.source, source)) {
@@ -242,7 +264,11 @@ mod tests {
     const FILE: &str = "
 name: blog
 services:
-  web: { image: web, volumes: ['./site:/site'], depends_on: [db] }
+  web:
+    image: web
+    volumes: ['./site:/site']
+    depends_on: [db]
+    x-synod: { hosts: [blog.test], port: 80 }
   cron: { build: ., volumes: ['./site/uploads:/uploads'], depends_on: [db] }
   db: { image: 'db:2', volumes: ['data:/var/db'] }
 volumes: { data: }
@@ -276,6 +302,7 @@ volumes: { data: }
             is_running: true,
             restart: "always".into(),
             mounts: vec![mount],
+            listening: Some(BTreeSet::from([80])),
         }
     }
 
@@ -308,6 +335,21 @@ volumes: { data: }
         let ids = Vec::from_iter(tiers.iter().map(|tier| Vec::from_iter(tier.keys())));
         assert_eq!(ids, [vec!["cron", "web"], vec!["db"]]);
         assert_eq!(dormant(&containers), Tier::from([("old".into(), "always".into())]));
+    }
+
+    #[test]
+    fn route_to_a_port_without_a_listener_is_refused() {
+        let mut containers = containers();
+        containers[1].listening = Some(BTreeSet::from([443, 8080]));
+        let refusals = Inventory::new(&project(), &containers).refusals.concat();
+        assert!(
+            refusals.contains("port 80, but under Docker it listens on 443, 8080"),
+            "{refusals}"
+        );
+
+        // A stopped container says nothing about its ports.
+        containers[1].listening = None;
+        assert!(Inventory::new(&project(), &containers).refusals.is_empty());
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! The steps of an adoption. The command may be killed before, during or after each.
 //!
 //! **Invariants**
-//! - No step starts one side while the other runs.
+//! - No step starts one side while the other runs, unless someone else has deployed the application before
+//!   the cluster had Docker's data.
 //! - The journal says [`Phase::Starting`] before the cluster can run anything. From then on, nothing is
 //!   copied unless the cluster's services have been stopped as failed, and Docker has taken over again.
-//! - The services start closed to visitors, and the cluster opens them in the transaction in which their
-//!   release succeeds. That commits the adoption. Docker takes over only from a copy that was never open.
+//! - The services start closed to visitors, and the cluster opens them once all of them have stayed
+//!   healthy. That commits the adoption. Docker takes over only from a copy that was never open.
 //! - A copy replaces only volumes that the journal lists, and that no service has used since.
 //! - A run switches only to its own copy, which it has completed after it saw Docker stop.
 
@@ -236,22 +237,24 @@ fn begin(progress: &Progress, seen: &Observation, journal: Option<&Journal>) -> 
         Progress::Copied(copies) => {
             pause(seen, (&seen.running, &seen.dormant), copies | &seen.cluster.volumes)
         }
+        _ if seen.cluster.is_active() => Step::End(Ending::Undecided),
         _ => Step::End(Ending::Returned),
     }
 }
 
 /// Decides while the site is down, and Docker has its data.
 fn hand_over(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
-    if !seen.cluster.is_untouched(journal) {
-        return Step::End(Ending::Occupied);
-    }
+    let is_untouched = seen.cluster.is_untouched(journal);
 
     match progress {
-        Progress::Copied(_) => {
+        // The run that was killed may have switched, so the services may have the newer data.
+        Progress::Begun if !is_untouched => Step::End(Ending::Occupied),
+        Progress::Copied(_) if is_untouched => {
             let dormant = Some(&journal.dormant).filter(|tier| !tier.is_empty());
             Step::StopDocker(journal.stopped.iter().chain(dormant).cloned().collect())
         }
-        Progress::DockerStopped if seen.running.is_empty() => Step::Switch,
+        Progress::DockerStopped if is_untouched && seen.running.is_empty() => Step::Switch,
+        // If someone else has deployed meanwhile, the services have Docker's last data, and perhaps newer.
         Progress::Switched if seen.running.is_empty() => enter(Phase::Starting, journal),
         // A new run has to copy everything again, so the site comes back first.
         _ => Step::ResumeDocker,

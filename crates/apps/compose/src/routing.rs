@@ -37,6 +37,13 @@ impl Service {
         self.routes.iter().filter(|route| is_http(route))
     }
 
+    /// Returns the container's port that gets the requests of its HTTP routes, if the file names it.
+    pub fn http_port(&self) -> Option<u16> {
+        self.http_routes().next()?;
+        let first = self.job.extras.ports.first()?;
+        self.job.isolation.as_ref()?.published.get(&first.name).copied()
+    }
+
     /// Returns whether the file brings the certificate of its hosts.
     pub fn has_own_certificate(&self) -> bool {
         self.routing.certificate.is_some()

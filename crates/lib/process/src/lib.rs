@@ -17,6 +17,7 @@
 mod callers;
 mod detached;
 mod group_guard;
+mod listeners;
 mod open_files;
 mod pause;
 pub mod process_tree;
@@ -29,6 +30,7 @@ pub mod sockets;
 pub use callers::{CallerSlot, Callers};
 pub use detached::Detached;
 pub use group_guard::GroupGuard;
+pub use listeners::listeners;
 pub use open_files::OpenFiles;
 pub use pause::Pause;
 pub use program::{

@@ -276,6 +276,25 @@ fn cluster_without_the_volumes_starts_nothing() {
 }
 
 #[test]
+fn deployment_by_someone_else_counts_only_if_the_cluster_has_dockers_data() {
+    let mut seen = killed_while_starting(true).observe();
+    seen.journal.as_mut().unwrap().phase = Phase::Paused;
+    seen.cluster.is_closed = false;
+
+    let Step::Record(journal) = next(&Progress::Switched, &seen) else {
+        panic!("the switch is not recorded");
+    };
+    assert!(!journal.may_resume());
+    assert_eq!(next(&Progress::Begun, &seen), Step::End(Ending::Occupied));
+
+    // Before the switch, the site comes back with its data, and the user learns that it runs twice.
+    assert_eq!(next(&Progress::DockerStopped, &seen), Step::ResumeDocker);
+    seen.journal.as_mut().unwrap().phase = Phase::Resumed;
+    seen.running = vec![Tier::new()];
+    assert_eq!(next(&Progress::DockerStopped, &seen), Step::End(Ending::Undecided));
+}
+
+#[test]
 fn container_that_restarts_during_the_switch_cancels_it() {
     let mut seen = killed_while_starting(true).observe();
     seen.journal.as_mut().unwrap().phase = Phase::Paused;

@@ -185,7 +185,7 @@ pub struct Target {
     pub rotations: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub points: super::RestorePoints,
-    /// Whether the containers refuse visitors. The transaction in which a release succeeds ends this.
+    /// Whether the containers refuse visitors. This ends once all steps of a release have succeeded.
     #[serde(skip_serializing_if = "is_default")]
     pub is_closed: bool,
     /// Whether the archive may have keys that no kept release needs.

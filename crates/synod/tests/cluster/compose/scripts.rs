@@ -63,6 +63,11 @@ fn unhealthy_adoption_returns_to_docker() {
 }
 
 #[test]
+fn adoption_reports_a_broken_route_and_a_second_deployment() {
+    adopt(&["wrong_route", "colleague"]);
+}
+
+#[test]
 fn silent_adoption_returns_to_docker_only_before_its_services_start() {
     adopt(&["silent"]);
 }

@@ -245,11 +245,12 @@ def read_up_to(command: subprocess.Popen[str], words: str) -> None:
     assert any(words in line for line in command.stdout), f"the command has ended before {words!r}"
 
 
-def read_rest(command: subprocess.Popen[str], expected: str, succeeds: bool) -> None:
+def read_rest(command: subprocess.Popen[str], expected: str, succeeds: bool) -> str:
     assert command.stdout
     said = command.stdout.read()
     print(said)
     assert (command.wait() == 0) == succeeds and re.search(expected, said), expected
+    return said
 
 
 def kill_after(site: Site, words: str, delay: float, with_agent: bool) -> None:
@@ -467,6 +468,55 @@ def unhealthy() -> None:
 
     listed = synod("volume", "list")
     assert len(re.findall("broken_uploads.*orphan", listed)) == 2, listed
+    site.remove()
+
+
+def wrong_route() -> None:
+    """A port without a listener is refused before the stop. A server error fails the command after the commit."""
+    site = start_shop("routed")
+    balancer = "198.18.0.101:80"
+    process = start("prober", SYNOD, "proxy", "--listen=127.0.0.1:8078", f"--public-listen={balancer}")
+    STOP_AT_EXIT.append(process)
+    web = site.project["services"]["web"]
+
+    web["x-synod"] = {"hosts": ["routed.test"], "port": 81}
+    site.write_file()
+    said = site.adopt("lead to port 81, but under Docker it listens on 80[.]", succeeds=False)
+    assert "stopping" not in said
+
+    web["x-synod"] = {"hosts": ["routed.test/cgi-bin/gateway"], "port": 80}
+    gateway = "printf '#!/bin/sh\\necho Status: 502 Bad Gateway; echo' >/tmp/cgi-bin/gateway; chmod +x /tmp/cgi-bin/gateway; httpd -p"
+    web["command"] = [part.replace("httpd -p", gateway) for part in web["command"]]
+    site.write_file()
+    with site.traffic():
+        site.adopt("(?s)the new route routed.test/cgi-bin/gateway does not work.*you have to choose", succeeds=False)
+        site.check_data(is_on_docker=False)
+
+        web["x-synod"]["hosts"] = ["routed.test"]
+        site.write_file()
+        said = site.adopt("runs on Synod")
+        assert "no balancer has probed" not in said
+        site.check_data(is_on_docker=False)
+
+    site.remove()
+    process.terminate()
+
+
+def colleague() -> None:
+    """Someone deploys the file while Docker is stopped, and the cluster lacks its data."""
+    site = start_shop("twice")
+    site.addresses = site.addresses[-1:]
+    with site.traffic():
+        command = site.start_adoption()
+        read_up_to(command, "stopping twice under Docker")
+        command.send_signal(signal.SIGSTOP)
+        synod("deploy", "--detach", "--yes", cwd=site.directory)
+        wait_for("the job", lambda: "twice-db" in synod("job", "list"))
+        command.send_signal(signal.SIGCONT)
+
+        said = read_rest(command, "runs both on Synod and under Docker", succeeds=False)
+        site.paste(said, "deploy --down")
+        site.check_data(is_on_docker=True)
     site.remove()
 
 
@@ -708,7 +758,7 @@ def test() -> None:
     start_docker("--storage-driver=overlay2", enter=MACHINES[-1].enter)
     build_image("box:1", {})
     build_image("web:1", {}, "VOLUME /cache")
-    cases = [directories, killed, asked, unhealthy, side_door, silent, over_ssh_and_out, few_rights, lost_machine]
+    cases = [directories, killed, asked, unhealthy, wrong_route, colleague, side_door, silent, over_ssh_and_out, few_rights, lost_machine]
     run_cases(*cases, *([wordpress] if "wordpress" in sys.argv else []))
 
 

@@ -191,6 +191,12 @@ impl Round<'_> {
             // The user may have started the original meanwhile, so a late recovery must not open a copy.
             run.resumes_until_ms.take_if(|_| target.is_closed);
         } else if run.steps.iter().all(|step| step.state != StepState::Healthy) {
+            // Closed containers would refuse the balancers' probes like any other visitor.
+            if target.is_closed && matches!(run.kind, RunKind::Release(_)) {
+                target.is_closed = false;
+                return Ok(());
+            }
+
             match self.verify(run, target)? {
                 Verdict::Wait => {}
                 Verdict::Pass => self.conclude(run)?,

@@ -1,5 +1,5 @@
-//! Keeps visitors away from an application until a release has succeeded. An adoption needs this, because
-//! its way back to Docker would lose their writes.
+//! Keeps visitors away from an application until all steps of a release have succeeded. An adoption needs
+//! this, because its way back to Docker would lose their writes.
 //!
 //! **Invariants**
 //! - Only an application without active jobs becomes closed, so each of its containers has started closed.

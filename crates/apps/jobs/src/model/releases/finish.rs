@@ -106,7 +106,6 @@ impl Round<'_> {
             };
             chores.secrets = content.secrets.iter().filter_map(version).collect();
             chores.kept_versions = self.versions_in_use(run.number(), target);
-            target.is_closed = false;
         }
         chores.retired_hosts = std::mem::take(&mut target.retired_hosts);
         self.txn.events.push(run.enter(application, RunState::Succeeded, ""));

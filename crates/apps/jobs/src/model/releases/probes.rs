@@ -135,11 +135,6 @@ impl Round<'_> {
         }
         let (mut routes, reports) = (cluster.serving_routes(application)?, cluster.reports()?);
         let content = self.archive.release(run.number())?.content;
-        if target.is_closed {
-            // The containers would refuse a probe like any other visitor.
-            run.verification.unchecked = content.routes.into_keys().take(CHANGES_MAX).collect();
-            return Ok(Verdict::Pass);
-        }
 
         let changes = cluster.route_changes(application, target, &content)?;
         // These switch only once the release has succeeded.

@@ -1,7 +1,7 @@
-//! Releases that get no visitors until they have succeeded.
+//! Releases that get no visitors until all of their services are healthy.
 
 use super::world::{File, World, file};
-use super::{commands, deployed, states};
+use super::{commands, deployed, probes, states, whole};
 use crate::model::releases::{Deployment, Intent, RunState};
 
 fn closed(world: &World, file: &File) -> Deployment {
@@ -17,15 +17,29 @@ fn after_failure() -> World {
 }
 
 #[test]
-fn application_opens_only_with_the_success_of_its_release() {
+fn application_opens_only_once_all_of_it_is_healthy() {
     let mut world = after_failure();
     assert!(world.running().contains("web 1") && world.routes().is_empty());
     assert!(world.target().is_closed && !world.target().needs_leader());
 
     world.submit(Intent::Deploy(closed(&world, &file(3)).into()));
     world.run_until(|world| !world.target().is_closed);
+    assert_eq!(world.running(), whole(3));
+
+    world.settle();
     assert_eq!(states(&world), [RunState::Succeeded, RunState::Failed]);
     assert_eq!(world.routes(), commands("shop.test, v3.test"));
+}
+
+#[test]
+fn broken_route_fails_the_release_after_it_has_opened() {
+    let mut world = World::new();
+    probes::probe(&mut world, "");
+    world.submit(Intent::Deploy(closed(&world, &file(1)).into()));
+    probes::settle(&mut world, "web 1");
+
+    assert_eq!(states(&world), [RunState::Failed]);
+    assert!(!world.target().is_closed);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use synod_kv_coordination::ROUTES;
 
 /// Reports a probe of the present state, in which the site fails if the `broken` command runs.
 /// `web 4` has no first page, a broken `web 1` gets the status 502, and a broken `web 6` 500.
-fn probe(world: &mut World, broken: &str) {
+pub(super) fn probe(world: &mut World, broken: &str) {
     let routes = world.keys.entries.iter().filter(|(key, _)| key.starts_with(ROUTES.as_bytes()));
     let revision = routes.map(|(_, entry)| entry.modified).max().unwrap_or(0);
     let failures = match world.running().contains(broken) {
@@ -29,7 +29,7 @@ fn probe(world: &mut World, broken: &str) {
 }
 
 /// Runs the leader. The balancer is slow, so its last report is older than the last step.
-fn settle(world: &mut World, broken: &str) {
+pub(super) fn settle(world: &mut World, broken: &str) {
     for second in 1..1_000 {
         if !world.target().is_active() {
             return probe(world, broken);

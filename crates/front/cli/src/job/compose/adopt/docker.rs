@@ -2,8 +2,10 @@
 
 use crate::CliResult;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
+use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,6 +15,8 @@ use synod_adoption::{Container, Mount, MountKind, Tier};
 const PROJECT_LABEL: &str = "com.docker.compose.project";
 const SERVICE_LABEL: &str = "com.docker.compose.service";
 const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+/// Docker's own name server listens there, in each container.
+const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// How long the start of a container waits for the health of its dependencies.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -107,6 +111,12 @@ fn mounts_of(container: &Value) -> impl Iterator<Item = &Value> {
     container["Mounts"].as_array().into_iter().flatten()
 }
 
+fn listening_ports(container: &Value) -> Option<BTreeSet<u16>> {
+    let pid = container["State"]["Pid"].as_u64().filter(|pid| *pid > 0)?;
+    let addresses = synod_process::listeners(pid).ok()?.into_iter();
+    Some(addresses.filter(|address| address.ip() != DOCKER_DNS).map(|it| it.port()).collect())
+}
+
 fn parse_container(container: &Value, project: &str, volumes: &[Value]) -> Container {
     let labels = &container["Config"]["Labels"];
     let is_service = labels[PROJECT_LABEL] == project && labels[ONE_OFF_LABEL] != "True";
@@ -128,6 +138,7 @@ fn parse_container(container: &Value, project: &str, volumes: &[Value]) -> Conta
         is_running: container["State"]["Running"] != false,
         restart,
         mounts: mounts_of(container).filter_map(|mount| parse_mount(mount, volumes)).collect(),
+        listening: is_service.then(|| listening_ports(container)).flatten(),
     }
 }
 
