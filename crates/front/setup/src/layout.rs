@@ -33,7 +33,7 @@ const NODE_HTTP: SocketAddr = loopback(7070);
 pub const WORKER_PORT: u16 = 2378;
 /// The object store's port in a new cluster. Compose files publish the customary one.
 pub const S3_PORT: u16 = 2382;
-/// Its port in a cluster that release 0.3 has founded, whose firewalls and clients know no other.
+/// Its port in a cluster that version 0.3 has founded, whose firewalls and clients know no other.
 pub const EARLIER_S3_PORT: u16 = 9000;
 
 /// The setting with which the first node creates the cluster, and its replacement afterwards.
@@ -112,7 +112,7 @@ impl Service {
         }
     }
 
-    /// Returns whether `text` sets only what the package's file sets. Comments vary between releases.
+    /// Returns whether `text` sets only what the package's file sets. Comments vary between versions.
     pub fn is_packaged(self, text: &str) -> bool {
         fn settings(text: &str) -> impl Iterator<Item = &str> {
             text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))

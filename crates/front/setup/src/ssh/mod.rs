@@ -296,7 +296,7 @@ impl Host {
             VERSION => Ok(()),
             other => Err(self.error(format!(
                 "{name} is {other:?}, and this program installs only {VERSION:?}: use a client and binaries \
-                 of the same release"
+                 of the same version"
             ))),
         }
     }

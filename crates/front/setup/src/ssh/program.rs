@@ -19,8 +19,8 @@ pub const PASS_BINARIES: &str = "pass --binaries with the directory or URL of th
 
 #[derive(Args)]
 pub struct BinariesArg {
-    /// Install the binaries of the Synod release in this directory or at this URL, which has SHA256SUMS
-    /// [default: this program if it fits the machine, or else the release that it came from]
+    /// Install the binaries of the Synod version in this directory or at this URL, which has SHA256SUMS
+    /// [default: this program if it fits the machine, or else the download of its version]
     #[arg(long, value_name = "DIR|URL", value_parser = NonEmptyStringValueParser::new())]
     pub(super) binaries: Option<String>,
 }
@@ -64,7 +64,7 @@ impl<'a> Programs<'a> {
         let name = match system {
             "Linux x86_64" => "synod-linux-amd64",
             "Linux aarch64" => "synod-linux-arm64",
-            _ => return Err(unfit("releases have servers only for Linux on x86_64 and aarch64")),
+            _ => return Err(unfit("the downloads have servers only for Linux on x86_64 and aarch64")),
         };
         let release = match (&self.release, self.given.or(RELEASE_URL)) {
             (Some(release), _) => release.clone(),

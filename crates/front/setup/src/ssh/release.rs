@@ -90,7 +90,7 @@ impl Release {
             found if found == expected => Ok(file),
             found => Err(Error::System(format!(
                 "{place} has the checksum {found}, but {CHECKSUMS} says {expected}: the file is damaged, \
-                 or belongs to another release"
+                 or belongs to another version"
             ))),
         }
     }
