@@ -9,6 +9,11 @@
 //! - Only client impact counts as an incident. Any other deviation is merely unusual.
 //! - A value at or above its signal's ceiling never enters the baseline, and needs no history.
 //!
+//! **Where to look**
+//! - `score.rs`, `growth.rs`: how unusual one series is.
+//! - `ranking.rs`: which service comes first. `verdict.rs`: the facts that say why.
+//! - `tracker.rs`: the history of live signals.
+//!
 //! **Must not know**: clocks, the query language, and where samples are stored.
 
 mod graph;

@@ -60,7 +60,9 @@ impl RecoveryFile {
             true => "it is cut off, or too long for a recovery file".to_owned(),
             false => format!("it is no recovery file, or is damaged at line {}", e.line()),
         })?;
-        (file.synod_recovery == FORMAT).then_some(file).ok_or("it needs a newer version of Synod".into())
+        (file.synod_recovery == FORMAT)
+            .then_some(file)
+            .ok_or("it needs a newer version of Synod".into())
     }
 
     /// Returns the fields, which people and older versions read, and their checked copy.

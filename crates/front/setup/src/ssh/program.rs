@@ -64,7 +64,11 @@ impl<'a> Programs<'a> {
         let name = match system {
             "Linux x86_64" => "synod-linux-amd64",
             "Linux aarch64" => "synod-linux-arm64",
-            _ => return Err(unfit("the downloads have servers only for Linux on x86_64 and aarch64")),
+            _ => {
+                return Err(unfit(
+                    "the downloads have servers only for Linux on x86_64 and aarch64",
+                ));
+            }
         };
         let release = match (&self.release, self.given.or(RELEASE_URL)) {
             (Some(release), _) => release.clone(),

@@ -93,9 +93,12 @@ pub(super) fn line_json(line: &LogLine) -> Value {
     let count = if line.text.starts_with("dropped=") { 2 } else { FIELDS };
 
     let mut fields = line.text.as_str();
-    if let Some((before, setting)) = fields.rsplit_once(" refused_by=") {
-        object["refused_by"] = setting.into();
-        fields = before;
+    // These follow the agent, which may contain spaces.
+    for name in ["redirect", "refused_by"] {
+        if let Some((before, value)) = fields.rsplit_once(&format!(" {name}=")) {
+            object[name] = value.into();
+            fields = before;
+        }
     }
 
     for (name, value) in fields.splitn(count, ' ').filter_map(|field| field.split_once('=')) {
@@ -112,6 +115,23 @@ pub(super) fn line_json(line: &LogLine) -> Value {
 mod tests {
     use super::*;
     use synod_jobs_logs::OutputStream;
+
+    #[test]
+    fn labels_after_the_agent_are_fields_of_their_own() {
+        let before =
+            "client=::1 method=GET host=a path=/ route=a status=301 instance=- bytes=0 ms=0.1";
+        let line = LogLine {
+            time_ms: 0,
+            run: String::new(),
+            stream: OutputStream::Stdout,
+            offset: 0,
+            text: format!("{before} agent=Mozilla/5.0 (X11) redirect=self"),
+        };
+
+        let object = line_json(&line);
+        assert_eq!(object["agent"], "Mozilla/5.0 (X11)");
+        assert_eq!(object["redirect"], "self");
+    }
 
     #[test]
     fn slower_balancers_lines_are_printed_once() {
