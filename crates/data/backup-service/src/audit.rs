@@ -74,6 +74,10 @@ async fn run_if_due(
         return Ok(());
     }
 
+    if let Err(error) = wal_archive::forget_removed(keyspace).await {
+        tracing::warn!(error, "cannot delete the archiving progress of removed databases");
+    }
+
     let databases = wal_archive::databases(handle)?;
     let runs: Runs = try_read_record(handle, RUNS_KEY)?.unwrap_or_default();
     let is_recent =

@@ -11,7 +11,7 @@ mod lag;
 mod quota;
 mod s3;
 
-pub(crate) use lag::{Archived, databases, lacks_base};
+pub(crate) use lag::{Archived, databases, forget_removed, lacks_base};
 pub use lag::{METRICS, stalled};
 
 use crate::status::{read_key, read_record};

@@ -6,13 +6,18 @@ use synod_jobs_client::now_ms;
 use synod_jobs_records::JobRecord;
 use synod_jobs_records::state::keys;
 use synod_kv_coordination::prefix_range;
-use synod_kv_coordination::txn::{change_if, put, single_key};
+use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
-use synod_kv_state::{Command, KeyValue};
+use synod_kv_state::{Command, KeyValue, TxnRequest};
 use synod_metrics::{Family, MetricsPage, gauge};
 
 const DATABASES_MAX: usize = 10_000;
+/// How long the progress of a removed database is kept. A backup of the volume that it has left needs it,
+/// while the archive may be ahead of that volume's copy.
+const REMOVED_RETENTION_MS: u64 = 7 * synod_s3_client::time::DAY_MS;
+/// The most databases that one transaction forgets.
+const FORGOTTEN_MAX: usize = 30;
 /// The threshold of the alert `SynodWalArchiveStalled`.
 const STALLED_S: u64 = 180;
 const LAG: &str = "synod_backup_archive_lag_seconds";
@@ -63,6 +68,44 @@ pub(crate) fn databases(handle: &MemberHandle) -> Result<BTreeMap<String, Archiv
         }
     }
     Ok(databases)
+}
+
+/// Returns the write that deletes the old progress of services that have no record.
+fn removals(
+    progress: &[KeyValue],
+    has_record: impl Fn(&str) -> bool,
+    now_ms: u64,
+) -> Option<TxnRequest> {
+    let mut conditions = Vec::new();
+    let mut deletions = Vec::new();
+
+    let is_old = |until_ms: u64| now_ms.saturating_sub(until_ms) > REMOVED_RETENTION_MS;
+    let removed = progress.iter().filter_map(|pair| {
+        let service = std::str::from_utf8(&pair.key[PREFIX.len()..]).ok()?;
+        let until_ms = std::str::from_utf8(&pair.value).ok()?.parse().ok()?;
+        (is_old(until_ms) && !has_record(service)).then_some((service, pair))
+    });
+
+    for (service, pair) in removed.take(FORGOTTEN_MAX) {
+        // The service may be deployed again meanwhile.
+        conditions.push(mod_revision_eq(keys::job(service), 0));
+        conditions.push(mod_revision_eq(pair.key.clone(), pair.mod_revision));
+
+        deletions.push(delete(single_key(pair.key.clone())));
+        deletions.push(delete(single_key(format!("{WITHOUT_BASE}{service}"))));
+    }
+    (!deletions.is_empty()).then(|| change_if(conditions, deletions))
+}
+
+/// Deletes the progress of removed databases, which each scrape of the metrics would read for ever.
+pub(crate) async fn forget_removed(keyspace: &Keyspace) -> Result<(), String> {
+    let handle = keyspace.handle();
+    let progress = crate::trials::list(handle, PREFIX)?;
+    let has_record = |service: &str| !matches!(read(handle, keys::job(service)), Ok(None));
+    let Some(txn) = removals(&progress, has_record, now_ms()) else { return Ok(()) };
+
+    let write = Command::Txn(txn);
+    keyspace.commit_if_permitted(&write, |_| Ok(())).await.map(drop).map_err(|e| e.to_string())
 }
 
 /// Stores how far an archive reaches. Without a time, only makes sure that it is watched.
@@ -124,5 +167,38 @@ pub(super) fn write_metrics(handle: &MemberHandle, page: &mut MetricsPage) {
     page.describe(METRICS);
     if !lags.is_empty() {
         page.samples(LAG, lags);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn progress(service: &str, until_ms: &str) -> KeyValue {
+        KeyValue {
+            key: format!("{PREFIX}{service}").into(),
+            value: until_ms.to_owned().into(),
+            mod_revision: 7,
+            ..KeyValue::default()
+        }
+    }
+
+    #[test]
+    fn only_old_progress_without_a_service_is_forgotten() {
+        let stored = [
+            progress("damaged", "soon"),
+            progress("recent", "5"),
+            progress("removed", "1"),
+            progress("stopped", "1"),
+        ];
+        let removals_at = |now_ms| removals(&stored, |service| service == "stopped", now_ms);
+        assert_eq!(removals_at(REMOVED_RETENTION_MS), None);
+
+        let key = format!("{PREFIX}removed");
+        let conditions =
+            vec![mod_revision_eq(keys::job("removed"), 0), mod_revision_eq(key.clone(), 7)];
+        let deletions =
+            vec![delete(single_key(key)), delete(single_key(format!("{WITHOUT_BASE}removed")))];
+        assert_eq!(removals_at(REMOVED_RETENTION_MS + 2), Some(change_if(conditions, deletions)));
     }
 }
