@@ -17,7 +17,9 @@ use synod_backup::release_notes::{ReleaseNote, saved_releases_key};
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
 use synod_client::{Change, Condition};
 use synod_jobs_client::now_ms;
-use synod_jobs_records::releases::{Release, ReleaseStandings, Target, release_key};
+use synod_jobs_records::releases::{
+    Release, ReleaseStanding, ReleaseStandings, Target, release_key,
+};
 use synod_jobs_records::volumes::operations::{Command, Operation, State};
 use synod_kv_coordination::JOB_TARGETS;
 use synod_kv_coordination::txn::single_key;
@@ -122,6 +124,16 @@ async fn write_notes_forever(config: Config, keyspace: Keyspace) {
     }
 }
 
+/// Returns the releases that still need a note, and drops the removed applications from `noted`.
+fn unnoted(
+    ReleaseStandings(mut newest): ReleaseStandings,
+    noted: &mut BTreeMap<String, u64>,
+) -> BTreeMap<String, ReleaseStanding> {
+    noted.retain(|application, _| newest.contains_key(application));
+    newest.retain(|application, standing| noted.get(application) != Some(&standing.run));
+    newest
+}
+
 /// Notes the new releases, if this node leads. `noted` has the last run of each application that it has noted.
 async fn write_notes(
     config: &Config,
@@ -134,11 +146,7 @@ async fn write_notes(
     }
 
     let mut result = Ok(());
-    for (application, standing) in read_standings(handle)?.0 {
-        if noted.get(&application) == Some(&standing.run) {
-            continue;
-        }
-
+    for (application, standing) in unnoted(read_standings(handle)?, noted) {
         let stored = read(handle, release_key(&application, standing.number))?;
         let Some(release) = synod_facts::if_readable::<Release>(&stored.value) else { continue };
         let note = ReleaseNote {
@@ -278,6 +286,7 @@ impl ExtraBackups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use synod_jobs_records::releases::RunState;
 
     const MINUTE_MS: u64 = 60_000;
 
@@ -309,5 +318,18 @@ mod tests {
         }
 
         assert_eq!(backups, 14);
+    }
+
+    #[test]
+    fn new_release_is_noted_and_removed_application_is_forgotten() {
+        let standing =
+            |run| ReleaseStanding { run, number: 1, state: RunState::Succeeded, is_active: false };
+        let newest = [("blog".to_owned(), standing(1)), ("shop".to_owned(), standing(2))];
+        let mut noted =
+            BTreeMap::from(["blog", "preview", "shop"].map(|name| (name.to_owned(), 1)));
+
+        let due = unnoted(ReleaseStandings(newest.into()), &mut noted);
+        assert_eq!(Vec::from_iter(due.into_keys()), ["shop"]);
+        assert_eq!(Vec::from_iter(noted.into_keys()), ["blog", "shop"]);
     }
 }

@@ -158,6 +158,11 @@ impl Gateway {
 
     fn set_anchor(&self, call: &Call, time_ms: Option<u64>) {
         let mut anchors = self.anchors.lock().unwrap_or_else(PoisonError::into_inner);
+        if !anchors.contains_key(&call.service) {
+            let handle = self.keyspace.handle();
+            anchors.retain(|service, _| !matches!(lag::database(handle, service), Ok(None)));
+        }
+
         anchors.insert(call.service.clone(), (call.series.clone(), time_ms));
     }
 

@@ -52,6 +52,9 @@ impl Quota {
         });
         let measured = (!is_current).then(measure).transpose()?;
         let mut all = lock();
+        // Twice the age, because another request may just have found its measurement current.
+        all.retain(|_, usage| now_ms.abs_diff(usage.measured_ms) < 2 * MEASUREMENT_AGE_MAX_MS);
+
         let usage = all.entry(application.into()).or_default();
         if let Some(measured) = measured {
             *usage = Usage { measured_ms: now_ms, measured, written: 0 };
@@ -89,5 +92,14 @@ mod tests {
         let unknown = || Err(BackupError::WrongKey);
         let admits = |limit| Quota::new(limit).admit("shop", 1, 0, unknown).is_ok();
         assert_eq!([admits(9), admits(0)], [false, true]);
+    }
+
+    #[test]
+    fn application_that_no_longer_writes_is_forgotten() {
+        let quota = Quota::new(1_600);
+        quota.admit("preview", 1, 0, || Ok(0)).unwrap();
+        quota.admit("shop", 1, 2 * MEASUREMENT_AGE_MAX_MS, || Ok(0)).unwrap();
+
+        assert_eq!(Vec::from_iter(quota.usage.lock().unwrap().keys().cloned()), ["shop"]);
     }
 }
