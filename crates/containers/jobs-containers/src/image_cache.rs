@@ -143,6 +143,9 @@ impl ImageCache {
 impl UnpackedImages {
     fn slot(&self, digest: &Digest) -> Slot {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Each release brings a new digest. A slot's lock has a reference, so none in use is dropped.
+        slots.retain(|_, slot| Arc::get_mut(slot).is_none_or(|own| own.get_mut().is_some()));
         slots.entry(digest.clone()).or_default().clone()
     }
 
@@ -243,6 +246,24 @@ mod tests {
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), budget.len() + 1, "and the layers");
         drop(cached_image);
+    }
+
+    #[test]
+    fn slot_lasts_only_while_it_is_locked_or_has_an_image() {
+        let dir = tempfile::tempdir().unwrap();
+        let images = ImageCache::open(dir.path()).unwrap();
+        let digest = |number: u8| Digest::from_sha256(&[number; 32]);
+        let slot = |number: u8| images.unpacked.slot(&digest(number));
+
+        let image = Image { dir: dir.path().into(), config: ImageConfig::parse(b"{}").unwrap() };
+        *slot(0).try_lock_owned().unwrap() = Some(Arc::new(image));
+        let _pulling = slot(1).try_lock_owned().unwrap();
+        for number in 2..=9 {
+            drop(slot(number));
+        }
+
+        let kept = Vec::from_iter(images.unpacked.slots.lock().unwrap().keys().cloned());
+        assert_eq!(kept, [0, 1, 9].map(digest));
     }
 
     #[test]
