@@ -119,6 +119,17 @@ pub struct ArchiveBudget {
     pub age_ms: u64,
 }
 
+/// Returns the scheduled job of a run such as `report.20270115T020000Z`, or else the job itself.
+fn schedule_or_job(job: &str) -> &str {
+    let shape = |c: char| if c.is_ascii_digit() { '0' } else { c };
+    match job.rsplit_once('.') {
+        Some((schedule, time)) if time.chars().map(shape).eq("00000000T000000Z".chars()) => {
+            schedule
+        }
+        _ => job,
+    }
+}
+
 /// The segments of one application, by job, with the bytes that each job is charged.
 #[derive(Default)]
 struct ApplicationSegments {
@@ -156,7 +167,10 @@ impl ArchiveBudget {
             } else {
                 let application = applications.entry(application_of(&segment.job)).or_default();
                 application.bytes += segment.charged_bytes();
-                let (bytes, segments) = application.jobs.entry(segment.job.clone()).or_default();
+
+                // Each run alone is small, so thousands of them would displace all lines of a service.
+                let job = schedule_or_job(&segment.job).to_owned();
+                let (bytes, segments) = application.jobs.entry(job).or_default();
                 *bytes += segment.charged_bytes();
                 segments.push_back(segment);
             }
@@ -244,6 +258,17 @@ mod tests {
         };
         assert_eq!(left(6 << 20, None), [4, 2]);
         assert_eq!(left(60 << 20, Some(1 << 20)), [1, 2]);
+    }
+
+    #[test]
+    fn runs_of_a_schedule_count_as_one_job() {
+        let run = |day: u64| segment(&format!("report.2027010{day}T020000Z"), day, 1);
+        let mut stored = Vec::from_iter((1..=5).map(run));
+        stored.extend([1, 2, 3].map(|time| segment("web", time, 1)));
+
+        let budget = ArchiveBudget { bytes: 6 * CHARGED_BYTES_MIN, age_ms: 90 };
+        let evicted = budget.evict(&mut stored, 10, |_| String::new(), |_| None);
+        assert_eq!(evicted, [run(1), run(2)]);
     }
 
     #[test]
