@@ -52,6 +52,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("scheduler", "placing tasks vs. Nomad", WithArgs(SCHEDULER, scheduler::scheduler)),
     ("recording", "the cost of service metrics", WithArgs(SECONDS, recording::recording)),
     ("idle", "the cost of an idle `synod up`", Plain(idle::idle)),
+    ("age", "a machine after a year's work (needs root)", Plain(containers::age)),
     ("sessions", "the cost of idle sessions", Plain(idle::sessions)),
     ("summary", "the summary and chart of the other tables", Plain(summary::summary)),
 ];

@@ -25,6 +25,11 @@ pub fn footprint(root: &Path) -> Result<(), String> {
     run(root, "footprint", "benchmarks.footprint")
 }
 
+/// `cargo xtask compare age`.
+pub fn age(root: &Path) -> Result<(), String> {
+    run(root, "age", "benchmarks.age")
+}
+
 /// `cargo xtask compare redeploy`.
 pub fn redeploy(root: &Path) -> Result<(), String> {
     run(root, "redeploy", "benchmarks.redeploy")
