@@ -47,8 +47,8 @@ struct Attempt {
     ended_ms: u64,
     /// The attempts in a row that have stored no backup.
     failures: u32,
-    /// The start of the last one that has stored a backup which lacks some data.
-    incomplete_ms: u64,
+    /// By application: the start of its last one, if that has stored a backup which lacks some data.
+    incomplete_since_ms: BTreeMap<String, u64>,
     /// When each application has its whole burst again.
     rested_ms: BTreeMap<String, u64>,
 }
@@ -62,6 +62,25 @@ impl Attempt {
             && debt_ms <= (BURST - 1) * INTERVAL_MS
     }
 
+    /// Records the outcome of this attempt, which has stored a backup of these applications.
+    fn record_stored(&mut self, applications: impl Iterator<Item = String>, is_complete: bool) {
+        for application in applications {
+            if is_complete {
+                self.incomplete_since_ms.remove(&application);
+            } else {
+                self.incomplete_since_ms.insert(application, self.began_ms);
+            }
+        }
+    }
+
+    /// Returns the start of the last failure that no later extra backup has made up for, or 0.
+    fn failed_ms(&self) -> u64 {
+        if self.failures > 0 {
+            return self.began_ms;
+        }
+        self.incomplete_since_ms.values().copied().max().unwrap_or(0)
+    }
+
     fn charge(&mut self, application: &str, now_ms: u64) {
         self.rested_ms.retain(|_, ms| *ms > now_ms);
         *self.rested_ms.entry(application.to_owned()).or_insert(now_ms) += INTERVAL_MS;
@@ -72,10 +91,9 @@ impl Attempt {
 pub(crate) fn warning(handle: &MemberHandle) -> Option<String> {
     let attempt: Attempt = read_record(handle, ATTEMPT_KEY)?;
     let last: LastBackup = read_record(handle, LAST_BACKUP_KEY)?;
-    let failed_ms = if attempt.failures > 0 { attempt.began_ms } else { attempt.incomplete_ms };
 
     let text = "it lacks a later release, whose own backup has failed: see `synod backup operations --scheduled`";
-    (last.began_ms < failed_ms).then(|| text.to_owned())
+    (last.began_ms < attempt.failed_ms()).then(|| text.to_owned())
 }
 
 fn read(handle: &MemberHandle, key: String) -> Result<KeyValue, String> {
@@ -266,13 +284,20 @@ impl ExtraBackups {
             attempt.charge(application, now_ms());
         }
 
-        if operation.status.state == State::Failed {
+        // A whole backup makes up for all earlier failures.
+        let whole: Option<LastBackup> = read_record(self.keyspace.handle(), LAST_BACKUP_KEY);
+        let whole_ms = whole.map_or(0, |backup| backup.began_ms);
+        attempt.incomplete_since_ms.retain(|_, since_ms| *since_ms > whole_ms);
+
+        let has_failed = operation.status.state == State::Failed;
+        if has_failed {
             tracing::error!(error = operation.status.error, "the backup after a release failed");
+        }
+        match self.saved().ok().filter(|now| *now != saved) {
             // One team's failing dump must not slow the backups of the others.
-            match self.saved().is_ok_and(|now| now != saved) {
-                true => attempt.incomplete_ms = began_ms,
-                false => attempt.failures = failures.saturating_add(1),
-            }
+            Some(now) => attempt.record_stored(now.run_since(&saved).into_keys(), !has_failed),
+            None if has_failed => attempt.failures = failures.saturating_add(1),
+            None => {}
         }
 
         let json = serde_json::json!(attempt).to_string();
@@ -318,6 +343,20 @@ mod tests {
         }
 
         assert_eq!(backups, 14);
+    }
+
+    #[test]
+    fn incomplete_backup_counts_until_its_application_has_a_complete_one() {
+        let only = |application: &str| [application.to_owned()].into_iter();
+        let mut attempt = Attempt { began_ms: 5, ..Attempt::default() };
+        attempt.record_stored(only("blog"), false);
+
+        attempt.began_ms = 9;
+        attempt.record_stored(only("shop"), true);
+        assert_eq!(attempt.failed_ms(), 5);
+
+        attempt.record_stored(only("blog"), true);
+        assert_eq!(attempt.failed_ms(), 0);
     }
 
     #[test]
