@@ -5,6 +5,7 @@ moments of the kills. `wordpress` runs only if it is named, because its images n
 """
 
 import argparse
+import functools
 import hashlib
 import http.client
 import itertools
@@ -411,6 +412,11 @@ def move_out(site: Site) -> None:
     run("sh", "-c", "rm -r *.tar uploads.old", cwd=site.directory)
 
 
+@functools.cache
+def start_balancer() -> None:
+    STOP_AT_EXIT.append(start("balancer", SYNOD, "proxy", "--listen=127.0.0.1:8079", f"--public-listen={BALANCER}"))
+
+
 def add_failing_worker(site: Site) -> None:
     """Adds a service that starts once the site is healthy, writes, and fails."""
     worker = box("echo sent >>/notes/log; sleep 3; exit 1", "./uploads:/notes", image="box:1", restart="always")
@@ -421,7 +427,7 @@ def add_failing_worker(site: Site) -> None:
 def unhealthy() -> None:
     """The copy's site and database are healthy, and its worker is not."""
     site = start_shop("broken")
-    STOP_AT_EXIT.append(start("balancer", SYNOD, "proxy", "--listen=127.0.0.1:8079", f"--public-listen={BALANCER}"))
+    start_balancer()
     synod("route", "set", "site", "broken-web")
     site.addresses.insert(0, BALANCER)
     site.project["services"]["web"]["x-synod"] = {"hosts": ["www.site.test"], "port": 80}
@@ -474,9 +480,7 @@ def unhealthy() -> None:
 def wrong_route() -> None:
     """A port without a listener is refused before the stop. A server error fails the command after the commit."""
     site = start_shop("routed")
-    balancer = "198.18.0.101:80"
-    process = start("prober", SYNOD, "proxy", "--listen=127.0.0.1:8078", f"--public-listen={balancer}")
-    STOP_AT_EXIT.append(process)
+    start_balancer()
     web = site.project["services"]["web"]
 
     web["x-synod"] = {"hosts": ["routed.test"], "port": 81}
@@ -497,9 +501,7 @@ def wrong_route() -> None:
         said = site.adopt("runs on Synod")
         assert "no balancer has probed" not in said
         site.check_data(is_on_docker=False)
-
     site.remove()
-    process.terminate()
 
 
 def colleague() -> None:
@@ -510,7 +512,7 @@ def colleague() -> None:
         command = site.start_adoption()
         read_up_to(command, "stopping twice under Docker")
         command.send_signal(signal.SIGSTOP)
-        synod("deploy", "--detach", "--yes", cwd=site.directory)
+        synod("deploy", "--detach", cwd=site.directory)
         wait_for("the job", lambda: "twice-db" in synod("job", "list"))
         command.send_signal(signal.SIGCONT)
 
