@@ -39,8 +39,10 @@ pub use records::{
     ContainerAddress, NAMES_PREFIX, NameRecord, NetworkRecord, NodeNetwork, PREFIX, RECORD_KEY,
     Tunnel,
 };
-pub use ruleset::{CONTAINER_LINKS, MESH_LINK, RESET_MARK, UPLINK};
+pub use ruleset::{CONTAINER_LINKS, MESH_LINK, PASS_MARK, RESET_MARK, UPLINK};
 pub use status::{MachineStatus, NetworkStatus, Path, Problem};
 
 /// The UDP port of WireGuard. Further nodes on one machine take the next ones.
 pub const PORT: u16 = 2380;
+/// The TCP port of a router that a balancer calls with a pass. Nothing listens there.
+pub const PASS_PORT: u16 = 1;

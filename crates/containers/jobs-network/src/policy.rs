@@ -109,7 +109,8 @@ impl Policy {
         let moved = service.filter(|service| !service.backends.contains(server));
         let is_demoted = moved.is_some_and(|one| one.is_primary);
         // Datagrams would go to the stand-in for ever, although the called instance is back.
-        let is_diverted = service.is_none() && is_container(server) && called != server;
+        let is_diverted =
+            service.is_none() && is_container(client) && is_container(server) && called != server;
 
         match flow.state {
             FlowState::Established if is_dead || is_demoted => Some(FlowAction::Reset),
@@ -167,6 +168,18 @@ mod tests {
 
         policy.forwards.clear();
         assert_eq!(actions(&policy, OLD, NEW), "[None, Some(Forget)]", "the instance is back");
+    }
+
+    #[test]
+    fn pass_of_a_balancer_outlasts_new_rules() {
+        let [client, destination, server] =
+            [Subnet::of(OLD).gateway(), Subnet::of(WEB).gateway(), WEB]
+                .map(|address| SocketAddrV4::new(address, 80));
+
+        for state in [FlowState::Connecting, FlowState::Established] {
+            let flow = Flow { state, client, destination, server, source: client };
+            assert_eq!(policy(&[OLD], false).review(&flow), None);
+        }
     }
 
     #[test]

@@ -14,6 +14,10 @@ pub const UPLINK: &str = "uplink";
 pub const CONTAINER_LINKS: &str = "c";
 /// The mark of a connection that is being reset, and of the packets that provoke the reset.
 pub const RESET_MARK: u32 = 1;
+/// The marks of a connection that a keeper has admitted for a balancer, before and after its first
+/// packet. The kernel would let whoever gets the balancer's port next reopen it after a reset.
+pub const PASS_MARK: u32 = 2;
+const USED_PASS_MARK: u32 = 3;
 /// Link-local addresses, and the other addresses at which clouds hand out a machine's credentials.
 const METADATA_IPV4: &str = "{ 169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192 }";
 const METADATA_IPV6: &str = "{ fd00:ec2::/32, fd20:ce::254, fd00:c1::a9fe:a9fe, fd00:42::42, \
@@ -152,10 +156,15 @@ impl Policy {
                 iifname \"{MESH_LINK}\" ip saddr {is_gateway} ip daddr {gateway} accept
                 goto refuse
             }}
+            chain handshake {{
+                ct mark {USED_PASS_MARK} ct direction original goto refuse
+                ct mark {PASS_MARK} ct mark set {USED_PASS_MARK}
+                oifname \"{MESH_LINK}\" tcp option maxseg size set rt mtu
+            }}
             chain forward {{
                 type filter hook forward priority 0;
                 ct mark {RESET_MARK} goto refuse
-                tcp flags & syn == syn oifname \"{MESH_LINK}\" tcp option maxseg size set rt mtu
+                tcp flags & syn == syn jump handshake
                 ct state established,related accept
                 oifname \"{UPLINK}\" goto outbound
                 iifname \"{UPLINK}\" ip saddr {machine} ip daddr {is_gateway} accept

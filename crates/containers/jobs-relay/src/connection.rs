@@ -2,6 +2,7 @@
 
 use crate::keys::{RelayKeys, derive_key};
 use crate::pinned::{client_config, server_config};
+use crate::shortcut::{PROTOCOL, Shortcut};
 use rustls::ServerConfig;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -33,7 +34,11 @@ pub async fn read_reply(
     stream: &mut (impl AsyncRead + Unpin),
     port: Option<u16>,
 ) -> io::Result<()> {
-    let message = match (stream.read_u8().await?, port) {
+    check_reply(stream.read_u8().await?, port)
+}
+
+fn check_reply(code: u8, port: Option<u16>) -> io::Result<()> {
+    let message = match (code, port) {
         (CONNECTED, _) => return Ok(()),
         (_, Some(port)) => format!("nothing in the container listens on 0.0.0.0:{port}"),
         (_, None) => "the container refused the connection".to_owned(),
@@ -45,9 +50,16 @@ fn connector(shared_key: &str) -> io::Result<TlsConnector> {
     Ok(Arc::new(client_config(shared_key).map_err(io::Error::other)?).into())
 }
 
-async fn dial(connector: &TlsConnector, name: &str, address: &str) -> io::Result<Stream> {
+async fn dial(
+    connector: &TlsConnector,
+    name: &str,
+    protocol: Option<&[u8]>,
+    address: &str,
+) -> io::Result<Stream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
+
+    let connector = connector.with_alpn(Vec::from_iter(protocol.map(Vec::from)));
     match connector.connect(name.to_owned().try_into().map_err(io::Error::other)?, stream).await {
         Ok(stream) => Ok(Stream::Dialled(Box::new(stream))),
         Err(e) if e.kind() == ErrorKind::InvalidData => Err(io::Error::new(
@@ -70,7 +82,7 @@ impl ContainerDialer {
 
     /// Opens a connection to a port of the container whose relay is at `address`.
     pub async fn connect(&self, address: &str, port: u16) -> io::Result<Stream> {
-        let mut stream = dial(&self.0, CONTAINER, address).await?;
+        let mut stream = dial(&self.0, CONTAINER, None, address).await?;
         stream.write_all(&port.to_be_bytes()).await?;
         stream.flush().await?;
         read_reply(&mut stream, Some(port)).await.map(|()| stream)
@@ -90,14 +102,25 @@ impl BalancerDialer {
     /// Opens a connection to the port that the container serves to balancers. Fails with
     /// [`ErrorKind::PermissionDenied`] if the relay at `address` has another key.
     pub async fn connect(&self, address: &str) -> io::Result<Stream> {
-        self.connect_for(address, None).await
+        let mut stream = dial(&self.0, BALANCER, None, address).await?;
+        read_reply(&mut stream, None).await.map(|()| stream)
     }
 
     /// Like [`BalancerDialer::connect`]. With a port of the balancer, asks for [`Request::Routed`].
-    pub async fn connect_for(&self, address: &str, routed: Option<u16>) -> io::Result<Stream> {
-        let name = routed.map(|port| format!("{ROUTED}{port}"));
-        let mut stream = dial(&self.0, name.as_deref().unwrap_or(BALANCER), address).await?;
-        read_reply(&mut stream, None).await.map(|()| stream)
+    /// If the relay offers a shortcut, the result is a line for orders instead of that connection.
+    pub async fn connect_for(
+        &self,
+        address: &str,
+        routed: Option<u16>,
+    ) -> io::Result<(Stream, Option<Shortcut>)> {
+        let name = routed.map_or(BALANCER.to_owned(), |port| format!("{ROUTED}{port}"));
+        let mut stream = dial(&self.0, &name, Some(PROTOCOL), address).await?;
+
+        let code = stream.read_u8().await?;
+        match Shortcut::from_code(code) {
+            None => check_reply(code, None).map(|()| (stream, None)),
+            offered => Ok((stream, offered)),
+        }
     }
 }
 
@@ -115,6 +138,11 @@ pub enum Request {
 /// A connection from an authenticated caller.
 pub type Accepted<S> = tokio_rustls::server::TlsStream<S>;
 
+/// Returns whether the caller is a balancer that understands the offer of a [`Shortcut`].
+pub fn takes_shortcuts<S>(stream: &Accepted<S>) -> bool {
+    stream.get_ref().1.alpn_protocol() == Some(PROTOCOL)
+}
+
 /// A relay's end of its connections.
 #[derive(Clone)]
 pub struct Acceptor {
@@ -124,8 +152,11 @@ pub struct Acceptor {
 
 impl Acceptor {
     pub fn new(keys: &RelayKeys) -> io::Result<Acceptor> {
-        let config = |key| server_config(key).map(Arc::new).map_err(io::Error::other);
-        Ok(Acceptor { containers: config(&keys.containers)?, balancers: config(&keys.balancers)? })
+        let config = |key| server_config(key).map_err(io::Error::other);
+        let (containers, mut balancers) = (config(&keys.containers)?, config(&keys.balancers)?);
+        balancers.alpn_protocols = vec![PROTOCOL.into()];
+
+        Ok(Acceptor { containers: containers.into(), balancers: balancers.into() })
     }
 
     /// Authenticates a caller, and reads its request. Answer that with [`send_reply`].

@@ -17,6 +17,7 @@
 //! - `endpoint.rs`: a relay's address.
 //! - `keys.rs`: the keys.
 //! - `connection.rs`: both ends of a connection.
+//! - `shortcut.rs`: how a balancer asks for a connection that bypasses the relay.
 //!
 //! **Must not know**: containers, jobs, what a connection carries.
 
@@ -25,13 +26,17 @@ mod connection;
 mod endpoint;
 mod keys;
 mod pinned;
+mod shortcut;
 
 pub use announcement::{ADDRESS_TAG, Announcement, PROXY_PROTOCOL_TAG, REPLACED_TAG, TlsSupport};
 pub use connection::{
     Accepted, Acceptor, BalancerDialer, ContainerDialer, Request, read_reply, send_reply,
+    takes_shortcuts,
 };
 pub use endpoint::{Endpoint, Route, Services};
 pub use keys::{RelayKeys, balancer_secret, derive_key};
+pub use shortcut::{Order, Shortcut};
+pub use synod_jobs_network::PASS_PORT;
 
 /// The path at which nodes serve the [`balancer_secret`].
 pub const BALANCER_SECRET_PATH: &str = "/synod/job/balancer-secret";

@@ -3,17 +3,19 @@
 use crate::Namespace;
 use crate::netlink::Netlink;
 use crate::programs::set_sysctl;
-use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_core::{
+    DefaultNla, Emitable, NLA_F_NESTED, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL,
+};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
-    ProtoTuple, Protocol, Tuple,
+    ProtoTuple, Protocol, Status, Tuple,
 };
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 use std::io;
 use std::net::{IpAddr, SocketAddrV4};
-use synod_jobs_network::{Flow, FlowState, RESET_MARK};
+use synod_jobs_network::{Flow, FlowState, PASS_MARK, RESET_MARK};
 
 /// Values of the kernel's `enum tcp_conntrack`.
 const SYN_SENT: u8 = 1;
@@ -22,6 +24,14 @@ const ESTABLISHED: u8 = 3;
 const FIN_WAIT: u8 = 4;
 const CLOSE_WAIT: u8 = 5;
 
+/// The kernel's numbers for the attributes of a translation, which the netlink crate lacks.
+const CTA_NAT_DST: u16 = 13;
+const CTA_NAT_V4_MINIP: u16 = 1;
+const CTA_NAT_PROTO: u16 = 3;
+const CTA_PROTONAT_PORT_MIN: u16 = 1;
+
+/// How long an admitted connection may take to begin, s.
+const PASS_TIMEOUT: u32 = 3;
 /// The kernel's time limit for an idle open connection, s.
 const ESTABLISHED_TIMEOUT: &str = "432000";
 
@@ -34,16 +44,33 @@ pub fn keep_half_closed() -> io::Result<()> {
 /// A router's table of connections.
 pub struct Conntrack(Netlink);
 
-fn key(protocol: Protocol, from: SocketAddrV4, to: SocketAddrV4) -> Attribute {
+fn tuple(protocol: Protocol, from: SocketAddrV4, to: SocketAddrV4) -> Vec<Tuple> {
     let [source, destination] = [from, to].map(|end| IpAddr::V4(*end.ip()));
-    Attribute::CtaTupleOrig(vec![
+    vec![
         Tuple::Ip(vec![IPTuple::SourceAddress(source), IPTuple::DestinationAddress(destination)]),
         Tuple::Proto(vec![
             ProtoTuple::Protocol(protocol),
             ProtoTuple::SourcePort(from.port()),
             ProtoTuple::DestinationPort(to.port()),
         ]),
-    ])
+    ]
+}
+
+fn key(protocol: Protocol, from: SocketAddrV4, to: SocketAddrV4) -> Attribute {
+    Attribute::CtaTupleOrig(tuple(protocol, from, to))
+}
+
+fn nested(kind: u16, parts: &[DefaultNla]) -> DefaultNla {
+    let mut bytes = vec![0; parts.buffer_len()];
+    parts.emit(&mut bytes);
+    DefaultNla::new(kind | NLA_F_NESTED, bytes)
+}
+
+/// Returns the attribute that translates a connection's destination.
+fn translation(to: SocketAddrV4) -> Attribute {
+    let address = DefaultNla::new(CTA_NAT_V4_MINIP, to.ip().octets().into());
+    let port = DefaultNla::new(CTA_PROTONAT_PORT_MIN, to.port().to_be_bytes().into());
+    Attribute::Other(nested(CTA_NAT_DST, &[address, nested(CTA_NAT_PROTO, &[port])]))
 }
 
 fn key_of(flow: &Flow) -> Attribute {
@@ -124,6 +151,29 @@ impl Conntrack {
         let (request, mut found) =
             (ConntrackMessage::Get(vec![key(Protocol::Tcp, from, to)]), None);
         self.send(request, 0, |flow| found = Some(flow)).ok().and(found)
+    }
+
+    /// Lets one TCP connection from `client` to `called` pass, and leads it to `server`.
+    pub fn admit(
+        &self,
+        client: SocketAddrV4,
+        called: SocketAddrV4,
+        server: SocketAddrV4,
+    ) -> io::Result<()> {
+        // The last connection from the client's port may not have expired yet.
+        let original = key(Protocol::Tcp, client, called);
+        let _ = self.send(ConntrackMessage::Delete(vec![original.clone()]), 0, drop);
+
+        let entry = vec![
+            original,
+            Attribute::CtaTupleReply(tuple(Protocol::Tcp, called, client)),
+            translation(server),
+            // It counts as established, so it also passes the rules of an agent of release 0.4.
+            Attribute::CtaStatus(Status::Confirmed | Status::SeenReply),
+            Attribute::CtaMark(PASS_MARK),
+            Attribute::CtaTimeout(PASS_TIMEOUT),
+        ];
+        self.send(ConntrackMessage::New(entry), NLM_F_CREATE | NLM_F_EXCL, drop)
     }
 
     pub(crate) fn for_each(&self, visit: impl FnMut(Flow)) -> io::Result<()> {

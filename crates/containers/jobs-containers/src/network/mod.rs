@@ -21,6 +21,7 @@ mod recorder;
 mod redirect;
 mod relay;
 mod relayed_calls;
+mod shortcuts;
 mod tap;
 mod udp;
 mod zones;
@@ -43,6 +44,7 @@ use relayed_calls::RelayedCalls;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -127,6 +129,11 @@ impl NetworkSpec {
         let ip =
             self.addresses.iter().find(|(known_port, _)| *known_port == port).map(|(_, ip)| *ip);
         SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port)
+    }
+
+    /// Returns the container ports that balancers may reach.
+    fn balancer_ports(&self) -> BTreeSet<u16> {
+        self.routed.iter().map(|(_, port)| *port).chain(self.served_port).collect()
     }
 
     /// Returns the key that callers without TLS must present now.
@@ -252,7 +259,8 @@ async fn run(
     let bindings = Arc::new(BindingLog::open(&spec.dir)?);
     redirect::install(
         &container,
-        attachment.address,
+        &attachment,
+        spec.balancer_ports(),
         dns::start(&container, router.clone(), &spec, bindings.clone(), calls.clone())?,
     )?;
     spec.fence.map_or(Ok(()), |lease| lease.install(&container))?;

@@ -2,6 +2,7 @@
 
 use super::DNS_ADDRESS;
 use super::dns::Ports;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
@@ -10,18 +11,40 @@ use synod_jobs_router::{Attachment, Namespace, keep_half_closed, nft};
 
 /// The packet mark of the keeper's connections to the container. See [`aim`].
 const CLIENT_MARK: u32 = 0x5359_4e44;
+/// The upper half of the mark of a balancer's socket, whose lower half is a port. See [`confine`].
+const BALANCER_MARK: u32 = 0x5342_0000;
 
-/// Redirects DNS queries to the name server, and swaps the addresses of marked packets.
-pub(super) fn install(container: &Namespace, own: Ipv4Addr, dns: Ports) -> io::Result<()> {
-    let Ports { udp, tcp } = dns;
+/// Redirects DNS queries to the name server, and translates the addresses of marked packets.
+pub(super) fn install(
+    container: &Namespace,
+    attachment: &Attachment,
+    balancer_ports: BTreeSet<u16>,
+    dns: Ports,
+) -> io::Result<()> {
+    let (Ports { udp, tcp }, own, gateway) = (dns, attachment.address, attachment.gateway());
+
+    let is_balancer = format!("meta mark & 0xffff0000 == {BALANCER_MARK}");
+    let confined = String::from_iter(balancer_ports.iter().map(|port| {
+        let mark = BALANCER_MARK | u32::from(*port);
+        format!("meta mark {mark} meta l4proto tcp dnat to {own}:{port}; ")
+    }));
+    let listeners = match balancer_ports.is_empty() {
+        true => String::new(),
+        false => format!(
+            "chain listeners {{ type filter hook output priority 0; \
+             {is_balancer} ct direction reply drop; }}; "
+        ),
+    };
+
     let rules = format!(
         "table ip synod {{ \
          chain services {{ type nat hook output priority -100; \
-         meta mark {CLIENT_MARK} dnat to {own}; \
+         meta mark {CLIENT_MARK} dnat to {own}; {confined}\
          ip daddr {DNS_ADDRESS} udp dport 53 dnat to {DNS_ADDRESS}:{udp}; \
          ip daddr {DNS_ADDRESS} tcp dport 53 dnat to {DNS_ADDRESS}:{tcp}; }}; \
          chain clients {{ type nat hook postrouting priority 100; \
-         meta mark {CLIENT_MARK} snat to ct original ip daddr; }}; }}\n"
+         meta mark {CLIENT_MARK} snat to ct original ip daddr; \
+         {is_balancer} snat to {gateway}; }}; {listeners}}}\n"
     );
     container.enter(|| nft(&rules).and_then(|_| keep_half_closed()))
 }
@@ -32,6 +55,12 @@ pub(super) fn install(container: &Namespace, own: Ipv4Addr, dns: Ports) -> io::R
 pub(super) fn aim(socket: &impl AsFd, client: IpAddr, to: &Attachment) -> io::Result<Ipv4Addr> {
     socket2::SockRef::from(socket).set_mark(CLIENT_MARK)?;
     Ok(visible_address(client).unwrap_or(to.gateway()))
+}
+
+/// Ties a socket in the container's namespace to one of the container's ports. A balancer could connect
+/// it anew, or listen with it, but lacks the right to change its mark.
+pub(super) fn confine(socket: &impl AsFd, port: u16) -> io::Result<()> {
+    socket2::SockRef::from(socket).set_mark(BALANCER_MARK | u32::from(port))
 }
 
 /// Returns a client's address, if the container can be shown it. Servers such as PostgreSQL trust

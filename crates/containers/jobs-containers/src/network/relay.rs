@@ -1,5 +1,5 @@
 //! Carries TCP connections into a container: those to its published ports, and those from balancers,
-//! monitors, health checks and the relays of other containers.
+//! monitors, health checks and the relays of other containers. Most balancers get [`shortcuts`] instead.
 //!
 //! Callers on other machines use TLS, as [`synod_jobs_relay`] describes. A caller without TLS sends
 //! the relay's key before the port, and gets the same reply. Relays of release 0.2 do that, so it must
@@ -9,13 +9,15 @@ use super::calls::Meter;
 use super::encryption::{BalancerLock, TlsCache};
 use super::liveness::{Peer, until_stale};
 use super::pump::{Socket, pump};
+use super::shortcuts::{self, Passes};
 use super::{NameTable, NetworkSpec, redirect};
 use rustix::net::sockopt;
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
-use std::time::Duration;
-use synod_jobs_relay::{Request, send_reply};
+use std::time::{Duration, Instant};
+use synod_jobs_relay::{Order, Request, Shortcut, send_reply, takes_shortcuts};
 use synod_jobs_router::{Attachment, Namespace};
 use synod_tls::HANDSHAKE_BYTE;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -30,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
 const BACKLOG: u32 = 4_096;
+/// How long a balancer gets new connections for one handshake, and so after a rotation of the keys.
+const LINE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Reads another relay's request, and returns the container port.
 async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::Result<u16> {
@@ -77,6 +81,7 @@ pub(super) struct Relay {
     spec: NetworkSpec,
     tls: TlsCache,
     balancers: BalancerLock,
+    passes: Passes,
 }
 
 impl Relay {
@@ -98,7 +103,8 @@ impl Relay {
             listeners.push((listen_on_host(spec.host_address(port))?, Some(target)));
         }
         let (tls, balancers) = Default::default();
-        let relay = Arc::new(Relay { container, attachment, spec, tls, balancers });
+        let passes = Passes::open(&router, &attachment)?;
+        let relay = Arc::new(Relay { container, attachment, spec, tls, balancers, passes });
         for (listener, target) in listeners {
             let relay = relay.clone();
             accept(listener, connections.clone(), move |mut client| {
@@ -119,6 +125,7 @@ impl Relay {
     /// Authenticates a caller at the relay's port, and carries its connection.
     async fn admit(&self, client: &mut TcpStream) -> io::Result<()> {
         let (from, peer) = (client.peer_addr()?.ip().to_canonical(), Peer::watch(client)?);
+        let to = client.local_addr()?.ip().to_canonical();
         let mut first = [0];
         timeout(CONNECT_TIMEOUT, client.peek(&mut first)).await??;
         let admission = NameTable::load(&self.spec.dir)?.admission;
@@ -126,15 +133,36 @@ impl Relay {
             let keys = admission.as_ref().map(|now| &now.keys).or(self.spec.tls_keys.as_ref());
             let acceptor = self.tls.acceptor(keys.ok_or(ErrorKind::Unsupported)?)?;
             let (request, mut stream) = timeout(CONNECT_TIMEOUT, acceptor.accept(client)).await??;
+
+            if takes_shortcuts(&stream)
+                && let Some(shortcut) = shortcuts::choose(from, to, &self.attachment)
+                && let Some((port, _lock)) = self.balancer_port(request)
+                && !self.take_orders(&mut stream, shortcut, from, port).await?
+            {
+                return Ok(());
+            }
             return self.answer(&mut stream, request, from, peer).await;
         }
-        let is_local = from.is_loopback() || from == client.local_addr()?.ip().to_canonical();
+        let is_local = from.is_loopback() || from == to;
         if !is_local && admission.is_some_and(|admission| !admission.accepts_clear_text) {
             return Err(ErrorKind::PermissionDenied.into());
         }
         let key = self.spec.current_key();
         let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
         self.answer(client, Request::Port(port), from, peer).await
+    }
+
+    /// Returns the container port that a balancer's request leads to, and the lock for which a drain waits.
+    fn balancer_port(&self, request: Request) -> Option<(u16, Option<Arc<File>>)> {
+        match request {
+            Request::Port(_) => None,
+            Request::Served => Some((self.spec.served_port?, self.balancers.share(&self.spec.dir))),
+            // These connections may last for ever, so they take no lock.
+            Request::Routed(public) => {
+                let (_, port) = self.spec.routed.iter().find(|(own, _)| *own == public)?;
+                Some((*port, None))
+            }
+        }
     }
 
     async fn answer(
@@ -144,31 +172,60 @@ impl Relay {
         from: IpAddr,
         peer: Peer,
     ) -> io::Result<()> {
-        let (server, _lock) = match (request, self.spec.served_port) {
+        let (server, _lock) = match (request, self.balancer_port(request)) {
             (Request::Port(0), _) => return send_reply(client, true).await,
             (Request::Port(port), _) => {
                 (self.connect_for(self.attachment.gateway().into(), port).await, None)
             }
-            // These connections may last for ever, so they take no lock for which a drain would wait.
-            (Request::Routed(public), _) => {
-                let found = self.spec.routed.iter().find(|(own, _)| *own == public);
-                let Some(&(_, port)) = found else { return send_reply(client, false).await };
-                (self.connect_published(from, port).await, None)
-            }
-            (Request::Served, None) => return send_reply(client, false).await,
-            (Request::Served, Some(port)) => {
-                let lock = self.balancers.share(&self.spec.dir);
-                (self.connect_published(from, port).await, lock)
-            }
+            (_, Some((port, lock))) => (self.connect_published(from, port).await, lock),
+            (_, None) => return send_reply(client, false).await,
         };
+
         send_reply(client, server.is_ok()).await?;
         let Ok(server) = server else { return Ok(()) };
         carry_in(client, server, Some(peer)).await
     }
 
+    /// Gives a balancer connections to a port, one after the other. Returns whether the line is to carry
+    /// the next one itself.
+    async fn take_orders(
+        &self,
+        line: &mut impl Socket,
+        shortcut: Shortcut,
+        from: IpAddr,
+        port: u16,
+    ) -> io::Result<bool> {
+        let (opened, to) = (Instant::now(), SocketAddrV4::new(self.attachment.address, port));
+        shortcut.offer(line).await?;
+
+        while let Ok(order) = Order::read(line).await
+            && opened.elapsed() < LINE_LIFETIME
+        {
+            let is_done = match (order, shortcut, from) {
+                (Order::Carry, ..) => return Ok(true),
+                _ if self.is_closed() => false,
+                (Order::Handover { mailbox, token }, Shortcut::Handover, _) => {
+                    let connecting = shortcuts::connect_confined(&self.container, to);
+                    let socket = timeout(CONNECT_TIMEOUT, connecting).await?;
+                    socket.and_then(|one| shortcuts::hand_over(one, &mailbox, &token)).is_ok()
+                }
+                (Order::Pass { port }, Shortcut::Pass, IpAddr::V4(from)) => {
+                    self.passes.grant(SocketAddrV4::new(from, port), to).is_ok()
+                }
+                _ => false,
+            };
+            send_reply(line, is_done).await?;
+        }
+        Ok(false)
+    }
+
+    fn is_closed(&self) -> bool {
+        self.spec.closed_while.as_ref().is_some_and(|marker| marker.exists())
+    }
+
     /// Connects a client of a published port, unless those ports are closed.
     async fn connect_published(&self, client: IpAddr, port: u16) -> io::Result<TcpStream> {
-        if self.spec.closed_while.as_ref().is_some_and(|marker| marker.exists()) {
+        if self.is_closed() {
             return Err(ErrorKind::ConnectionRefused.into());
         }
         self.connect_for(client, port).await

@@ -294,7 +294,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     fn plain(stream: TcpStream) -> Box<Http1Connection> {
-        Http1Connection::new(InstanceStream(synod_tls::Stream::Plain(stream)))
+        Http1Connection::new(synod_tls::Stream::Plain(stream).into())
     }
 
     fn request(method: Method, length: u64) -> Request {

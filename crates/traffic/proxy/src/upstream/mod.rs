@@ -6,5 +6,6 @@ mod hold;
 pub(crate) mod pool;
 pub(crate) mod relay;
 pub(crate) mod service;
+mod shortcut;
 pub(crate) mod stream;
 pub(crate) mod tcp_info;

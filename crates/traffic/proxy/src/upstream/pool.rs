@@ -146,6 +146,10 @@ impl InstancePool {
         }
     }
 
+    fn route(&self) -> Option<Arc<RelayRoute>> {
+        self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Records the start of a response.
     pub fn record_response(&self) {
         self.last_response.store(self.clock.now().0, Relaxed);
@@ -214,7 +218,7 @@ impl InstancePool {
     ) -> Result<InstanceStream, AttemptFailure> {
         self.counters.connections.inc();
         match tokio::time::timeout(timeout, self.dial(routed)).await {
-            Ok(Ok(stream)) => Ok(InstanceStream(stream)),
+            Ok(Ok(stream)) => Ok(stream),
             Ok(Err(e)) => Err(self.unreachable(&e.to_string())),
             Err(_) => {
                 Err(self.unreachable(&format!("no response within {} ms", to_millis(timeout))))
@@ -222,8 +226,8 @@ impl InstancePool {
         }
     }
 
-    async fn dial(&self, routed: Option<u16>) -> std::io::Result<Stream> {
-        let route = self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    async fn dial(&self, routed: Option<u16>) -> std::io::Result<InstanceStream> {
+        let route = self.route();
         let routed = routed.map(|port| self.proxied_port(port).unwrap_or(port));
 
         // Boxed, because a handshake's state would enlarge the future of every tunnel.
@@ -234,7 +238,7 @@ impl InstancePool {
         }
         let stream = TcpStream::connect(&self.address).await?;
         let _ = stream.set_nodelay(true);
-        Ok(Stream::Plain(stream))
+        Ok(Stream::Plain(stream).into())
     }
 
     /// Reserves a slot for a gRPC call on a shared connection.
@@ -280,6 +284,7 @@ impl InstancePool {
     /// Sets whether the instance is draining. If so, no connections are pooled, because it may be
     /// waiting for them to close.
     pub fn set_draining(&self, draining: bool) {
+        self.route().inspect(|route| route.spares.set_draining(draining));
         if self.draining.swap(draining, Relaxed) != draining && draining {
             self.lock().clear();
             self.sweep();
@@ -289,6 +294,8 @@ impl InstancePool {
     /// Closes long-idle connections.
     pub fn sweep(&self) {
         let now = self.clock.now();
+        self.route().inspect(|route| route.spares.clear());
+
         // Relax the estimate, since a close may have had another cause. A real timeout is soon
         // observed again.
         self.observed_idle_ms.store(IDLE_MS.min(2 * self.observed_idle_ms.load(Relaxed)), Relaxed);

@@ -1,15 +1,16 @@
-//! Reaches isolated containers by TLS, through their relays.
+//! Reaches isolated containers by TLS to their relays, which offer a shortcut or carry the connection.
 //!
 //! **Invariant**: a failed handshake never leads to clear text. Only a balancer that the cluster has
 //! not given the secret uses an instance's registered address, and only if the instance allows that.
 
+use crate::upstream::shortcut::{Line, SpareLines};
+use crate::upstream::stream::InstanceStream;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::Client;
 use synod_jobs_relay::{Announcement, BALANCER_SECRET_PATH, BalancerDialer, TlsSupport};
-use synod_tls::Stream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -86,7 +87,8 @@ impl RelayAccess {
 pub(crate) struct RelayRoute {
     pub relay: Announcement,
     /// Whether the instance is on this machine, and has an open port.
-    is_direct: bool,
+    is_local: bool,
+    pub(super) spares: Arc<SpareLines>,
     access: Arc<RelayAccess>,
     /// The dialer for a secret. It holds the sessions that can be resumed.
     dialer: Mutex<Option<(String, BalancerDialer)>>,
@@ -94,22 +96,26 @@ pub(crate) struct RelayRoute {
 
 impl RelayRoute {
     pub fn new(relay: Announcement, access: &Arc<RelayAccess>) -> RelayRoute {
-        let is_direct = relay.tls != TlsSupport::Required && is_local(&relay.address);
-        if !is_direct && access.secrets.borrow().current.is_none() {
+        let is_local = relay.tls != TlsSupport::Required && is_local(&relay.address);
+        if access.secrets.borrow().current.is_none() {
             access.wanted.notify_one();
         }
-        RelayRoute { relay, is_direct, access: access.clone(), dialer: Mutex::default() }
+
+        let (spares, dialer) = Default::default();
+        RelayRoute { relay, is_local, spares, access: access.clone(), dialer }
     }
 
     /// Connects to the instance, or returns `None` if its registered address is to be used. Only the
     /// relay knows where a `routed` port leads.
-    pub async fn connect(&self, routed: Option<u16>) -> io::Result<Option<Stream>> {
-        if self.is_direct && routed.is_none() {
-            return Ok(None);
+    pub async fn connect(&self, routed: Option<u16>) -> io::Result<Option<InstanceStream>> {
+        if let Some(line) = self.spares.take(routed) {
+            match line.connect(&self.spares).await {
+                // The relay closes a line once that is old.
+                Err(e) if e.kind() != ErrorKind::ConnectionRefused => {}
+                connected => return connected.map(Some),
+            }
         }
-        if self.is_direct && self.access.secrets.borrow().current.is_none() {
-            self.access.wanted.notify_one();
-        }
+
         let mut updates = self.access.secrets.subscribe();
         let known = updates.wait_for(|secrets| secrets.current.is_some()).await.map(|s| s.clone());
         match self.try_secrets(known.map_err(io::Error::other)?, routed).await {
@@ -128,8 +134,13 @@ impl RelayRoute {
         &self,
         secrets: Secrets,
         routed: Option<u16>,
-    ) -> io::Result<Option<Stream>> {
-        let (Announcement { id, tls, .. }, address) = (&self.relay, &self.relay.nearest_address());
+    ) -> io::Result<Option<InstanceStream>> {
+        let Announcement { id, tls, .. } = &self.relay;
+        let address = &match self.is_local && routed.is_none() {
+            true => self.relay.address.clone(),
+            false => self.relay.nearest_address(),
+        };
+
         let current = match secrets.current.unwrap_or(Err(String::new())) {
             Ok(secret) => secret,
             Err(_) if *tls != TlsSupport::Required && routed.is_none() => return Ok(None),
@@ -140,12 +151,16 @@ impl RelayRoute {
             }
         };
         let previous = secrets.previous.filter(|(_, since)| since.elapsed() < ROTATION_GRACE);
-        match (self.dialer(current)?.connect_for(address, routed).await, previous) {
+        let dialled = self.dialer(current)?.connect_for(address, routed).await;
+        let (stream, offered) = match (dialled, previous) {
             (Err(e), Some((secret, _))) if e.kind() == ErrorKind::PermissionDenied => {
-                BalancerDialer::new(&secret, id)?.connect_for(address, routed).await.map(Some)
+                BalancerDialer::new(&secret, id)?.connect_for(address, routed).await?
             }
-            (connected, _) => connected.map(Some),
-        }
+            (dialled, _) => dialled?,
+        };
+
+        let Some(shortcut) = offered else { return Ok(Some(stream.into())) };
+        Line { stream, shortcut, routed }.connect(&self.spares).await.map(Some)
     }
 
     fn dialer(&self, secret: String) -> io::Result<BalancerDialer> {

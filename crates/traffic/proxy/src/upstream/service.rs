@@ -164,9 +164,9 @@ impl Service {
                     Arc::new(InstancePool::new(name, address, self.clock, requests))
                 };
                 let target = before.remove(&e.id).unwrap_or_else(new);
-                target.set_draining(e.member.weight == 0);
                 let name = &e.member.name;
                 target.set_relay(relays.remove(name), access);
+                target.set_draining(e.member.weight == 0);
                 target.set_proxied_ports(proxied_ports.remove(name).unwrap_or_default());
                 state.named_targets.push((
                     name.clone(),
