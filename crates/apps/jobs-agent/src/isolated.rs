@@ -201,6 +201,11 @@ impl IsolatedTask {
         task.save_peers(&NameTable::load(bundle)?, peers)
     }
 
+    /// Returns the network settings of the container in `bundle`, if that is isolated.
+    pub fn network_of(bundle: &Path) -> Option<NetworkSpec> {
+        IsolatedTask::load(bundle).ok().map(|task| task.network)
+    }
+
     /// Returns whether `bundle` has a container whose relay cannot use TLS.
     pub fn has_old_relay(bundle: &Path) -> bool {
         IsolatedTask::load(bundle).is_ok_and(|task| task.network.tls_keys.is_none())

@@ -222,6 +222,7 @@ impl Registration {
                 {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
+                crate::network::drain_routed(bundle, timeout, has_successor).await;
             };
             let _ = tokio::time::timeout(timeout, wait_for_idle).await;
         }

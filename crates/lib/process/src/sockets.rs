@@ -52,6 +52,10 @@ pub struct TcpSocket {
     pub activity: Activity,
     /// The connections that a listener has yet to accept.
     pub backlog: u32,
+    /// The time since data has last passed in either direction, ms.
+    pub quiet_ms: u32,
+    /// Whether that data came from its peer.
+    pub is_asked: bool,
 }
 
 /// The fields of `struct tcp_info` that tell whose turn it is. Times are ages, ms.
@@ -74,6 +78,12 @@ impl Exchange {
             bytes_acked: u64::from_ne_bytes(field(info, 120)?),
             bytes_received: u64::from_ne_bytes(field(info, 128)?),
         })
+    }
+
+    fn is_asked(&self) -> bool {
+        // Before any data is sent, its age is that of the connection.
+        let has_sent = self.bytes_acked > 1;
+        self.bytes_received > 0 && (self.data_received < self.data_sent || !has_sent)
     }
 
     fn is_waiting(&self) -> bool {
@@ -122,7 +132,11 @@ fn parse_socket(message: &[u8]) -> Option<TcpSocket> {
     };
     let inode = u32::from_ne_bytes(field(message, 68)?);
     let backlog = if state == LISTEN { u32::from_ne_bytes(field(message, 56)?) } else { 0 };
-    Some(TcpSocket { local: address(4, 8)?, remote: address(6, 24)?, inode, activity, backlog })
+    let quiet_ms = exchange.map_or(u32::MAX, |one| one.data_sent.min(one.data_received));
+    let is_asked = exchange.is_some_and(|exchange| exchange.is_asked());
+
+    let (local, remote) = (address(4, 8)?, address(6, 24)?);
+    Some(TcpSocket { local, remote, inode, activity, backlog, quiet_ms, is_asked })
 }
 
 fn open() -> io::Result<OwnedFd> {

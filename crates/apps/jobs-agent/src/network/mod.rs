@@ -6,9 +6,11 @@ mod forwards;
 mod names;
 mod peers;
 mod records;
+mod routed_drain;
 mod topology;
 
 pub(crate) use names::NameOwners;
+pub(crate) use routed_drain::drain_routed;
 
 use crate::NodeSettings;
 use crate::directory::Directory;
