@@ -49,7 +49,7 @@ async fn send(
 pub async fn ship<A: Archive>(mut archive: A, log: &AccessLog) {
     let (mut due, mut is_failing) = (Instant::now() + INTERVAL, false);
     loop {
-        sleep(URGENT_INTERVAL).await;
+        let _ = timeout(URGENT_INTERVAL, log.crowded.notified()).await;
         let only_urgent = Instant::now() < due;
         if !only_urgent {
             due = Instant::now() + INTERVAL;

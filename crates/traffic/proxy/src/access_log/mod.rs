@@ -14,12 +14,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use synod_diagnose::{TrafficDigest, TrafficSample};
 use synod_metrics::Counter;
+use tokio::sync::Notify;
 
 /// The sizes at which one service's buffer, and all buffers together, take no more lines.
 const SERVICE_BYTES_MAX: usize = 2 << 20;
 const TOTAL_BYTES_MAX: usize = 32 << 20;
 /// The size at which a buffer is sent before its turn.
 const URGENT_BYTES: usize = 256 << 10;
+/// The size at which it is sent at once. The rest has to last until a node has answered.
+const CROWDED_BYTES: usize = SERVICE_BYTES_MAX / 4;
 /// Maximum services whose lines are sampled for the diagnosis.
 const SAMPLED_MAX: usize = 200;
 
@@ -42,6 +45,8 @@ struct Buffers {
 pub struct AccessLog {
     buffers: Mutex<Buffers>,
     pub(crate) dropped: Counter,
+    /// Signals that a buffer has reached [`CROWDED_BYTES`].
+    pub(crate) crowded: Notify,
 }
 
 pub(crate) fn now_us() -> u64 {
@@ -69,9 +74,14 @@ impl AccessLog {
             buffer.dropped += 1;
             return self.dropped.inc();
         }
+
+        let had_room = buffer.records.len() < CROWDED_BYTES;
         for part in parts {
             buffer.records.extend_from_slice(part);
             *bytes += part.len();
+        }
+        if had_room && buffer.records.len() >= CROWDED_BYTES {
+            self.crowded.notify_one();
         }
     }
 
@@ -109,6 +119,9 @@ impl AccessLog {
             rest.extend(format!("{} {} {notice}\n", now_us(), i64::MAX).bytes());
         }
         *bytes = *bytes - records.len() + rest.len();
+        if rest.len() >= CROWDED_BYTES {
+            self.crowded.notify_one();
+        }
         if !rest.is_empty() {
             services.insert(service.to_owned(), Buffer { records: rest, dropped: 0 });
         }
