@@ -8,6 +8,7 @@
 //!   both come from a parser or from this crate.
 //! - `present` contains every known name that occurs in a line.
 
+use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use std::ops::Range;
 
@@ -121,30 +122,44 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
+    fn with_room(lines: usize, bytes: usize) -> Fields {
+        Fields {
+            text: Vec::with_capacity(bytes + EXTRA_CAPACITY.1),
+            lines: Vec::with_capacity(lines + EXTRA_CAPACITY.0),
+            present: NameSet::default(),
+        }
+    }
+
     /// Copies the headers parsed from a head of length `bytes`.
     pub fn from_parsed(headers: &[httparse::Header<'_>], bytes: usize) -> Fields {
-        let mut fields = Fields {
-            text: Vec::with_capacity(bytes + EXTRA_CAPACITY.1),
-            lines: Vec::with_capacity(headers.len() + EXTRA_CAPACITY.0),
-            present: NameSet::default(),
-        };
+        let mut fields = Fields::with_room(headers.len(), bytes);
         headers.iter().for_each(|field| fields.push(field.name.as_bytes(), field.value));
         fields
     }
 
     pub fn from_map(map: &HeaderMap) -> Fields {
-        let mut fields = Fields::default();
+        let line_bytes = |(name, value): (&HeaderName, &HeaderValue)| {
+            name.as_str().len() + value.len() + ": \r\n".len()
+        };
+        let mut fields = Fields::with_room(map.len(), map.iter().map(line_bytes).sum());
         map.iter().for_each(|(name, value)| fields.push(name.as_ref(), value.as_bytes()));
         fields
     }
 
     /// Converts to a map, skipping invalid fields, which no parser would have accepted.
     pub fn to_map(&self) -> HeaderMap {
+        // All values share one allocation.
+        let text = Bytes::copy_from_slice(&self.text);
         let pair = |line: &Line| {
             let name = HeaderName::from_lowercase(self.name_of(line)).ok()?;
-            Some((name, HeaderValue::from_bytes(self.value_of(line)).ok()?))
+            Some((name, HeaderValue::from_maybe_shared(text.slice(line.value.clone())).ok()?))
         };
-        self.lines.iter().filter_map(pair).collect()
+
+        let mut map = HeaderMap::with_capacity(self.lines.len());
+        for (name, value) in self.lines.iter().filter_map(pair) {
+            map.append(name, value);
+        }
+        map
     }
 
     fn name_of(&self, line: &Line) -> &[u8] {

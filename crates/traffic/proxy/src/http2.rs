@@ -1,5 +1,6 @@
 //! HTTP/2 through hyper: client connections, and gRPC calls to instances.
 
+use crate::batched_writes::BatchedWrites;
 use crate::body::{RequestBody, ResponseBody};
 use crate::catalog::Catalog;
 use crate::downstream::{ClientConnection, ClientStream, RequestGuard};
@@ -42,13 +43,20 @@ pub(crate) async fn serve(stream: ClientStream, catalog: &Arc<Catalog>) {
         .max_header_list_size(HEAD_MAX as u32)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
+
+    let [stream, batch] = BatchedWrites::pair(stream);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     let mut shutting_down = false;
     let served = std::future::poll_fn(|cx| {
         if client.is_closing() && !std::mem::replace(&mut shutting_down, true) {
             connection.as_mut().graceful_shutdown();
         }
-        connection.as_mut().poll(cx)
+
+        let polled = connection.as_mut().poll(cx);
+        match (polled, batch.poll_send(cx)) {
+            (Poll::Pending, Poll::Ready(Err(_))) => Poll::Ready(Ok(())),
+            (polled, _) => polled,
+        }
     });
     if served.await.is_err_and(|e| e.is_parse()) {
         catalog.frontend.malformed.inc();

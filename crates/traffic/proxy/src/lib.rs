@@ -30,6 +30,7 @@
 mod access_log;
 mod acme;
 mod admin;
+mod batched_writes;
 mod body;
 mod catalog;
 mod console;
