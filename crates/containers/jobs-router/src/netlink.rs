@@ -4,6 +4,7 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
+use rustix::buffer::spare_capacity;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
@@ -46,11 +47,13 @@ impl Netlink {
         let mut buffer = vec![0; request.buffer_len()];
         request.serialize(&mut buffer);
         retry_on_intr(|| send(&self.socket, &buffer, SendFlags::empty()))?;
-        buffer = vec![0; DATAGRAM_MAX];
+
+        // A recorder asks for each connection, so the buffer is not zeroed.
+        buffer = Vec::with_capacity(DATAGRAM_MAX);
         loop {
-            let (count, _) =
-                retry_on_intr(|| recv(&self.socket, &mut buffer[..], RecvFlags::empty()))?;
-            let mut rest = &buffer[..count];
+            buffer.clear();
+            retry_on_intr(|| recv(&self.socket, spare_capacity(&mut buffer), RecvFlags::empty()))?;
+            let mut rest = &buffer[..];
             while let Some(length) = rest.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes)) {
                 let length = (length as usize).max(HEADER_BYTES).next_multiple_of(4);
                 let (part, later) = rest.split_at(length.min(rest.len()));

@@ -89,7 +89,7 @@ enum Lookup<'a> {
 }
 
 /// Returns the name in a question. `Name::to_ascii` would format each byte by itself.
-fn counted_name(question: &Query) -> String {
+fn asked_name(question: &Query) -> String {
     let mut name = String::with_capacity(question.name().len());
     for label in question.name().iter() {
         for byte in label {
@@ -179,7 +179,7 @@ impl Server {
             && !self.log.is_off
         {
             let result = (outcome(&response), start.elapsed().as_micros() as u64);
-            self.log.count_attempt(AttemptKind::Lookup, &counted_name(question), result);
+            self.log.count_attempt(AttemptKind::Lookup, &asked_name(question), result);
         }
         Some(response)
     }
@@ -329,8 +329,8 @@ fn look_up<'a>(
     zones: &'a Zones,
     question: &Query,
 ) -> Option<Lookup<'a>> {
-    let name = question.name().to_ascii().to_ascii_lowercase();
-    let name = name.trim_end_matches('.');
+    let name = asked_name(question);
+    let name = name.as_str();
     if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
     {
         return Some(look_up_address(own_names, membership, zones, question, address));

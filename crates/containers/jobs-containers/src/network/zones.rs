@@ -70,8 +70,18 @@ impl Member {
     }
 }
 
-/// The parsed zones, each with its file. That keeps a later version from getting the same inode.
-static CACHE: Mutex<BTreeMap<PathBuf, (File, Arc<Zone>)>> = Mutex::new(BTreeMap::new());
+/// A parsed zone. Each look-up and each recorded connection checks that it is current.
+struct Cached {
+    zone: Arc<Zone>,
+    router_dir: PathBuf,
+    path: PathBuf,
+    inode: u64,
+    /// Keeps a later version from getting the same inode.
+    _file: File,
+}
+
+/// The parsed zones, by network.
+static CACHE: Mutex<BTreeMap<String, Cached>> = Mutex::new(BTreeMap::new());
 
 impl Zone {
     fn path(router_dir: &Path, network: &str) -> PathBuf {
@@ -96,23 +106,24 @@ impl Zone {
 
     /// Returns the zone that was last saved for a network.
     pub fn saved(router_dir: &Path, network: &str) -> io::Result<Arc<Zone>> {
-        Zone::load(Zone::path(router_dir, network))
-    }
-
-    fn load(path: PathBuf) -> io::Result<Arc<Zone>> {
-        let inode = fs::metadata(&path)?.ino();
         let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((file, zone)) = cache.get(&path)
-            && file.metadata()?.ino() == inode
+        if let Some(cached) = cache.get(network)
+            && cached.router_dir.as_os_str() == router_dir
+            && fs::metadata(&cached.path)?.ino() == cached.inode
         {
-            return Ok(zone.clone());
+            return Ok(cached.zone.clone());
         }
+
+        let path = Zone::path(router_dir, network);
         let file = File::open(&path)?;
         let zone = Arc::new(serde_json::from_str::<Zone>(&io::read_to_string(&file)?)?);
         if cache.len() >= CACHED_MAX {
             cache.clear();
         }
-        cache.insert(path, (file, zone.clone()));
+
+        let (router_dir, inode) = (router_dir.to_owned(), file.metadata()?.ino());
+        let cached = Cached { zone: zone.clone(), router_dir, path, inode, _file: file };
+        cache.insert(network.to_owned(), cached);
         Ok(zone)
     }
 }

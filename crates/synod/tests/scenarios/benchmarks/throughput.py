@@ -29,6 +29,9 @@ LOADS = {
     "values of 1 MB": "-c 4 -n 500 -t set,get -d 1000000",
 }
 TARGETS = {"between containers": "server", "outbound": OUTSIDE}
+#: redis-benchmark looks a name up for each connection. This load shows what that costs.
+BY_ADDRESS = {"a connection for each request, without a look-up": LOADS["a connection for each request"]}
+ADDRESS = "$(nslookup -type=a server. | tail -2 | cut -d' ' -f2)"
 SERVER = ["--protected-mode", "no", "--save", ""]
 COMPOSE_FILE = f"""
 name: loads
@@ -129,6 +132,7 @@ def test() -> None:
     start("redis", "./redis-server", *SERVER)
     pages = selected("reference application", PAGES)
     loads = [(row, host, load) for place, host in TARGETS.items() for row, load in selected(f"Redis {place}", LOADS)]
+    loads += [(row, ADDRESS, load) for row, load in selected("Redis between containers", BY_ADDRESS)]
     for site, runs in [(ours, 1), (peer, 2), (ours, 1)]:
         if pages:
             measure_pages(site, pages * runs)
