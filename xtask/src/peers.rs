@@ -35,9 +35,9 @@ const PATRONI: [&str; 2] = ["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
 /// conda-forge's packages. Patroni runs on this Python as the user `postgres`, who may not be
 /// allowed to run the one in `PATH`.
 const CONDA: [&str; 3] = ["consul=1.7.3", "opentofu=1.11.5", "python=3.12"];
+const TRAEFIK: &str = "traefik=3.7.1";
 /// conda-forge's programs that use Consul. Debian's Prometheus lacks `consul_sd_configs`.
-const CONSUL_CLIENTS: [&str; 4] =
-    ["vault=2.0.1", "traefik=3.7.1", "prometheus=2.34", "nomad=1.11.3"];
+const CONSUL_CLIENTS: [&str; 4] = ["vault=2.0.1", TRAEFIK, "prometheus=2.34", "nomad=1.11.3"];
 /// Consul's Go modules for clients and for their tests.
 const CONSUL_MODULES: [(&str, &str); 2] = [("api", "v1.32.1"), ("sdk", "v0.16.2")];
 /// Patroni with its Consul client, in its own virtual environment.
@@ -266,6 +266,11 @@ pub fn nomad(root: &Path) -> Result<PathBuf, String> {
     let dir = create_dir(root)?;
     conda(&dir, "consul-clients", &CONSUL_CLIENTS)?;
     Ok(dir.join("consul-clients/bin/nomad"))
+}
+
+/// Fetches Traefik if it is missing.
+pub fn traefik(root: &Path) -> Result<(), String> {
+    conda(&create_dir(root)?, "traefik", &[TRAEFIK])
 }
 
 /// Fetches the reference Consul if it is missing, and returns its path.

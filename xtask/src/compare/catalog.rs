@@ -38,6 +38,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("restic", "backups vs. restic", WithArgs(RESTIC, restic::restic)),
     ("proxies", "load balancing vs. HAProxy and nginx", Plain(proxies::proxies)),
     ("docker", "an application and Redis vs. Docker (needs root)", Plain(containers::docker)),
+    ("visitors", "HTTPS vs. HAProxy and Traefik (needs root)", Plain(containers::visitors)),
     ("containers", "container calls vs. HAProxy (needs root)", Plain(containers::containers)),
     ("machines", "container calls between machines (needs root)", Plain(containers::machines)),
     ("footprint", "a machine with ten idle containers (needs root)", Plain(containers::footprint)),

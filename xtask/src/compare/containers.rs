@@ -10,6 +10,12 @@ pub fn docker(root: &Path) -> Result<(), String> {
     run(root, "docker", "benchmarks.throughput")
 }
 
+/// `cargo xtask compare visitors`.
+pub fn visitors(root: &Path) -> Result<(), String> {
+    peers::traefik(root)?;
+    run(root, "visitors", "benchmarks.visitors")
+}
+
 /// `cargo xtask compare containers`.
 pub fn containers(root: &Path) -> Result<(), String> {
     run(root, "containers", "benchmarks.latency")
