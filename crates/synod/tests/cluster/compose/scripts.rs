@@ -93,6 +93,12 @@ fn connections_of_containers_behave_as_tcp_does() {
     run("containers.streams", &["deb/busybox-static"], &[]);
 }
 
+#[test]
+fn balancers_bypass_the_keeper_and_nobody_else_does() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.shortcuts", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
 fn network(cases: &str) {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");

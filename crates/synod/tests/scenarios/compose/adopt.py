@@ -423,6 +423,12 @@ def unhealthy() -> None:
     STOP_AT_EXIT.append(start("balancer", SYNOD, "proxy", "--listen=127.0.0.1:8079", f"--public-listen={BALANCER}"))
     synod("route", "set", "site", "broken-web")
     site.addresses.insert(0, BALANCER)
+    # A balancer beside a router gets a shortcut past the relay.
+    for machine in MACHINES[:-1]:
+        public = f"{machine.address}:8079"
+        STOP_AT_EXIT.append(start(f"balancer-{machine.name}", *machine.enter, SYNOD, "proxy", f"--listen={machine.address}:8078", f"--public-listen={public}"))
+        site.addresses.insert(0, public)
+    balancers = set(site.addresses[: len(MACHINES)])
     site.project["services"]["web"]["x-synod"] = {"hosts": ["www.site.test"], "port": 80}
     add_failing_worker(site)
 
@@ -453,7 +459,7 @@ def unhealthy() -> None:
         site.write_file()
         kill_after(site, "the cluster carries out", 0, with_agent=False)
         site.check_data(is_on_docker=False)
-        wait_for("the hand-made route", lambda: site.acknowledged[-1][2] == BALANCER or site.acknowledged[-2][2] == BALANCER)
+        wait_for("the hand-made route", lambda: {address for _, _, address in site.acknowledged} >= balancers)
         wait_for("the file's route", lambda: get(BALANCER, site.path, "www.site.test"))
 
         # From then on, even a broken application stays on Synod.
