@@ -39,6 +39,9 @@ pub struct SessionOptions {
     /// Maximum renewal interval, for failure detectors that judge liveness by the timing of
     /// renewals.
     pub heartbeat: Option<Duration>,
+    /// Whether to renew at the same instants as this machine's other aligned sessions. The servers then
+    /// commit their renewals together, with one write to their disks.
+    pub is_aligned: bool,
     /// Limits of the file cache.
     pub cache: CacheLimits,
 }
@@ -51,6 +54,7 @@ impl Default for SessionOptions {
             lock_delay: Duration::ZERO,
             grace: Duration::from_secs(45),
             heartbeat: None,
+            is_aligned: false,
             cache: CacheLimits::default(),
         }
     }
@@ -217,7 +221,7 @@ impl Session {
             let (sent_ms, opened) = client.call_with_retry(opening).await?;
             let clock = new_clock(&options, sent_ms, opened.ttl_s);
             let left = LeftSession { id: opened.session, acquisitions: 0 };
-            Ok(Session::start(client, left, started, clock, options.cache))
+            Ok(Session::start(client, left, started, clock, &options))
         })
     }
 
@@ -242,7 +246,7 @@ impl Session {
             return Err(Error::SessionOver);
         }
         let clock = new_clock(&options, sent_ms, ttl_s);
-        Ok(Session::start(client, left, started, clock, options.cache))
+        Ok(Session::start(client, left, started, clock, &options))
     }
 
     fn start(
@@ -250,14 +254,16 @@ impl Session {
         LeftSession { id, acquisitions }: LeftSession,
         started: Duration,
         clock: SessionClock,
-        cache: CacheLimits,
+        options: &SessionOptions,
     ) -> Session {
+        let cache = options.cache;
         let shared = Arc::new(SessionShared {
             started,
             clock: Mutex::new(clock),
             state: watch::Sender::new(SessionState::Safe),
         });
-        let renew_task = synod_task::spawn(keep_alive(client.clone(), id, shared.clone()));
+        let renew_task =
+            synod_task::spawn(keep_alive(client.clone(), id, shared.clone(), options.is_aligned));
         let acquisitions = Acquisitions::starting_after(acquisitions);
         Session { client, id, shared, renew_task, acquisitions, cache, files: OnceLock::new() }
     }
@@ -434,12 +440,15 @@ impl KeepAliveStream {
 
 /// Renews the session and publishes its state until it ends. One stream carries all renewals until
 /// it breaks.
-async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>) {
+async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>, is_aligned: bool) {
     let (mut stream, mut failures) = (None, 0_u32);
     loop {
         let (renew_at, ends) = {
             let clock = shared.clock();
-            (clock.renew_at_ms(), clock.next_tick_ms())
+            let boot_ms = shared.started.as_millis() as u64;
+            let due =
+                if is_aligned { clock.aligned_renewal_ms(boot_ms) } else { clock.renew_at_ms() };
+            (due, clock.next_tick_ms())
         };
         // The session has ended.
         let Some(ends) = ends else { return };

@@ -48,7 +48,7 @@ pub struct NodeSettings {
     pub address: String,
     /// The directory for task output.
     pub dir: PathBuf,
-    /// The arguments that run this binary as a shim ([`crate::shim::run_shim`]).
+    /// The arguments that run this binary as the shims' fork server ([`crate::shim::fork_shims`]).
     pub shim_args: Vec<String>,
     /// The TTL of the node's session, and thus of its grants. Batch tasks are killed before it
     /// expires and then rescheduled; services keep running.
@@ -332,8 +332,8 @@ async fn open_session(
 ) -> Result<(Session, BTreeMap<String, i64>), Error> {
     // The servers do not expire sessions while they lack a quorum.
     let grace = Duration::MAX;
-    let options =
-        SessionOptions { ttl, grace, ..SessionOptions::named(&format!("jobs at {node}")) };
+    let name = format!("jobs at {node}");
+    let options = SessionOptions { ttl, grace, is_aligned: true, ..SessionOptions::named(&name) };
     let session = client.open_session(options).await?;
     let granted = adopt::take_over(client, node, runs, session.id()).await?;
     Ok((session, granted))

@@ -253,7 +253,12 @@ fn count_sockets(list: &str, port: u16, state: &str) -> usize {
 }
 
 fn session_options(name: &str) -> SessionOptions {
-    SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
+    SessionOptions {
+        ttl: TTL,
+        grace: Duration::MAX,
+        is_aligned: true,
+        ..SessionOptions::named(name)
+    }
 }
 
 /// Resumes and keeps renewing a session that holds no locks.

@@ -191,7 +191,8 @@ async fn report_in_session(
     Balancer { name, exposed, probes, ports }: Balancer<'_>,
     samples: &mut Samples,
 ) -> Error {
-    let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
+    let named = SessionOptions::named(&format!("proxy {name}"));
+    let options = SessionOptions { ttl: TTL, is_aligned: true, ..named };
     let session = match client.open_session(options).await {
         Ok(session) => session,
         Err(e) => return e,

@@ -80,6 +80,14 @@ impl SessionClock {
         self.renewed_ms + (self.ttl_ms - self.reserve_ms()).min(self.heartbeat_ms)
     }
 
+    /// Moves [`SessionClock::renew_at_ms`] back to a multiple of the interval between renewals. The
+    /// multiples are those of another clock, which is `offset_ms` ahead of this one.
+    pub fn aligned_renewal_ms(&self, offset_ms: u64) -> u64 {
+        let due_ms = self.renew_at_ms();
+        let interval_ms = (due_ms - self.renewed_ms).max(1);
+        due_ms - (due_ms + offset_ms) % interval_ms
+    }
+
     /// Returns the timeout of one renewal attempt, chosen so that several fit before the deadline.
     pub fn attempt_timeout_ms(&self) -> u64 {
         (self.reserve_ms() / 4).max(250)
@@ -126,5 +134,22 @@ impl SessionClock {
 
     fn transition(&mut self, to: SessionState) -> Option<SessionState> {
         (std::mem::replace(&mut self.state, to) != to).then_some(to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aligned_sessions_renew_together_and_never_later() {
+        for opened_ms in [10_000, 10_001, 11_999] {
+            let mut clock = SessionClock::new(0, 6_000, 0);
+            let first = clock.aligned_renewal_ms(opened_ms);
+            assert_eq!(opened_ms + first, 12_000);
+
+            clock.on_renewed(first + 3, first + 120);
+            assert_eq!(opened_ms + clock.aligned_renewal_ms(opened_ms), 14_000);
+        }
     }
 }
