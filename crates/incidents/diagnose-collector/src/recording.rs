@@ -78,21 +78,21 @@ struct Shared {
     writer: Option<SyncSender<WriterMessage>>,
 }
 
-/// Paces a keyspace scan: it repeats only after a write, and slower scans repeat less often.
+/// Paces a keyspace scan: it repeats only after a key has changed, and slower scans repeat less often.
 struct ScanPacer {
-    applied: Option<u64>,
+    revision: Option<i64>,
     next: Instant,
 }
 
 impl ScanPacer {
     fn new() -> ScanPacer {
-        ScanPacer { applied: None, next: Instant::now() }
+        ScanPacer { revision: None, next: Instant::now() }
     }
 
     /// Starts a scan if one is due, and returns its start time.
     fn start_if_due(&mut self, handle: &MemberHandle) -> Option<Instant> {
-        let (now, applied) = (Instant::now(), Some(handle.published().applied()));
-        (now >= self.next && std::mem::replace(&mut self.applied, applied) != applied)
+        let (now, revision) = (Instant::now(), Some(handle.published().revision()));
+        (now >= self.next && std::mem::replace(&mut self.revision, revision) != revision)
             .then_some(now)
     }
 
@@ -173,7 +173,7 @@ impl Recording {
             synod_kv_runtime::sleep_aligned(RECORD_INTERVAL).await;
             // A flapping check can settle without any write, so force a rescan.
             if all_services.iter().any(|service| !service.flapping.is_empty()) {
-                service_scan.applied = None;
+                service_scan.revision = None;
             }
             if let Some(opened) = service_scan.start_if_due(handle) {
                 all_services = self.0.registry.services();

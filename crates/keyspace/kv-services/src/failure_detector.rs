@@ -67,6 +67,8 @@ struct InstanceMonitor {
     marked: BTreeSet<Bytes>,
     /// Each lease's last seen expiry. A change indicates a renewal.
     expiries: BTreeMap<i64, u64>,
+    /// The log index at which those were read.
+    expiries_at: Option<u64>,
     /// Leases renewed since this member became leader.
     renewed: BTreeSet<i64>,
     suspected: BTreeSet<i64>,
@@ -82,6 +84,7 @@ impl InstanceMonitor {
             instances: Vec::new(),
             marked: BTreeSet::new(),
             expiries: BTreeMap::new(),
+            expiries_at: None,
             renewed: BTreeSet::new(),
             suspected: BTreeSet::new(),
             heartbeats: HeartbeatMonitor::new(
@@ -138,10 +141,15 @@ impl InstanceMonitor {
         self.suspected.retain(|lease| leases.contains(lease));
         self.heartbeats.retain(|lease| leases.contains(&(lease as i64)));
         self.last_read = Some((Instant::now(), published.revision()));
+        self.expiries_at = None;
     }
 
-    fn check_heartbeats(&mut self, published: &PublishedState<HostView>) {
-        let now = self.started.elapsed().as_millis() as u64;
+    fn record_renewals(&mut self, published: &PublishedState<HostView>, now: u64) {
+        // Every renewal is an entry of the log.
+        if self.expiries_at.replace(published.applied()) == Some(published.applied()) {
+            return;
+        }
+
         for instance in &self.instances {
             let Ok(Some((ttl_s, ends))) = published.lease_times(instance.lease) else { continue };
             match self.expiries.insert(instance.lease, ends) {
@@ -157,6 +165,12 @@ impl InstanceMonitor {
                 Some(_) => {}
             }
         }
+    }
+
+    fn check_heartbeats(&mut self, published: &PublishedState<HostView>) {
+        let now = self.started.elapsed().as_millis() as u64;
+        self.record_renewals(published, now);
+
         for change in self.heartbeats.poll(now) {
             match change {
                 LivenessChange::Suspected(lease, suspicion) => {
