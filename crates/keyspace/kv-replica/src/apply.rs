@@ -8,6 +8,9 @@ use synod_base::NodeId;
 use synod_consensus::{Entry, EntryKind, Input, Membership};
 use synod_kv_state::{Command, Outcome, StateMachine, Store, StoreError};
 
+/// See [`crate::cell::CellLimits::quiet_bytes`].
+const QUIET_SYNC_FACTOR: u64 = 10;
+
 /// A decoded committed entry.
 pub(crate) struct CommittedEntry {
     pub index: u64,
@@ -261,8 +264,10 @@ impl<S: Store> Replica<S> {
 
     /// Requests a store sync once enough bytes or time have accumulated.
     pub(crate) fn maybe_sync(&mut self, out: &mut Vec<CellOutput>) {
+        let is_quiet = self.unsynced_bytes < self.limits.quiet_bytes;
+        let interval_ms = self.limits.sync_ms * if is_quiet { QUIET_SYNC_FACTOR } else { 1 };
         let due = self.unsynced_bytes >= self.limits.sync_bytes
-            || (self.unsynced_bytes > 0 && self.now.since(self.last_sync) >= self.limits.sync_ms);
+            || (self.unsynced_bytes > 0 && self.now.since(self.last_sync) >= interval_ms);
         if due && !self.syncing && self.state.is_some() {
             self.syncing = true;
             self.unsynced_bytes = 0;

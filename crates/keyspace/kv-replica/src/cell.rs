@@ -43,6 +43,9 @@ pub struct CellLimits {
     /// The store is also synced after this interval. Each sync writes all changes, including every
     /// renewed lease, which must then be merged.
     pub sync_ms: u64,
+    /// With fewer applied bytes than this, the interval is ten times as long. They are replayed from the
+    /// journal in no time, but a sync and its merges write at least a hundred kilobytes.
+    pub quiet_bytes: usize,
     /// Logical bytes of the keyspace at which writes are refused; 0: no quota.
     pub quota_bytes: u64,
     /// Maximum keys read or written in one step. A larger command is applied in the background
@@ -71,6 +74,7 @@ impl Default for CellLimits {
             apply_batch_bytes: 1 << 20,
             sync_bytes: 32 << 20,
             sync_ms: 30_000,
+            quiet_bytes: 1 << 20,
             quota_bytes: 2 << 30,
             inline_keys_max: 1_000,
             compact_budget: 500,

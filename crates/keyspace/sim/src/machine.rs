@@ -171,6 +171,7 @@ pub fn limits(scenario: &Scenario) -> CellLimits {
         request_timeout_ms: 1_500,
         sync_bytes: 6 << 10,
         sync_ms: 400,
+        quiet_bytes: 0,
         compact_budget: 20,
         inline_keys_max,
         ..CellLimits::default()
