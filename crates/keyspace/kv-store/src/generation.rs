@@ -12,12 +12,13 @@ mod full_disk;
 
 use crate::memtable::Memtable;
 use crate::options::{DiskOptions, TABLE_BYTES};
+use crate::retired::RetiredTable;
 use crate::tables::TableSet;
 use crate::throttle::SEALED_MAX;
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, ValueType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -88,8 +89,9 @@ enum Merge {
 pub(crate) struct Generation {
     tree: AnyTree,
     tables: Mutex<Arc<TableSet>>,
-    /// Serializes updates of `tables`, so that an older list never replaces a newer one.
-    refresh_lock: Mutex<()>,
+    /// The tables whose blocks may still be in the cache. The lock also serializes updates of `tables`, so
+    /// that an older list never replaces a newer one.
+    retired: Mutex<Vec<RetiredTable>>,
     memtables: Mutex<Arc<Memtables>>,
     pub(crate) pins: PinnedSeqnos,
     pub(crate) number: u64,
@@ -120,7 +122,7 @@ impl Generation {
         visible.set(next);
         Ok(Arc::new(Generation {
             tables: Mutex::new(Arc::new(TableSet::capture(&tree))),
-            refresh_lock: Mutex::default(),
+            retired: Mutex::default(),
             tree,
             memtables: Mutex::default(),
             pins: PinnedSeqnos::default(),
@@ -161,9 +163,16 @@ impl Generation {
 
     /// Refreshes the cached set of tables.
     fn refresh_tables(&self) {
-        let _guard = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = Arc::new(TableSet::capture(&self.tree));
+        let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
+        let (old, new) = (self.tables(), Arc::new(TableSet::capture(&self.tree)));
+        let kept = BTreeSet::from_iter(new.all.iter().map(|table| table.id()));
         *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
+
+        let merged = old.all.iter().filter(|table| !kept.contains(&table.id()));
+        retired.extend(merged.map(|table| RetiredTable::new(self.tree.id(), table)));
+        for table in retired.extract_if(.., |table| !table.is_in_use()) {
+            table.evict(&self.tree.tree_config().cache);
+        }
     }
 
     /// Returns the size of the block cache in bytes.

@@ -33,6 +33,7 @@ mod generation;
 mod memtable;
 mod merge;
 mod options;
+mod retired;
 mod tables;
 mod throttle;
 mod view;

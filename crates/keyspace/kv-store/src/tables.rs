@@ -9,7 +9,7 @@ use lsm_tree::merge::{BoxedIterator, Merger};
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::range::seqno_filter;
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
-use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, UserKey, UserValue};
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Table, UserKey, UserValue};
 use std::ops::Bound;
 
 type LookupResult = lsm_tree::Result<Option<UserValue>>;
@@ -22,6 +22,7 @@ pub(crate) struct TableSet {
     // Closures, because the library does not export the types that they capture.
     get: Box<GetFn>,
     range: Box<RangeFn>,
+    pub all: Vec<Table>,
     /// Runs in level 0.
     pub runs: usize,
     /// The total size of the tables.
@@ -34,6 +35,7 @@ impl TableSet {
         let version = tree.current_version();
         let snapshot = version.clone();
         TableSet {
+            all: version.iter_tables().cloned().collect(),
             runs: version.l0().run_count(),
             bytes: version.iter_levels().map(|level| level.size()).sum(),
             get: Box::new(move |key, seqno| {

@@ -169,6 +169,30 @@ fn bytes_read() -> u64 {
 }
 
 #[test]
+fn cache_keeps_no_blocks_of_merged_tables() {
+    const KEYS: u64 = 200;
+    const STORED_BYTES: u64 = KEYS * 500;
+    let dir = tempfile::tempdir().unwrap();
+    // Stores share a cache only if they ask for the same size.
+    let options = DiskOptions { cache_bytes: 77 << 20, ..DiskOptions::default() };
+    let mut store = DiskStore::open(dir.path(), options).unwrap();
+
+    for _ in 0..40 {
+        let mut batch = StoreBatch::default();
+        (0..KEYS).for_each(|n| batch.put(Space::Latest, format!("{n:08}"), vec![b'v'; 500]));
+        store.commit(batch).unwrap();
+        store.sync().unwrap();
+        while store.size().backlog.runs > 3 {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+        assert_eq!(store.view().count(Space::Latest, b"", None).unwrap(), KEYS);
+    }
+
+    let in_memory = store.size().in_memory;
+    assert!((STORED_BYTES..16 * STORED_BYTES).contains(&in_memory), "{in_memory} bytes");
+}
+
+#[test]
 fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
     const KEYS: u64 = 100_000;
     const LOOKUPS: u64 = 200;
