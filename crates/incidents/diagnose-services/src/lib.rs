@@ -45,6 +45,7 @@ pub mod peers;
 mod placement;
 mod program_signals;
 pub mod ranking;
+mod recent;
 #[cfg(test)]
 mod recorded;
 mod recovery;

@@ -5,6 +5,7 @@ use crate::causes::Jobs;
 use crate::inspection::Inspector;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
+use crate::recent::RecentSeries;
 use crate::refusals::Refusals;
 use crate::service_signals::{self, CALLER, CALLS, LOGGED_ERRORS, SERVICE};
 use crate::trace::Trace;
@@ -171,9 +172,10 @@ fn observe(
         task_digests: monitor.digests(ReportKind::Tasks),
     };
 
+    let recent = RecentSeries::new(monitor, now_ms);
     let source: &dyn SeriesSource = match trace {
         Some(trace) => trace,
-        None => monitor,
+        None => &recent,
     };
     let (state, memory) = match kept {
         Some(kept) => kept,
