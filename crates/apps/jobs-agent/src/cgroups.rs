@@ -289,7 +289,7 @@ impl ParentCgroup {
         reservations.retain(|task, _| self.memory_dir(task).is_some_and(|dir| dir.exists()));
         let measure = |(task, reservation): (&String, &Reservation)| {
             let dir = self.memory_dir(task)?;
-            let stat = std::fs::read_to_string(dir.join("memory.stat")).ok()?;
+            let stat = crate::process_stats::read(dir.join("memory.stat"))?;
             let used = fields.iter().filter_map(|name| field(&stat, name)).sum();
 
             let Reservation { bytes: reserved, has_volumes, is_declared, .. } = *reservation;

@@ -46,7 +46,7 @@ fn adjust(cgroups: &ParentCgroup, total: u64, before: &Written) -> (Written, u64
     let mut written = Written::new();
     for (dir, adjustment) in dirs.into_iter().zip(oom_adjustments(&tasks, total)) {
         let wanted =
-            (adjustment, std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default());
+            (adjustment, crate::process_stats::read(dir.join("cgroup.procs")).unwrap_or_default());
         if before.get(&dir) != Some(&wanted) {
             for pid in wanted.1.lines() {
                 // The process may have exited.

@@ -4,10 +4,14 @@ use crate::cgroups::Enforcement;
 use crate::programs::Process;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// The unit of CPU times in `/proc`, which Linux fixes at a hundredth of a second.
 const TICK_US: u64 = 10_000;
+/// The size that a file about one process or cgroup usually stays below, and the most that is read of any.
+const USUAL_BYTES_MAX: usize = 4 << 10;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// One measurement of a run. CPU times are in microseconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,6 +26,8 @@ pub(crate) struct Reading {
     pub open_files: u64,
     /// The highest count of one process, and its ID.
     pub most_open_files: (u64, i32),
+    /// That process's limit on them.
+    pub open_files_limit: Option<u64>,
     pub oom_kills: u64,
     /// Time for which the CPU limit has held the task back.
     pub throttled_us: u64,
@@ -48,7 +54,7 @@ impl Stat {
     fn parse(text: &str) -> Option<Stat> {
         // The name may contain spaces and parentheses. Field 3 of proc(5) follows it.
         let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_whitespace().collect();
+        let fields: Vec<&str> = rest.split_ascii_whitespace().take(22).collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Stat {
             parent: field(4)?.try_into().ok()?,
@@ -64,16 +70,20 @@ impl Stat {
     }
 }
 
-/// Reads a file that may contain a process name, and so need not be UTF-8.
-fn read(file: impl AsRef<Path>) -> Option<String> {
-    Some(String::from_utf8_lossy(&fs::read(file).ok()?).into_owned())
+/// Reads the start of one of the kernel's files. It may contain a process name, and so need not be UTF-8.
+pub(crate) fn read(file: impl AsRef<Path>) -> Option<String> {
+    // These files have no size. Without a buffer, the standard library would ask for it, and then read
+    // them in tiny steps.
+    let mut bytes = Vec::with_capacity(USUAL_BYTES_MAX);
+    fs::File::open(file).ok()?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Returns the number after `key` in lines of the form `KEY NUMBER`.
 fn number_after(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|first| *first == key).and(words.next())?.parse().ok()
+        let rest = line.strip_prefix(key).filter(|rest| rest.starts_with([' ', '\t']))?;
+        rest.split_ascii_whitespace().next()?.parse().ok()
     })
 }
 
@@ -164,8 +174,15 @@ impl Reading {
             reading.most_open_files = reading.most_open_files.max((open_files, pid));
             reading.processes.insert(pid, stat.process);
         }
+
+        reading.open_files_limit = open_files_limit(reading.most_open_files.1);
         reading
     }
+}
+
+fn open_files_limit(pid: i32) -> Option<u64> {
+    let limits = read(format!("/proc/{pid}/limits"))?;
+    limits.split_once("Max open files")?.1.split_whitespace().next()?.parse().ok()
 }
 
 fn count_open_files(pid: i32) -> u64 {
@@ -227,6 +244,7 @@ mod tests {
         assert_eq!((reading.cpu_us, reading.memory_bytes), (1_500, 7_000));
         assert_eq!(reading.waiting_us, BTreeMap::from([(0, 70)]));
         assert!(reading.threads >= 1 && reading.open_files >= 1, "{reading:?}");
+        assert!(reading.open_files_limit >= Some(reading.open_files), "{reading:?}");
     }
 
     #[test]

@@ -128,7 +128,7 @@ impl Totals {
             cpu_throttled_seconds: self.last.throttled_us as f64 / 1e6,
             unreclaimable_bytes: self.last.memory_bytes.saturating_sub(self.last.cache_bytes),
             process_open_files: self.last.most_open_files.0,
-            process_open_files_limit: limits::open_files_limit(&self.last).unwrap_or(0),
+            process_open_files_limit: self.last.open_files_limit.unwrap_or(0),
         }
     }
 }

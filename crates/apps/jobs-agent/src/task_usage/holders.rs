@@ -2,19 +2,17 @@
 //! No packet on the container's interface shows either.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::Path;
 use synod_jobs::HoldKind;
 use synod_jobs_containers::PeerNames;
 use synod_process::sockets::{self, Activity, inodes_of};
 
-/// Limits of what is examined of one task, and of one table of the kernel.
+/// Limits of what is examined of one task.
 const PROCESSES_MAX: usize = 512;
 const PROGRAMS_MAX: usize = 8;
 const FILES_MAX: usize = 512;
 const LOCKS_MAX: usize = 8;
-const TABLE_BYTES_MAX: u64 = 1 << 20;
 const NAME_CHARS_MAX: usize = 64;
 
 /// A lock or a connection in one sample.
@@ -29,9 +27,7 @@ pub(super) struct Sighting {
 
 /// Returns nothing for a process that has exited.
 pub(super) fn read(path: impl AsRef<Path>) -> String {
-    let mut bytes = Vec::new();
-    let _ = File::open(path).and_then(|file| file.take(TABLE_BYTES_MAX).read_to_end(&mut bytes));
-    String::from_utf8_lossy(&bytes).into_owned()
+    crate::process_stats::read(path).unwrap_or_default()
 }
 
 /// Masks the long words in a name, such as the ID in the name of a session's file.

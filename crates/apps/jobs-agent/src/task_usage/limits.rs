@@ -23,16 +23,10 @@ fn is_reached(used: u64, limit: u64) -> bool {
     limit > 0 && used.saturating_mul(100) / limit >= REACHED_PERCENT
 }
 
-/// Returns the limit of the process that has the most open files.
-pub(super) fn open_files_limit(reading: &Reading) -> Option<u64> {
-    let (_, pid) = reading.most_open_files;
-    first_number(read(format!("/proc/{pid}/limits")).split_once("Max open files")?.1)
-}
-
 fn open_files(reading: &Reading) -> Option<ReachedLimit> {
     let (used, pid) = reading.most_open_files;
     let program = reading.processes.get(&pid)?.name.clone();
-    let limit = open_files_limit(reading)?;
+    let limit = reading.open_files_limit?;
     is_reached(used, limit).then_some(ReachedLimit::OpenFiles { program, used, limit })
 }
 
@@ -125,9 +119,14 @@ mod tests {
         let pid = std::process::id() as i32;
         let is_found = |used: u64| {
             let processes = [(pid, crate::programs::Process::default())].into();
-            let reading = Reading { most_open_files: (used, pid), processes, ..Reading::default() };
+            let reading = Reading {
+                most_open_files: (used, pid),
+                open_files_limit: Some(1_024),
+                processes,
+                ..Reading::default()
+            };
             open_files(&reading).is_some()
         };
-        assert_eq!([3, 1 << 40].map(is_found), [false, true]);
+        assert_eq!([3, 1_000].map(is_found), [false, true]);
     }
 }
