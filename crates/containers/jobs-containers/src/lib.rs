@@ -24,6 +24,7 @@ mod health_command;
 mod host;
 mod image_cache;
 mod layer_store;
+mod memory_file;
 mod mounts;
 mod network;
 mod rootfs;

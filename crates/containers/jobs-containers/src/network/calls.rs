@@ -91,11 +91,7 @@ fn try_load<T: DeserializeOwned>(file: &Path) -> io::Result<Vec<T>> {
 
 /// Writes `latest` into a file, unless it equals `saved`, which is what the file holds.
 fn save<T: Serialize + PartialEq>(file: &Path, latest: Vec<T>, saved: &mut Vec<T>) {
-    let write = || -> io::Result<()> {
-        let new = file.with_extension("json.new");
-        fs::write(&new, serde_json::to_vec(&latest)?)?;
-        fs::rename(new, file)
-    };
+    let write = || crate::memory_file::replace(file, &serde_json::to_vec(&latest)?);
     if latest != *saved && write().is_ok() {
         *saved = latest;
     }
