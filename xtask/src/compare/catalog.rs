@@ -40,7 +40,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("docker", "an application and Redis vs. Docker (needs root)", Plain(containers::docker)),
     ("containers", "container calls vs. HAProxy (needs root)", Plain(containers::containers)),
     ("machines", "container calls between machines (needs root)", Plain(containers::machines)),
-    ("footprint", "a machine with ten idle containers (needs root)", Plain(containers::footprint)),
+    ("footprint", "the cost of applications vs. Docker (needs root)", Plain(containers::footprint)),
     ("redeploy", "a large image's update vs. Swarm (needs root)", Plain(containers::redeploy)),
     ("deploys", "updates and faults vs. Docker Swarm (needs root)", Plain(deploys::deploys)),
     ("outages", "load balancing while an instance fails", Plain(outages::outages)),

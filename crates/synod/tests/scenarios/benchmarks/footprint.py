@@ -1,75 +1,278 @@
-"""footprint.py SYNOD PEERS [COUNT]: measures what Synod's processes use on a machine with idle containers, ten by default."""
+"""footprint.py SYNOD PEERS [LOAD...]: measures what Synod and Docker themselves use while applications run.
 
+A load is a count of applications, or `idle` for ten containers without checks or calls. An application has
+three containers. Two have a health check every 10 s, and the third makes a call every 5 s.
+
+Synod runs as after `synod init`: a node, a worker and a balancer, with TLS. Each engine has a machine and
+a file system of its own, and only one engine runs at a time.
+"""
+
+import argparse
+import contextlib
 import json
 import os
 import re
+import signal
 import sys
 import time
-from collections import defaultdict
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
-from scenarios.harness.base import key_pair, main, start_cluster, synod
-from scenarios.harness.boxes import box, push_box, serve
+from scenarios.harness.base import (
+    COMPOSE,
+    STOP_AT_EXIT,
+    SYNOD,
+    Machine,
+    build_image,
+    key_pair,
+    main,
+    run,
+    start,
+    start_docker,
+    synod,
+    wait_for,
+)
+from scenarios.harness.boxes import Service, box, push_box, serve
+from scenarios.harness.disk import Disk
 
-CONTAINERS = int(sys.argv[3]) if sys.argv[3:] else 10
-SETTLE_S, MEASURE_S = 35, 60
+PARSER = argparse.ArgumentParser()
+PARSER.add_argument("loads", nargs="*", default=["idle", "5", "50"])
+PARSER.add_argument("--without-docker", action="store_true")
+PARSER.add_argument("--settle", type=float, default=60, help="seconds before each measurement")
+PARSER.add_argument("--seconds", type=float, default=120, help="the length of each measurement")
+PARSER.add_argument("--stay", type=float, default=0, help="seconds for which Synod then keeps running, for a profiler")
+OPTIONS = PARSER.parse_args(sys.argv[3:])
+
+IDLE_CONTAINERS = 10
+SECTOR_BYTES = 512
+#: Synod's kinds of process, by their command or their name.
+KINDS = {
+    "server": "node",
+    "worker": "worker",
+    "proxy": "balancer",
+    "job-keeper": "keepers",
+    "job-launcher": "keepers",
+    "network-keeper": "keepers",
+}
+CHECKS = "health checks"
+Project = dict[str, Service]
 
 
-def processes(node: int) -> dict[int, str]:
-    """Returns the kind of each process, except the script's own and the containers' programs."""
-    namespace, kinds = os.readlink("/proc/self/ns/pid"), {}
-    for path in Path("/proc").glob("[0-9]*"):
-        pid = int(path.name)
-        if pid > os.getpid() and os.readlink(path / "ns/pid") == namespace:
-            name = (path / "comm").read_text().strip()
-            kinds[pid] = "node" if pid == node else name.replace("job-keeper", "keepers")
-    return kinds
+@dataclass
+class Usage:
+    """The figures of each kind of process, and the writes of all."""
+
+    cpu_percent: Counter[str]
+    memory_mib: Counter[str]
+    pss_mib: Counter[str]
+    gb_per_day: float
 
 
-def cpu_seconds(pid: int) -> float:
-    """Includes threads that have exited, and children that were waited for."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+def projects(load: str) -> dict[str, Project]:
+    image = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
+    server = box("mkdir -p /www; echo ok >/www/index.html; " + serve("/www"), expose=[80], **image)
+    if load == "idle":
+        return {"idle": {f"web{number}": server for number in range(IDLE_CONTAINERS)}}
+
+    checked = server | {"healthcheck": {"test": ["CMD", "true"], "interval": "10s"}}
+    caller = box("while sleep 5; do wget -q -O /dev/null http://web/; done", depends_on=["web"], **image)
+    return {f"app{number}": {"web": checked, "db": checked, "caller": caller} for number in range(int(load))}
+
+
+def own_processes() -> list[Path]:
+    """Lists the processes outside containers, except this script."""
+    found, namespace = [], os.readlink("/proc/self/ns/pid")
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if int(process.name) != os.getpid() and os.readlink(process / "ns/pid") == namespace:
+                found.append(process)
+    return found
+
+
+def kind_of(process: Path) -> str:
+    name, command = (process / "comm").read_text().strip(), (process / "cmdline").read_text().split("\0")
+    return KINDS.get(name) or KINDS.get("".join(command[1:2]), CHECKS)
+
+
+def cpu_seconds(process: Path) -> float:
+    """Includes threads that have exited, and children that were waited for, such as runc and the checks."""
+    fields = (process / "stat").read_text().rpartition(")")[2].split()
     # The ID that `clock_getcpuclockid` returns. The counters in `stat` are rounded to 10 ms.
-    own = time.clock_gettime(~pid << 3 | 2)
+    own = time.clock_gettime(~int(process.name) << 3 | 2)
     return own + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
-def mebibytes(pid: int, field: str) -> float:
-    found = re.search(rf"^{field}: +(\d+) kB", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)
-    assert found, field
-    return int(found[1]) / 1024
+def mebibytes(process: Path, field: str) -> float:
+    found = re.search(rf"^{field}: +(\d+) kB", (process / "smaps_rollup").read_text(), re.MULTILINE)
+    return int(found[1]) / 1024 if found else 0
 
 
-def deploy() -> int:
-    """Returns the node's process ID."""
-    # The harness sets the same timings as `synod init`.
-    [machine] = start_cluster(1, "--jobs", "--job-offer=cores=64,memory=64GiB", is_apart=True)
-    push_box(f"{machine.address}:9000", key_pair())
-    service = box(serve("/www"), image="box:1", pull_policy="never", expose=[80])
-    services = {f"web{number}": service for number in range(CONTAINERS)}
-    Path("compose.yaml").write_text(json.dumps({"name": "idle", "services": services}))
-    synod("deploy", "compose.yaml")
-    return machine.node.pid
+class Meter:
+    """Measures the processes that start after it, and the writes to a file system of their own."""
+
+    def __init__(self, name: str) -> None:
+        self.directory = Path(name).resolve()
+        self.directory.mkdir()
+        Disk(self.directory, Path(f"{name}.img").resolve(), "ext4")
+        self.earlier = set(own_processes())
+
+    def by_kind(self, read: Callable[[Path], float]) -> Counter[str]:
+        sums: dict[str, float] = Counter()
+        for process in set(own_processes()) - self.earlier:
+            with contextlib.suppress(OSError):
+                sums[kind_of(process)] += read(process)
+        return Counter(sums)
+
+    def written_bytes(self) -> int:
+        """Counts at the device, so the file system's own journal is included."""
+        run("sync", "--file-system", self.directory)
+        device = self.directory.stat().st_dev
+        return int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6]) * SECTOR_BYTES
+
+    def measure(self, containers: int) -> Usage:
+        time.sleep(OPTIONS.settle)
+        running = main_processes()
+        assert len(running) == containers, f"{len(running)} of {containers} containers run"
+
+        written, cpu, started = self.written_bytes(), self.by_kind(cpu_seconds), time.monotonic()
+        time.sleep(OPTIONS.seconds)
+        used, elapsed = self.by_kind(cpu_seconds), time.monotonic() - started
+        written = self.written_bytes() - written
+        assert main_processes() == running, "a container has restarted"
+
+        return Usage(
+            Counter({kind: (used[kind] - cpu[kind]) / elapsed * 100 for kind in used | cpu}),
+            self.by_kind(lambda process: mebibytes(process, "Pss_Anon")),
+            self.by_kind(lambda process: mebibytes(process, "Pss")),
+            written / elapsed * 86_400 / 1e9,
+        )
+
+
+def main_processes() -> set[str]:
+    """Returns the IDs of the processes that are number 1 in a container."""
+    found = set()
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with contextlib.suppress(OSError):
+            found.update(re.findall(r"^NSpid:\t(\d+)\t1$", status.read_text(), re.MULTILINE))
+    return found
+
+
+def measure_loads(meter: Meter, up: Callable[[str], object], down: Callable[[str], object]) -> dict[str, Usage]:
+    """`up` and `down` get a project's directory. A project that the next load also has keeps running."""
+    results: dict[str, Usage] = {}
+    running: set[str] = set()
+    for load in OPTIONS.loads:
+        wanted = projects(load)
+        for name, services in wanted.items():
+            Path(name).mkdir(exist_ok=True)
+            Path(name, "compose.yaml").write_text(json.dumps({"name": name, "services": services}))
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(down, running - set(wanted)))
+            list(pool.map(up, sorted(set(wanted) - running)))
+
+        running = set(wanted)
+        results[load] = meter.measure(sum(map(len, wanted.values())))
+    return results
+
+
+def start_synod(home: Path) -> None:
+    machine = Machine(1, is_apart=True)
+    cluster_file = str(Path("cluster.pem").resolve())
+    synod("cluster-file", cluster_file)
+    client = {"SYNOD_ENDPOINTS": f"{machine.address}:2379", "SYNOD_CLUSTER_FILE": cluster_file}
+    plain = dict(os.environ)
+    os.environ.update(client, SSL_CERT_FILE=cluster_file)
+
+    def start_part(*command: str, env: dict[str, str]) -> None:
+        STOP_AT_EXIT.insert(0, start(command[0], *machine.enter, SYNOD, *command, env=env))
+
+    ports = {"client": 2379, "peer": 2380, "s3": 9000}
+    urls = [f"--listen-{api}-urls=https://{machine.address}:{port}" for api, port in ports.items()]
+    timings = ["--heartbeat-ms=100", "--election-ms=1000", "--auto-compaction-s=86400"]
+    start_part("server", "--name=n1", f"--data-dir={home}/node", f"--cluster-file={cluster_file}", *urls, *timings, env=plain)
+
+    token = json.loads(wait_for("a token", lambda: synod("join-token", "create", "--output=json")))["token"]
+    worker = ["--join", token, "--name=w1", f"--data-dir={home}/worker", "--job-offer=cores=64,memory=64GiB"]
+    start_part("worker", *worker, env=plain | {"SYNOD_PRIVATE_PORTS": "true"})
+    listeners = ["--listen=127.0.0.1:8403", "--public-listen=0.0.0.0:80", "--https-listen=0.0.0.0:443"]
+    start_part("proxy", *listeners, "--acme-directory=https://127.0.0.1:1", env=plain | client)
+
+    wait_for("the worker", lambda: "ready" in synod("job", "nodes"), 60)
+    push_box(f"https://{machine.address}:9000", wait_for("the object store", key_pair))
+
+
+def measure_synod() -> dict[str, Usage]:
+    meter = Meter("synod")
+    start_synod(meter.directory)
+    results = measure_loads(
+        meter,
+        up=lambda project: synod("deploy", "--min-healthy-time=0s", cwd=project),
+        down=lambda project: synod("deploy", "--down", cwd=project),
+    )
+    if OPTIONS.stay:
+        print_processes(results)
+        print(f"Synod keeps running in {Path.cwd()}", file=sys.stderr)
+        time.sleep(OPTIONS.stay)
+
+    while STOP_AT_EXIT:
+        process = STOP_AT_EXIT.pop(0)
+        process.send_signal(signal.SIGINT)
+        process.wait(120)
+    wait_for("the end of Synod's containers", lambda: not main_processes(), 60)
+    return results
+
+
+def measure_docker() -> dict[str, Usage]:
+    meter = Meter("docker")
+    # The default pools have room for 31 projects.
+    pool = "--default-address-pool=base=10.200.0.0/16,size=24"
+    start_docker("--storage-driver=overlay2", pool, enter=Machine(2, is_apart=True).enter)
+    build_image("box:1", {})
+    results = measure_loads(
+        meter,
+        up=lambda project: run(COMPOSE, "up", "--detach", "--wait", cwd=project),
+        down=lambda project: run(COMPOSE, "down", cwd=project),
+    )
+    run("docker", "rm", "--force", *run("docker", "ps", "--quiet").split())
+    return results
+
+
+def load_name(load: str) -> str:
+    return f"{IDLE_CONTAINERS} idle containers" if load == "idle" else f"{load} applications"
+
+
+def print_row(*cells: str) -> None:
+    print(f"| {' | '.join(cells)} |")
+
+
+def print_head(*columns: str) -> None:
+    print_row(*columns)
+    print("|---" * len(columns) + "|")
+
+
+def print_totals(ours: dict[str, Usage], peer: dict[str, Usage]) -> None:
+    print_head("load", "engine", "CPU, % of one core", "memory, MiB", "PSS, MiB", "disk writes, GB a day")
+    for load in OPTIONS.loads:
+        for engine, usage in [("Synod", ours[load]), ("Docker 20.10", peer.get(load))]:
+            if usage:
+                totals = [f"{one.total():.1f}" for one in (usage.cpu_percent, usage.memory_mib, usage.pss_mib)]
+                print_row(load_name(load), engine, *totals, f"{usage.gb_per_day:.2f}")
+
+
+def print_processes(ours: dict[str, Usage]) -> None:
+    print_head("Synod's processes: % of one core, MiB", *map(load_name, ours))
+    for kind in dict.fromkeys([*KINDS.values(), CHECKS]):
+        print_row(kind, *(f"{usage.cpu_percent[kind]:.2f}, {usage.memory_mib[kind]:.1f}" for usage in ours.values()))
 
 
 def test() -> None:
-    node = deploy()
-    time.sleep(SETTLE_S)
-    kinds = processes(node)
-    assert list(kinds.values()).count("keepers") == CONTAINERS, kinds
-    before = {pid: cpu_seconds(pid) for pid in kinds}
-    time.sleep(MEASURE_S)
-    assert processes(node) == kinds, "a container has restarted"
-    rows: dict[str, list[list[float]]] = defaultdict(list)
-    for pid, kind in kinds.items():
-        percent = (cpu_seconds(pid) - before[pid]) / MEASURE_S * 100
-        rows[kind].append([percent, mebibytes(pid, "Anonymous"), mebibytes(pid, "Pss")])
-    rows["**all**"] = [one for row in rows.values() for one in row]
-
-    print("| processes | count | CPU, % of one core | memory, MiB | PSS, MiB |\n|---|---|---|---|---|")
-    for kind, row in rows.items():
-        percent, memory, pss = map(sum, zip(*row, strict=True))
-        print(f"| {kind} | {len(row)} | {percent:.2f} | {memory:.1f} | {pss:.1f} |")
+    ours = measure_synod()
+    print_totals(ours, {} if OPTIONS.without_docker else measure_docker())
+    print()
+    print_processes(ours)
 
 
 if __name__ == "__main__":
