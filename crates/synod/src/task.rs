@@ -4,7 +4,7 @@ use clap::{FromArgMatches, Subcommand};
 use std::ffi::OsString;
 use synod_cli::job::InternalCommand;
 use synod_cli_base::{CliResult, note};
-use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, shim};
+use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, run_checker, shim};
 
 /// Parses these commands alone. The definitions of all commands take megabytes, which each task's
 /// keeper would hold for as long as it runs.
@@ -17,6 +17,11 @@ pub fn parse(argv: &[OsString]) -> Option<InternalCommand> {
     InternalCommand::from_arg_matches(&command.try_get_matches_from(&argv[1..]).ok()?).ok()
 }
 
+fn not_from_agent(_: std::io::Error) -> String {
+    "this command is internal: only a node's job agent can start it".to_owned()
+}
+
+#[allow(unsafe_code)]
 pub fn run(command: &InternalCommand) -> CliResult {
     // A task must not inherit this binary's preference for small pages.
     #[cfg(target_os = "linux")]
@@ -29,8 +34,15 @@ pub fn run(command: &InternalCommand) -> CliResult {
     };
     let (code, reason) = match command {
         InternalCommand::Keep => {
-            return runtime()?.block_on(shim::run_shim(&["job".to_owned(), "enter".to_owned()]));
+            // SAFETY: no thread has been started.
+            if !unsafe { shim::fork_shims() }.map_err(not_from_agent)? {
+                return Ok(());
+            }
+            let exec_args = ["job".to_owned(), "enter".to_owned()];
+            return runtime()?.block_on(shim::run_shim(&exec_args)).map_err(not_from_agent);
         }
+        // SAFETY: no thread has been started, and no file opened.
+        InternalCommand::Check => return unsafe { run_checker() }.map_err(not_from_agent),
         InternalCommand::KeepNetwork { dir } => {
             return runtime()?.block_on(keep_network(dir)).map_err(|e| e.to_string());
         }

@@ -86,6 +86,6 @@ pub use node::{
     AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,
 };
 pub use shutdown::stop_unsupervised;
-pub use synod_jobs_containers::exec_in_rootfs;
+pub use synod_jobs_containers::{exec_in_rootfs, run_checker};
 pub use synod_jobs_router::run_holder as keep_network;
 pub use task_usage::{QueueSample, TaskResources, TaskSample, TaskStatements, TaskUsage};

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
@@ -26,6 +27,7 @@ use synod_jobs_output::files::OutputWriter;
 use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 use synod_process::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, GroupGuard, Program, Tracking, exit_code_of,
+    serve_forks,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -35,6 +37,8 @@ use tokio::sync::mpsc;
 
 /// The shim's process name.
 pub(crate) const PROCESS_NAME: &str = "job-keeper";
+/// The process name of the shims' fork server.
+const SERVER_NAME: &std::ffi::CStr = c"job-launcher";
 /// The size of the stderr tail kept in a task's record, bytes.
 const STDERR_MAX: usize = 4 << 10;
 /// Timeout for draining a task's output after it exits.
@@ -227,13 +231,33 @@ pub fn exec_task(
     (code, format!("cannot run {program}: {e}{hint}"))
 }
 
+/// Runs the node's fork server for shims, which thus share most of their memory. Returns `true` in each
+/// new shim, and `false` in the server once its agent is gone.
+///
+/// # Safety
+/// This process must have one thread.
+#[allow(unsafe_code)]
+pub unsafe fn fork_shims() -> io::Result<bool> {
+    // SAFETY: left to the caller.
+    let Some([listener, dir, agent]) = (unsafe { serve_forks(SERVER_NAME) })? else {
+        return Ok(false);
+    };
+
+    rustix::stdio::dup2_stdin(listener)?;
+    rustix::process::setpgid(None, None)?;
+    // A balancer identifies a process's job by this name and this working directory.
+    rustix::thread::set_name(&std::ffi::CString::new(PROCESS_NAME)?)?;
+    rustix::process::fchdir(dir)?;
+
+    rustix::io::write(agent, &rustix::process::getpid().as_raw_pid().to_ne_bytes())?;
+    Ok(true)
+}
+
 /// Runs a shim until its task has ended. `exec_args` holds the arguments that invoke [`exec_task`], up to
 /// the cgroup paths.
-pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
-    let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
-    let not_from_agent =
-        |_| "this command is internal: only a node's job agent can start it".to_owned();
-    let mut agent = AgentConnection::from_stdin().map_err(not_from_agent)?;
+pub async fn run_shim(exec_args: &[String]) -> io::Result<()> {
+    // The agent takes the end of this connection for the exit of this process, and reuses its ports.
+    let mut agent = ManuallyDrop::new(AgentConnection::from_stdin()?);
     let mut spec = loop {
         match agent.next().await {
             AgentEvent::Connected => {}

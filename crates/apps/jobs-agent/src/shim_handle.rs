@@ -4,17 +4,22 @@ use crate::shim::{PROCESS_NAME, ShimCommand, ShimReport};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream as BlockingStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 use synod_jobs::exec::with_short_path;
 use synod_jobs_output::{FINAL_REPORT, SOCKET};
+use synod_process::ForkServer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+
+/// How long the fork server may take to start a shim.
+const FORK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle to a shim. Dropping it leaves the shim and its task running.
 pub(crate) struct ShimHandle {
@@ -32,26 +37,50 @@ fn connect(dir: &Path) -> io::Result<UnixStream> {
     UnixStream::from_std(stream)
 }
 
+fn start_server(arguments: &[String], socket: Stdio) -> io::Result<Child> {
+    // `/proc/self/exe` works even if the binary was replaced. A distinct name keeps shims
+    // alive when nodes are killed by name, so they can still stop their tasks.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(PROCESS_NAME).args(arguments).process_group(0).current_dir("/");
+    // A shim makes no connections to the cluster, so it needs no credentials.
+    for variable in ["SYNOD_CLUSTER_FILE", "SYNOD_CACERT", "SYNOD_CERT", "SYNOD_KEY"] {
+        command.env_remove(variable);
+    }
+
+    // Shims outlive the node, so they must not hold its log pipe open.
+    command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
+/// Returns the ID of a new shim, from [`crate::shim::fork_shims`].
+fn fork_shim(arguments: &[String], listener: &UnixListener, dir: &Path) -> io::Result<i32> {
+    static SERVER: ForkServer = ForkServer::new();
+
+    let (mut ours, theirs) = BlockingStream::pair()?;
+    let dir = fs::File::open(dir)?;
+    let files = [listener.as_fd(), dir.as_fd(), theirs.as_fd()];
+    SERVER.request(&files, |socket| start_server(arguments, socket))?;
+    drop(theirs);
+
+    let mut pid = [0; 4];
+    ours.set_read_timeout(Some(FORK_TIMEOUT))?;
+    ours.read_exact(&mut pid)?;
+    Ok(i32::from_ne_bytes(pid))
+}
+
 impl ShimHandle {
-    /// Starts a shim for the task in `dir` by running this binary with `arguments`.
+    /// Starts a shim for the task in `dir`. `arguments` run this binary as the shims' fork server.
     pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
         fs::create_dir_all(dir)?;
         let listener = with_short_path(dir, SOCKET, |socket| UnixListener::bind(socket))?;
         fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
         let stream = Some(connect(dir)?);
-        // `/proc/self/exe` works even if the binary was replaced. A distinct name keeps shims
-        // alive when nodes are killed by name, so they can still stop their tasks.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0(PROCESS_NAME).args(arguments).process_group(0);
-        // A balancer identifies a process's job by this working directory.
-        command.current_dir(dir);
-        // The shim makes no connections to the cluster, so it needs no credentials.
-        for variable in ["SYNOD_CLUSTER_FILE", "SYNOD_CACERT", "SYNOD_CERT", "SYNOD_KEY"] {
-            command.env_remove(variable);
-        }
-        // Shims outlive the node, so they must not hold its log pipe open.
-        command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
-        let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
+
+        // A server that is killed takes the request with it. The second request starts another.
+        let fork = || fork_shim(arguments, &listener, dir);
+        let pid = match fork() {
+            Err(e) if e.kind() == ErrorKind::UnexpectedEof => fork()?,
+            pid => pid?,
+        };
         Ok(ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() })
     }
 
@@ -64,7 +93,7 @@ impl ShimHandle {
             stream => Some(stream?),
         };
         if stream.is_none() {
-            // After a reload by `exec`, the shim is still our child and must be reaped.
+            // After a reload by `exec`, a shim of version 0.4 is still our child and must be reaped.
             let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
         }
         let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
@@ -109,7 +138,7 @@ impl ShimHandle {
         self.send(&ShimCommand::Deadline(0)).await;
         let Some(mut stream) = self.stream else { return };
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        // An adopted shim may not be our child.
+        // Only a shim of version 0.4 can be our child.
         let Some(pid) = Pid::from_raw(self.pid) else { return };
         let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
         let _ = synod_task::spawn_blocking(wait).await;

@@ -1,12 +1,15 @@
 //! Runs a health check's command in a container.
 
+use crate::checker::{Request, RunningCheck};
 use crate::runtime::is_out_of_space;
 use crate::{ContainerRuntime, ExecDir};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs;
 use std::io;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Once;
 use std::time::Duration;
 use synod_health::CheckFailure;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -20,6 +23,24 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(2);
 impl ContainerRuntime {
     /// Runs `command` in the container `name`. Fails unless it exits with 0 within `limit`.
     pub async fn check_health(
+        &self,
+        name: &str,
+        bundle: &Path,
+        command: &[String],
+        limit: Duration,
+    ) -> Result<(), CheckFailure> {
+        // crun's own `exec` is cheap.
+        if let Some(state_dir) = self.runc_state_dir(name) {
+            match check_directly(&state_dir, bundle, command, limit).await {
+                Ok(result) => return result,
+                // The runtime also has the better words for a missing program or an ended container.
+                Err(e) => log_fallback(name, &e),
+            }
+        }
+        self.check_by_runtime(name, bundle, command, limit).await
+    }
+
+    async fn check_by_runtime(
         &self,
         name: &str,
         bundle: &Path,
@@ -66,9 +87,50 @@ impl ContainerRuntime {
             }
         }
 
-        let reason = format!("the health check failed ({status})");
-        Err(CheckFailure::Printed { reason, output: format!("{stdout}{stderr}").trim().into() })
+        Err(failure(status, &stdout, &stderr))
     }
+}
+
+/// Runs a check through the node's checker. Fails only if the command has not run.
+async fn check_directly(
+    state_dir: &Path,
+    bundle: &Path,
+    command: &[String],
+    limit: Duration,
+) -> io::Result<Result<(), CheckFailure>> {
+    let (request, container) = Request::prepare(state_dir, bundle, command)?;
+
+    let run = async {
+        let (mut check, output) = RunningCheck::start(&request, container).await?;
+        let [stdout, stderr] = output.map(|pipe| read_truncated(Some(pipe)));
+        let (ended, stdout, stderr) = tokio::join!(check.wait(), stdout, stderr);
+        check.acknowledge().await;
+
+        Ok(match ended {
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(failure(as_exit_code(status), &stdout, &stderr)),
+            Ok(Err(reason)) => return Err(io::Error::other(reason)),
+            Err(e) => Err(CheckFailure::NotRun(e.to_string())),
+        })
+    };
+    timeout(limit, run).await.unwrap_or(Ok(Err(CheckFailure::TimedOut(limit))))
+}
+
+/// Reports a signal as the runtime and a shell do.
+fn as_exit_code(status: ExitStatus) -> ExitStatus {
+    status.signal().map_or(status, |signal| ExitStatus::from_raw((128 + signal) << 8))
+}
+
+fn log_fallback(task: &str, error: &io::Error) {
+    static FIRST: Once = Once::new();
+    FIRST.call_once(|| {
+        tracing::info!(task, %error, "a health check runs through runc, which takes more CPU time");
+    });
+}
+
+fn failure(status: ExitStatus, stdout: &str, stderr: &str) -> CheckFailure {
+    let reason = format!("the health check failed ({status})");
+    CheckFailure::Printed { reason, output: format!("{stdout}{stderr}").trim().into() }
 }
 
 /// Drains a pipe and returns its first `OUTPUT_MAX` bytes.

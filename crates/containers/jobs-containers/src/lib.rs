@@ -11,7 +11,7 @@
 //! **Where to look**
 //! - `unpack.rs`: unpacks layers. `layer_store.rs` shares them between images.
 //! - `rootfs.rs`, `mounts.rs`: a task's writable layer, and its mounts.
-//! - `runtime.rs`: starts the container.
+//! - `runtime.rs`: starts the container. `checker.rs` runs its health checks.
 //! - `network/`: gives a container its names, and records its calls
 //!   (`docs/internals/container-networking.md`). `network/fence.rs` fences it for a failover.
 //!
@@ -19,6 +19,7 @@
 //!
 //! **Must not know**: jobs, the scheduler.
 
+mod checker;
 mod exec_dir;
 mod health_command;
 mod host;
@@ -33,6 +34,7 @@ mod ulimits;
 mod unpack;
 mod volumes;
 
+pub use checker::run_checker;
 pub use exec_dir::{ExecDir, ExecProcess};
 pub use image_cache::{Image, ImageCache};
 pub use network::{

@@ -317,6 +317,11 @@ impl ContainerRuntime {
         Ok(exec)
     }
 
+    /// Returns the directory with runc's state of a container, or `None` for another runtime.
+    pub(crate) fn runc_state_dir(&self, name: &str) -> Option<PathBuf> {
+        (self.program == "runc").then(|| self.state_dir.join(name))
+    }
+
     /// Returns the argument prefix for running another command in a container. The last argument is
     /// the container's name.
     pub fn exec_args(&self, name: &str) -> Vec<String> {

@@ -13,7 +13,7 @@ mod config;
 mod manifest;
 mod options;
 mod reference;
-mod seccomp;
+pub mod seccomp;
 mod spec;
 mod user;
 

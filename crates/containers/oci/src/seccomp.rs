@@ -8,26 +8,82 @@ use serde_json::{Value, json};
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
 
-/// Calls that fail with `EPERM`, grouped by category.
-const DENIED: [&str; 7] = [
+/// A call's name, and its numbers on x86-64, x86, AArch64 and ARM.
+type Call = (&'static str, [u32; 4]);
+/// The number of a call that an architecture lacks.
+const NONE: u32 = u32::MAX;
+
+/// Calls that fail with `EPERM`.
+const DENIED: &[Call] = &[
     // The kernel and the machine.
-    "acct create_module delete_module finit_module init_module ioperm iopl kexec_file_load \
-     kexec_load reboot swapoff swapon syslog vhangup",
+    ("acct", [163, 51, 89, 51]),
+    ("create_module", [174, 127, NONE, NONE]),
+    ("delete_module", [176, 129, 106, 129]),
+    ("finit_module", [313, 350, 273, 379]),
+    ("init_module", [175, 128, 105, 128]),
+    ("ioperm", [173, 101, NONE, NONE]),
+    ("iopl", [172, 110, NONE, NONE]),
+    ("kexec_file_load", [320, NONE, 294, 401]),
+    ("kexec_load", [246, 283, 104, 347]),
+    ("reboot", [169, 88, 142, 88]),
+    ("swapoff", [168, 115, 225, 115]),
+    ("swapon", [167, 87, 224, 87]),
+    ("syslog", [103, 103, 116, 103]),
+    ("vhangup", [153, 111, 58, 111]),
     // The clock.
-    "clock_settime clock_settime64 settimeofday stime",
+    ("clock_settime", [227, 264, 112, 262]),
+    ("clock_settime64", [NONE, 404, NONE, 404]),
+    ("settimeofday", [164, 79, 170, 79]),
+    ("stime", [NONE, 25, NONE, NONE]),
     // Mounts and namespaces.
-    "fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree open_tree_attr \
-     pivot_root quotactl quotactl_fd setns umount umount2 unshare",
+    ("fsconfig", [431; 4]),
+    ("fsmount", [432; 4]),
+    ("fsopen", [430; 4]),
+    ("fspick", [433; 4]),
+    ("mount", [165, 21, 40, 21]),
+    ("mount_setattr", [442; 4]),
+    ("move_mount", [429; 4]),
+    ("open_tree", [428; 4]),
+    ("open_tree_attr", [467; 4]),
+    ("pivot_root", [155, 217, 41, 218]),
+    ("quotactl", [179, 131, 60, 131]),
+    ("quotactl_fd", [443; 4]),
+    ("setns", [308, 346, 268, 375]),
+    ("umount", [NONE, 22, NONE, NONE]),
+    ("umount2", [166, 52, 39, 52]),
+    ("unshare", [272, 310, 97, 337]),
     // Files by handle, which bypasses the container's root.
-    "fanotify_init lookup_dcookie open_by_handle_at",
+    ("fanotify_init", [300, 338, 262, 367]),
+    ("lookup_dcookie", [212, 253, 18, 249]),
+    ("open_by_handle_at", [304, 342, 265, 371]),
     // Keyrings, which are not namespaced.
-    "add_key keyctl request_key",
+    ("add_key", [248, 286, 217, 309]),
+    ("keyctl", [250, 288, 219, 311]),
+    ("request_key", [249, 287, 218, 310]),
     // Tracing, and interfaces with a history of vulnerabilities.
-    "bpf io_uring_enter io_uring_register io_uring_setup migrate_pages move_pages \
-     perf_event_open userfaultfd",
+    ("bpf", [321, 357, 280, 386]),
+    ("io_uring_enter", [426; 4]),
+    ("io_uring_register", [427; 4]),
+    ("io_uring_setup", [425; 4]),
+    ("migrate_pages", [256, 294, 238, 400]),
+    ("move_pages", [279, 317, 239, 344]),
+    ("perf_event_open", [298, 336, 241, 364]),
+    ("userfaultfd", [323, 374, 282, 388]),
     // Obsolete calls.
-    "_sysctl get_kernel_syms nfsservctl query_module sysfs uselib ustat vm86 vm86old",
+    ("_sysctl", [156, 149, NONE, 149]),
+    ("get_kernel_syms", [177, 130, NONE, NONE]),
+    ("nfsservctl", [180, 169, 42, 169]),
+    ("query_module", [178, 167, NONE, NONE]),
+    ("sysfs", [139, 135, NONE, 135]),
+    ("uselib", [134, 86, NONE, 86]),
+    ("ustat", [136, 62, NONE, 62]),
+    ("vm86", [NONE, 166, NONE, NONE]),
+    ("vm86old", [NONE, 113, NONE, NONE]),
 ];
+/// A filter cannot inspect its flags. On `ENOSYS`, the C library falls back to `clone`.
+const CLONE3: Call = ("clone3", [435; 4]);
+const CLONE: Call = ("clone", [56, 120, 220, 120]);
+const SOCKET: Call = ("socket", [41, 359, 198, 281]);
 /// The flags of `clone` that create a mount, cgroup, UTS, IPC, user, PID or network namespace.
 const NAMESPACE_FLAGS: [u64; 7] =
     [0x2_0000, 0x200_0000, 0x400_0000, 0x800_0000, 0x1000_0000, 0x2000_0000, 0x4000_0000];
@@ -35,7 +91,7 @@ const NAMESPACE_FLAGS: [u64; 7] =
 const AF_VSOCK: u64 = 40;
 
 /// Returns the `linux.seccomp` object of a runtime spec.
-pub(crate) fn profile() -> Value {
+pub fn profile() -> Value {
     let deny = |names: Vec<&str>, errno: u32| json!({ "names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": errno });
     let deny_if = |name: &str, mask: u64, value: u64| {
         let mut rule = deny(vec![name], EPERM);
@@ -44,13 +100,11 @@ pub(crate) fn profile() -> Value {
         rule
     };
     let mut rules = vec![
-        deny(DENIED.iter().flat_map(|names| names.split_whitespace()).collect(), EPERM),
-        // A filter cannot inspect the flags of `clone3`. On ENOSYS, the C library falls back to
-        // `clone`.
-        deny(vec!["clone3"], ENOSYS),
-        deny_if("socket", u64::from(u32::MAX), AF_VSOCK),
+        deny(DENIED.iter().map(|(name, _)| *name).collect(), EPERM),
+        deny(vec![CLONE3.0], ENOSYS),
+        deny_if(SOCKET.0, u64::from(u32::MAX), AF_VSOCK),
     ];
-    rules.extend(NAMESPACE_FLAGS.map(|flag| deny_if("clone", flag, flag)));
+    rules.extend(NAMESPACE_FLAGS.map(|flag| deny_if(CLONE.0, flag, flag)));
     // A call made with an unlisted architecture kills the program.
     let architectures: &[&str] = if cfg!(target_arch = "aarch64") {
         &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"]
@@ -58,4 +112,98 @@ pub(crate) fn profile() -> Value {
         &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"]
     };
     json!({ "defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures, "syscalls": rules })
+}
+
+/// An instruction of classic BPF.
+#[derive(Clone, Copy, Debug)]
+pub struct Instruction {
+    pub code: u16,
+    /// How many instructions a jump skips.
+    pub if_true: u8,
+    pub if_false: u8,
+    pub operand: u32,
+}
+
+const LOAD: u16 = 0x20;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const JUMP_IF_ANY_BIT: u16 = 0x45;
+const RETURN: u16 = 0x06;
+/// Offsets in the kernel's `seccomp_data`. Of the first argument, this is the lower half.
+const NUMBER_AT: u32 = 0;
+const ARCHITECTURE_AT: u32 = 4;
+const ARGUMENT_AT: u32 = 16;
+const KILL: u32 = 0;
+const ERRNO: u32 = 0x5_0000;
+const ALLOW: u32 = 0x7fff_0000;
+
+/// The kernel's IDs of the architectures, in the order of a [`Call`]'s numbers.
+const ARCHITECTURES: [u32; 4] = [0xc000_003e, 0x4000_0003, 0xc000_00b7, 0x4000_0028];
+const X86_64: usize = 0;
+const X86: usize = 1;
+const AARCH64: usize = 2;
+const ARM: usize = 3;
+/// x32 sets this bit in the numbers of x86-64, but has its own for `kexec_load` and `move_pages`.
+const X32_BIT: u32 = 0x4000_0000;
+const X32_DENIED: [u32; 2] = [528, 533];
+/// x86 also creates sockets through this call, with this first argument. A filter cannot see the address
+/// family there, so runtimes deny them all.
+const SOCKETCALL: (u32, u32) = (102, 1);
+
+fn statement(code: u16, operand: u32) -> Instruction {
+    Instruction { code, if_true: 0, if_false: 0, operand }
+}
+
+/// Returns code that runs `block` if the loaded word equals `value`.
+fn if_equal(value: u32, block: &[Instruction]) -> Vec<Instruction> {
+    let if_false = u8::try_from(block.len()).expect("a block is short enough to jump over");
+    [&[Instruction { if_false, ..statement(JUMP_IF_EQUAL, value) }], block].concat()
+}
+
+/// Returns code that denies the call if its first argument passes a test, and otherwise allows it.
+fn deny_by_argument(test: u16, operand: u32) -> [Instruction; 4] {
+    [
+        statement(LOAD, ARGUMENT_AT),
+        Instruction { if_false: 1, ..statement(test, operand) },
+        statement(RETURN, ERRNO | EPERM),
+        statement(RETURN, ALLOW),
+    ]
+}
+
+fn program_for(architecture: usize) -> Vec<Instruction> {
+    let number = |(_, numbers): &Call| numbers[architecture];
+    let mut code = vec![statement(LOAD, NUMBER_AT)];
+    let mut denied = Vec::from_iter(DENIED.iter().map(number).filter(|one| *one != NONE));
+    if architecture == X86_64 {
+        code.push(statement(AND, !X32_BIT));
+        denied.extend(X32_DENIED);
+    }
+    if architecture == X86 {
+        code.extend(if_equal(SOCKETCALL.0, &deny_by_argument(JUMP_IF_EQUAL, SOCKETCALL.1)));
+    }
+
+    let namespace_flags = NAMESPACE_FLAGS.iter().sum::<u64>() as u32;
+    code.extend(if_equal(number(&CLONE), &deny_by_argument(JUMP_IF_ANY_BIT, namespace_flags)));
+    code.extend(if_equal(number(&SOCKET), &deny_by_argument(JUMP_IF_EQUAL, AF_VSOCK as u32)));
+    code.extend(if_equal(number(&CLONE3), &[statement(RETURN, ERRNO | ENOSYS)]));
+
+    // A match jumps over the remaining comparisons, and over the verdict that follows them.
+    for (left, call) in (1..=denied.len() as u8).rev().zip(denied) {
+        code.push(Instruction { if_true: left, ..statement(JUMP_IF_EQUAL, call) });
+    }
+    code.extend([statement(RETURN, ALLOW), statement(RETURN, ERRNO | EPERM)]);
+    code
+}
+
+/// Returns the filter that a runtime compiles from [`profile`], for a process that joins a container
+/// without the runtime.
+pub fn program() -> Vec<Instruction> {
+    let architectures = if cfg!(target_arch = "aarch64") { [AARCH64, ARM] } else { [X86_64, X86] };
+
+    let mut code = vec![statement(LOAD, ARCHITECTURE_AT)];
+    for architecture in architectures {
+        code.extend(if_equal(ARCHITECTURES[architecture], &program_for(architecture)));
+    }
+    code.push(statement(RETURN, KILL));
+    code
 }

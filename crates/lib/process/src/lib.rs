@@ -8,6 +8,7 @@
 //!
 //! **Where to look**
 //! - `program.rs`, `process_tree.rs`: a program, and its descendants.
+//! - `fork_server.rs`: starts copies of a small process, which share its memory.
 //! - `callers.rs`: finds the job behind a local connection.
 //! - `open_files.rs`: finds the files that programs have open for writing.
 //!
@@ -16,6 +17,8 @@
 #[cfg(target_os = "linux")]
 mod callers;
 mod detached;
+#[cfg(target_os = "linux")]
+mod fork_server;
 mod group_guard;
 mod open_files;
 mod pause;
@@ -28,6 +31,8 @@ pub mod sockets;
 #[cfg(target_os = "linux")]
 pub use callers::{CallerSlot, Callers};
 pub use detached::Detached;
+#[cfg(target_os = "linux")]
+pub use fork_server::{ForkServer, fork, serve_forks};
 pub use group_guard::GroupGuard;
 pub use open_files::OpenFiles;
 pub use pause::Pause;

@@ -195,9 +195,12 @@ enum JobCommand {
 /// The commands with which a node's agent starts a task.
 #[derive(Subcommand)]
 pub enum InternalCommand {
-    /// Supervise a task on this node
+    /// Supervise this node's tasks
     #[command(hide = true)]
     Keep,
+    /// Run the health checks of this node's containers
+    #[command(hide = true)]
+    Check,
     /// Keep this node's router for containers alive
     #[command(hide = true)]
     KeepNetwork { dir: PathBuf },

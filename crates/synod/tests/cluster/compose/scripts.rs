@@ -341,6 +341,12 @@ fn keeper_sees_to_the_streams_and_the_end_of_its_container() {
 }
 
 #[test]
+fn health_check_is_confined_like_its_container() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.health_checks", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn images_share_layers_and_are_pulled_by_deploy() {
     require_program("nft", "apt-get install nftables");
     run("containers.layers", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);

@@ -69,7 +69,7 @@ def services_outlive_the_node_but_not_their_keepers(machine: Machine) -> None:
     wait_for("the adoption", lambda: synod("job", "exec", "app-deaf", "--", "echo", "here", input="") == "here\n")
     assert pids("-f", "^sleep 90") == before and not (notes / "eof").exists()
     synod("deploy", "--down", cwd="project")
-    wait_for("the end of all", lambda: not pids("-f", "^sleep 90|^job-keeper|^runc"))
+    wait_for("the end of all", lambda: not pids("-f", "^sleep 90|^runc") and not pids("-x", "job-keeper"))
     assert (notes / "polite").read_text() == "USR1\n"
 
 
