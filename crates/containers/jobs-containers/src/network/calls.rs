@@ -3,11 +3,11 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 use synod_call_parser::{
     AttemptKind, AttemptTable, Attempts, Call, FASTCGI, Hold, Outcome, Parser, Side,
     StatementCalls, StatementTable,
@@ -83,7 +83,7 @@ fn load<T: DeserializeOwned>(file: &Path) -> Vec<T> {
 
 /// Reads a file's rows. The keeper creates the file only with the first of them.
 fn try_load<T: DeserializeOwned>(file: &Path) -> io::Result<Vec<T>> {
-    match fs::read(file) {
+    match crate::memory_file::read(file) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         bytes => Ok(serde_json::from_slice(&bytes?)?),
     }
