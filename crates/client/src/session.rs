@@ -5,6 +5,7 @@ use crate::election::{Candidacy, Candidate};
 use crate::files::Files;
 use crate::lock::{Acquisitions, Lock, LockOptions};
 use crate::{CacheLimits, Client, Error};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use synod_api_proto::synod::v1;
@@ -39,9 +40,6 @@ pub struct SessionOptions {
     /// Maximum renewal interval, for failure detectors that judge liveness by the timing of
     /// renewals.
     pub heartbeat: Option<Duration>,
-    /// Whether to renew at the same instants as this machine's other aligned sessions. The servers then
-    /// commit their renewals together, with one write to their disks.
-    pub is_aligned: bool,
     /// Limits of the file cache.
     pub cache: CacheLimits,
 }
@@ -54,7 +52,6 @@ impl Default for SessionOptions {
             lock_delay: Duration::ZERO,
             grace: Duration::from_secs(45),
             heartbeat: None,
-            is_aligned: false,
             cache: CacheLimits::default(),
         }
     }
@@ -119,6 +116,8 @@ pub(crate) struct SessionShared {
     /// Start time, measured by [`since_boot`].
     started: Duration,
     clock: Mutex<SessionClock>,
+    /// See [`Session::align_renewals`].
+    is_aligned: AtomicBool,
     state: watch::Sender<SessionState>,
 }
 
@@ -221,7 +220,7 @@ impl Session {
             let (sent_ms, opened) = client.call_with_retry(opening).await?;
             let clock = new_clock(&options, sent_ms, opened.ttl_s);
             let left = LeftSession { id: opened.session, acquisitions: 0 };
-            Ok(Session::start(client, left, started, clock, &options))
+            Ok(Session::start(client, left, started, clock, options.cache))
         })
     }
 
@@ -246,7 +245,7 @@ impl Session {
             return Err(Error::SessionOver);
         }
         let clock = new_clock(&options, sent_ms, ttl_s);
-        Ok(Session::start(client, left, started, clock, &options))
+        Ok(Session::start(client, left, started, clock, options.cache))
     }
 
     fn start(
@@ -254,16 +253,15 @@ impl Session {
         LeftSession { id, acquisitions }: LeftSession,
         started: Duration,
         clock: SessionClock,
-        options: &SessionOptions,
+        cache: CacheLimits,
     ) -> Session {
-        let cache = options.cache;
         let shared = Arc::new(SessionShared {
             started,
             clock: Mutex::new(clock),
+            is_aligned: AtomicBool::new(false),
             state: watch::Sender::new(SessionState::Safe),
         });
-        let renew_task =
-            synod_task::spawn(keep_alive(client.clone(), id, shared.clone(), options.is_aligned));
+        let renew_task = synod_task::spawn(keep_alive(client.clone(), id, shared.clone()));
         let acquisitions = Acquisitions::starting_after(acquisitions);
         Session { client, id, shared, renew_task, acquisitions, cache, files: OnceLock::new() }
     }
@@ -272,6 +270,12 @@ impl Session {
     /// everything attached to it.
     pub fn leave(self) -> LeftSession {
         LeftSession { id: self.id, acquisitions: self.acquisitions.count() }
+    }
+
+    /// Renews the session at the same instants as this machine's other aligned sessions, and never later
+    /// than otherwise. The servers then commit these renewals with one write to their disks.
+    pub fn align_renewals(&self) {
+        self.shared.is_aligned.store(true, Ordering::Relaxed);
     }
 
     /// Returns the session ID, which is also a lease ID for attaching keys.
@@ -440,15 +444,16 @@ impl KeepAliveStream {
 
 /// Renews the session and publishes its state until it ends. One stream carries all renewals until
 /// it breaks.
-async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>, is_aligned: bool) {
+async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>) {
     let (mut stream, mut failures) = (None, 0_u32);
     loop {
         let (renew_at, ends) = {
             let clock = shared.clock();
-            let boot_ms = shared.started.as_millis() as u64;
-            let due =
-                if is_aligned { clock.aligned_renewal_ms(boot_ms) } else { clock.renew_at_ms() };
-            (due, clock.next_tick_ms())
+            let due_ms = match shared.is_aligned.load(Ordering::Relaxed) {
+                true => clock.aligned_renewal_ms(shared.started.as_millis() as u64),
+                false => clock.renew_at_ms(),
+            };
+            (due_ms, clock.next_tick_ms())
         };
         // The session has ended.
         let Some(ends) = ends else { return };

@@ -333,8 +333,10 @@ async fn open_session(
     // The servers do not expire sessions while they lack a quorum.
     let grace = Duration::MAX;
     let name = format!("jobs at {node}");
-    let options = SessionOptions { ttl, grace, is_aligned: true, ..SessionOptions::named(&name) };
+    let options = SessionOptions { ttl, grace, ..SessionOptions::named(&name) };
     let session = client.open_session(options).await?;
+    session.align_renewals();
+
     let granted = adopt::take_over(client, node, runs, session.id()).await?;
     Ok((session, granted))
 }

@@ -254,12 +254,7 @@ fn count_sockets(list: &str, port: u16, state: &str) -> usize {
 }
 
 fn session_options(name: &str) -> SessionOptions {
-    SessionOptions {
-        ttl: TTL,
-        grace: Duration::MAX,
-        is_aligned: true,
-        ..SessionOptions::named(name)
-    }
+    SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
 }
 
 /// Resumes and keeps renewing a session that holds no locks.
@@ -324,7 +319,7 @@ impl Registrar {
         let mut stop = std::pin::pin!(stop);
         loop {
             let opened = tokio::select! {
-                opened = self.open() => opened,
+                opened = self.open() => opened.inspect(Session::align_renewals),
                 _ = &mut stop => return None,
             };
             let Ok(session) = opened else {

@@ -191,12 +191,13 @@ async fn report_in_session(
     Balancer { name, exposed, probes, ports }: Balancer<'_>,
     samples: &mut Samples,
 ) -> Error {
-    let named = SessionOptions::named(&format!("proxy {name}"));
-    let options = SessionOptions { ttl: TTL, is_aligned: true, ..named };
+    let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
     let session = match client.open_session(options).await {
         Ok(session) => session,
         Err(e) => return e,
     };
+    session.align_renewals();
+
     if let Some(address) = exposed {
         let key = format!("{EXPOSED_PROXIES}{}", session.id());
         let put = Change::Put(key, address.to_string().into(), session.id());
