@@ -417,7 +417,7 @@ async fn start_command(
     task: u32,
 ) -> Result<(UnixStream, String, u32, Vec<String>), String> {
     let shim = exec::connect(&dir.join(&wanted.run), &wanted).await.map_err(|_| {
-        format!("task {task} of job {job} has ended, or was started by an older release\n")
+        format!("task {task} of job {job} has ended, or was started by an older version\n")
     })?;
     let (address, command) = (caller.address.ip(), format!("{:?}", wanted.command));
     tracing::info!(

@@ -134,7 +134,7 @@ fn rejection(verdict: Verdict) -> Rejection {
     let reason = match verdict {
         Verdict::Unreachable => "the worker cannot reach a node to verify the request",
         _ => {
-            "the request is not authorized: use `synod job logs` from this release, as a user with read access to the job"
+            "the request is not authorized: use `synod job logs` from this version, as a user with read access to the job"
         }
     };
     Rejection(ErrorCode::Unauthenticated, reason.into())

@@ -108,7 +108,7 @@ pub async fn check_balancers(client: &Client, needs_current: bool) -> Result<boo
     let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
     let probes = probes.filter(|(_, entry)| balancer_serves(&entry.value, needs_current));
     let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
-    let reason = "a balancer runs an older release, which would stop serving a route with --probe or other options: upgrade it first";
+    let reason = "a balancer runs an older version, which would stop serving a route with --probe or other options: upgrade it first";
     entries
         .values()
         .all(|entry| probing.contains(&entry.session))

@@ -74,7 +74,7 @@ fn may_be_of_directory(view: &JobSnapshot, job: &str, volume: &str) -> bool {
 }
 
 impl Project {
-    /// Keeps the volumes that older releases created for writable directories, which are named
+    /// Keeps the volumes that older versions created for writable directories, which are named
     /// after a service and a mount path. Such a volume does not say which directory it was, so a
     /// service that may be the renamed owner of one is refused. So is a renamed directory.
     pub(crate) fn keep_bind_volumes(&mut self, view: &JobSnapshot) {

@@ -31,7 +31,7 @@ impl Reservations {
 }
 
 impl Service {
-    /// Spares a service that an older release has deployed an update only for a changed default.
+    /// Spares a service that an older version has deployed an update only for a changed default.
     pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot, findings: &mut Findings) {
         let (path, job) = (format!("{}.volumes", self.path()), &mut self.job);
         let record = view.jobs.get(&job.name).map(|stored| &stored.record);

@@ -81,7 +81,7 @@ impl Service {
         !is_server
     }
 
-    /// Spares a service that an older release has deployed an update only for the default policy,
+    /// Spares a service that an older version has deployed an update only for the default policy,
     /// unless it has exited with 0.
     pub(crate) fn keep_default_restart(&mut self, view: &JobSnapshot) {
         let job = &mut self.job;

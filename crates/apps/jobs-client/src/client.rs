@@ -1,6 +1,6 @@
 //! The client for jobs.
 //!
-//! It calls the nodes' job API. Nodes of older releases lack that API or some of its
+//! It calls the nodes' job API. Nodes of older versions lack that API or some of its
 //! methods, so the client then reads and writes the keys directly, following the same rules.
 
 use crate::images::pin_image;

@@ -10,7 +10,7 @@ const NAMES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug)]
 pub struct Machine<'a> {
     pub is_live: bool,
-    /// `None` if it runs an older release, or is revoked.
+    /// `None` if it runs an older version, or is revoked.
     pub network: Option<&'a NodeNetwork>,
 }
 

@@ -70,7 +70,7 @@ fn problems(record: &NetworkRecord, machines: &Machines<'_>, name: &str) -> Vec<
         |summary: String, remedy: &str| found.push(Problem { summary, remedy: remedy.into() });
     let Some(network) = machines[name].network else {
         let summary =
-            format!("{name} runs an older release, so calls with its containers take the relay");
+            format!("{name} runs an older version, so calls with its containers take the relay");
         add(summary, "finish the upgrade");
         return found;
     };
@@ -165,7 +165,7 @@ mod tests {
         };
         assert!(firewall.summary.starts_with("a cannot reach b by WireGuard"));
         assert!(firewall.remedy.starts_with("let UDP pass to m:2380"));
-        assert!(release.summary.starts_with("c runs an older release"));
+        assert!(release.summary.starts_with("c runs an older version"));
     }
 
     #[test]

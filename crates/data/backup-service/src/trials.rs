@@ -20,7 +20,7 @@ pub(super) fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>,
     page.map_err(|e| format!("cannot read {prefix}: {e}"))
 }
 
-/// Returns why an older release, which reports no disk, prevents trials. As a member, it would take a
+/// Returns why an older version, which reports no disk, prevents trials. As a member, it would take a
 /// trial's service for one that fails. As a worker, it only gets no trial itself.
 pub(super) fn obstacle(handle: &MemberHandle) -> Result<Option<String>, String> {
     let (offers, published) = (list(handle, OFFERS)?, handle.published());
@@ -38,7 +38,7 @@ pub(super) fn obstacle(handle: &MemberHandle) -> Result<Option<String>, String> 
 }
 
 async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result<(), String> {
-    // The command of an older release names no directory, and takes no lock.
+    // The command of an older version names no directory, and takes no lock.
     let directory = |kv: &KeyValue| decode::<PendingLoad>(&kv.value)?.directory;
     if !handle.is_leader() || list(handle, PENDING_LOADS)?.iter().all(|kv| directory(kv).is_none())
     {

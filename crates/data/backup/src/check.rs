@@ -86,7 +86,7 @@ impl Checker<'_> {
     fn run(mut self, manifest: &Manifest) -> Result<Vec<Damage>> {
         if manifest.state_format != SNAPSHOT_FORMAT {
             return Err(BackupError::Unsupported(format!(
-                "this release cannot read the backup's key-value data (format {}): restore it with release {}",
+                "this version cannot read the backup's key-value data (format {}): restore it with version {}",
                 manifest.state_format, manifest.release
             )));
         }

@@ -227,7 +227,7 @@ impl History {
 
 impl VolumeCopy<'_> {
     /// Returns whether this is a copy of the volume that was created at `created_ms`, and not of a
-    /// namesake. The backups of older releases do not say, so their date decides.
+    /// namesake. The backups of older versions do not say, so their date decides.
     pub fn is_of(&self, name: &str, created_ms: u64) -> bool {
         match self.volumes.created_ms.get(name) {
             Some(saved_ms) => *saved_ms == created_ms,

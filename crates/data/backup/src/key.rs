@@ -151,7 +151,7 @@ impl BackupKey {
         let (header, body) = file.split_at_mut(HEADER_BYTES);
         if header[MAGIC.len()] != FORMAT_VERSION {
             return Err(damaged(
-                "unknown file format; it may have been written by a newer release",
+                "unknown file format; it may have been written by a newer version",
             ));
         }
         let nonce = Nonce::try_assume_unique_for_key(&header[MAGIC.len() + 1..]);
@@ -167,7 +167,7 @@ impl BackupKey {
             return Err(damaged("the file is malformed"));
         }
         if !codec::is_known(codec) {
-            return Err(BackupError::Unsupported(format!("{name} needs a newer release")));
+            return Err(BackupError::Unsupported(format!("{name} needs a newer version")));
         }
         Ok(Decrypted { codec, length, payload })
     }

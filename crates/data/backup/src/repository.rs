@@ -120,7 +120,7 @@ impl Repository {
         if let Some(marker) = &found {
             if marker.format != u64::from(FORMAT_VERSION) {
                 return Err(BackupError::Unsupported(format!(
-                    "the target has format {}, but this release supports only {FORMAT_VERSION}",
+                    "the target has format {}, but this version supports only {FORMAT_VERSION}",
                     marker.format
                 )));
             }
@@ -286,7 +286,7 @@ impl Repository {
         let fields: serde_json::Map<String, serde_json::Value> = self.read_manifest(id)?;
         match fields.keys().find(|field| known_fields.get(field.as_str()).is_none()) {
             Some(field) => Err(BackupError::Unsupported(format!(
-                "backup {id} has the unknown field {field:?}: prune with the release that wrote it"
+                "backup {id} has the unknown field {field:?}: prune with the version that wrote it"
             ))),
             None => Ok(manifest),
         }

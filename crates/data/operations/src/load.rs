@@ -50,7 +50,7 @@ impl<'a> Load<'a> {
     pub fn restore_command(&self) -> OpResult<Script> {
         let job = &self.request.job;
         if let Some(name) = &self.copy.volumes.database {
-            let unknown = || format!("this release cannot load a dump of {}", printable(name));
+            let unknown = || format!("this version cannot load a dump of {}", printable(name));
             return Ok(Database::from_name(name).ok_or_else(unknown)?.load_script(job));
         }
         let script = |command: &str| Script { command: command.into(), input: String::new() };

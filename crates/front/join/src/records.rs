@@ -70,7 +70,7 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(
 ) -> Result<T, String> {
     synod_facts::if_readable(value).ok_or_else(|| {
         let key = key.escape_ascii();
-        format!("the record {key} cannot be read: it is damaged, or a newer release wrote it")
+        format!("the record {key} cannot be read: it is damaged, or a newer version wrote it")
     })
 }
 

@@ -42,7 +42,7 @@ fn reads_file(job: &Job, file: &KeyRange) -> bool {
     paths.any(|path| path.parse::<FilePath>().is_ok_and(|path| key_of_file(&path) == *file))
 }
 
-/// Returns whether `new` is `old`, marked as initialized. An older release drops the fields that it does
+/// Returns whether `new` is `old`, marked as initialized. An older version drops the fields that it does
 /// not know.
 fn is_initialization(old: &VolumeRecord, new: &VolumeRecord) -> bool {
     let expected = VolumeRecord { initialized: true, ..old.clone() };

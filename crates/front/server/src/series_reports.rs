@@ -392,7 +392,7 @@ impl Reporter {
                 Err(elapsed) => (None, elapsed.to_string()),
             };
             failure.reason = format!("{}: {reason}", address_of(endpoint));
-            // A node of an older release denies the unknown path, so the others are still tried.
+            // A node of an older version denies the unknown path, so the others are still tried.
             failure.is_denied &=
                 matches!(status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
             if status == Some(StatusCode::TOO_MANY_REQUESTS) {

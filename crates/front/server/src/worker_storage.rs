@@ -103,7 +103,7 @@ impl ClusterLink for MemberLink {
             let hint = match reply.status {
                 200 => return Ok(reply.body),
                 401 | 403 | 404 => {
-                    "; a storage worker needs WRITE on synod/api/storage, and the cluster's members must run the same release as this worker"
+                    "; a storage worker needs WRITE on synod/api/storage, and the cluster's members must run the same version as this worker"
                 }
                 _ => "",
             };

@@ -62,7 +62,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
             "",
             format!("The leader cannot read the record {first}"),
             format!("unreadable records: {}", jobs.unreadable.join(", ")),
-            "if a newer release wrote it, upgrade all nodes; if it is damaged, `synod application discard KEY` deletes it".into(),
+            "if a newer version wrote it, upgrade all nodes; if it is damaged, `synod application discard KEY` deletes it".into(),
         )
     });
     scheduler.chain(unreadable).chain(loops).chain(noisy).collect()

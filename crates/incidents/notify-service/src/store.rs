@@ -97,7 +97,7 @@ impl Store {
     pub fn receivers(&self) -> Result<Vec<StoredReceiver>> {
         let prefix = receiver_key("");
         let parse = |json: Bytes| {
-            synod_facts::if_readable(&json).ok_or_else(|| "this release cannot read it".to_owned())
+            synod_facts::if_readable(&json).ok_or_else(|| "this version cannot read it".to_owned())
         };
         let stored = |kv: KeyValue| StoredReceiver {
             name: String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned(),

@@ -128,7 +128,7 @@ impl fmt::Display for UnknownVersion {
         if !self.writer.is_empty() {
             write!(f, ", written by synod {}", self.writer)?;
         }
-        write!(f, "; this release reads versions {VERSION_OLDEST} to {VERSION}")
+        write!(f, "; this version reads versions {VERSION_OLDEST} to {VERSION}")
     }
 }
 

@@ -101,7 +101,7 @@ fn unknown_version_error_names_the_writer() {
     bytes[60..64].copy_from_slice(&sum.to_le_bytes());
     let error = open(disk).err().unwrap().to_string();
     assert!(
-        error.contains("version 99, written by synod 9.9.9; this release reads versions 2 to 3"),
+        error.contains("version 99, written by synod 9.9.9; this version reads versions 2 to 3"),
         "{error}"
     );
 }

@@ -59,8 +59,8 @@ impl Unreadable {
 impl Display for Unreadable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cause = match self.is_newer {
-            true => "a newer release wrote it, so finish the upgrade",
-            false => "it is damaged, or a newer release wrote it",
+            true => "a newer version wrote it, so finish the upgrade",
+            false => "it is damaged, or a newer version wrote it",
         };
         write!(f, "the record {:?} cannot be read: {cause}", self.key)
     }

@@ -524,7 +524,7 @@ fn commands_work_against_a_node_without_the_job_api() {
     let [admin, ann] = ["", "ann"].map(|name| User { endpoints: &endpoints, name });
     wait_for_node(&admin);
     assert!(admin.ok("job run --name once --cores 0.1 --command echo hello").contains("hello"));
-    admin.fails("job run --application shop --cores 0.1 --command true", "older release");
+    admin.fails("job run --application shop --cores 0.1 --command true", "older version");
     for line in [
         "user add root:root",
         "user add ann:ann",

@@ -1,4 +1,4 @@
-//! A record that cannot be decoded, as one that a newer release wrote, does not count as absent.
+//! A record that cannot be decoded, as one that a newer version wrote, does not count as absent.
 
 use crate::common::http::http;
 use crate::common::{Cluster, SYNOD, block_on, output};

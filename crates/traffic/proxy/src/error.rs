@@ -203,7 +203,7 @@ impl ProxyError {
         ProxyError { unregistered: Some(service.into()), ..error }
     }
 
-    /// A route cannot be read, perhaps because a newer release has written it.
+    /// A route cannot be read, perhaps because a newer version has written it.
     pub fn invalid_route(route: &str) -> ProxyError {
         let message =
             format!("this balancer cannot read the route {route}; see `synod route list`");

@@ -49,7 +49,7 @@ fn now_s() -> i64 {
 pub(crate) fn read_record(key: &str, value: &[u8]) -> Result<CertificateRecord, JobError> {
     decode(value).ok_or_else(|| {
         JobError::Invalid(format!(
-            "the certificate's record {key:?} is damaged, or needs a newer release: finish the upgrade, or ask an administrator to delete that key"
+            "the certificate's record {key:?} is damaged, or needs a newer version: finish the upgrade, or ask an administrator to delete that key"
         ))
     })
 }

@@ -4,7 +4,7 @@
 use crate::{Job, StopReason};
 use core::time::Duration;
 
-/// The pseudo job name that marks a preemption as a shutdown. Older releases know no other stop
+/// The pseudo job name that marks a preemption as a shutdown. Older versions know no other stop
 /// reason.
 pub const SHUTDOWN_PREEMPTOR: &str = "~shutdown";
 /// How long a stage can delay the next. Clouds cut the power after a minute or two, and the last

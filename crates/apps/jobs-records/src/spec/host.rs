@@ -101,7 +101,7 @@ impl JobSnapshot {
         if let Some(node) = self.node_without_host_support().filter(|_| job.needs_v4_record()) {
             return Err(format!(
                 "host paths, devices, the host network, restart limits, sizes of volumes and the settings of \
-                 replicated databases need every job node to be upgraded, and {node:?} runs an older release"
+                 replicated databases need every job node to be upgraded, and {node:?} runs an older version"
             ));
         }
         match job.host_resources().next() {

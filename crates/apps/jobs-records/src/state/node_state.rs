@@ -141,7 +141,7 @@ pub struct NodeStatus {
     /// Its name.
     pub node: String,
     pub state: NodeState,
-    /// The start of that state, Unix time, ms. Unknown for a node of an older release, and for a loss
+    /// The start of that state, Unix time, ms. Unknown for a node of an older version, and for a loss
     /// that the leader has not recorded yet.
     pub since_ms: Option<u64>,
 }
@@ -205,8 +205,8 @@ impl JobSnapshot {
             let (state, since_ms) = record.absent_state(now_ms);
             let change = match self.offers.get(node) {
                 Some(offer) if offer.session == record.session => continue,
-                // An older release does not record a clean stop, so it would look like a loss.
-                Some(_) => RecordChange::Forget("the node runs an older release"),
+                // An older version does not record a clean stop, so it would look like a loss.
+                Some(_) => RecordChange::Forget("the node runs an older version"),
                 None if state != record.state => {
                     let since_ms = since_ms.unwrap_or(now_ms);
                     RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())

@@ -118,7 +118,7 @@ pub struct JobRecord {
 
 impl Serialize for JobRecord {
     /// Stores a job with volumes, a user, isolation, host resources or a restart limit under another
-    /// field name, so that older releases skip the record. They would otherwise drop those settings
+    /// field name, so that older versions skip the record. They would otherwise drop those settings
     /// when they rewrite it, and the job would run without them. These names are complete: a later
     /// setting uses [`synod_facts::with_level`].
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -243,7 +243,7 @@ pub struct Grant {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
     /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if a
-    /// scheduler of an older release has written the grant.
+    /// scheduler of an older version has written the grant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_fenced: Option<bool>,
     /// Other allocated resources.

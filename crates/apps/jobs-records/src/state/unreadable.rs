@@ -1,4 +1,4 @@
-//! Records that exist but cannot be decoded, because a newer release or a manual edit wrote them.
+//! Records that exist but cannot be decoded, because a newer version or a manual edit wrote them.
 //!
 //! **Invariant**: such a record is not absent. Nothing overwrites it, and the jobs that depend on it
 //! are *frozen*: their tasks are neither stopped nor placed. All other jobs go on.
@@ -53,7 +53,7 @@ impl JobSnapshot {
         let mut all = self.unreadable.keys();
         match all.find(|key| keys::parse(key.as_bytes()).is_some_and(|key| is_needed(&key))) {
             Some(key) => Err(format!(
-                "the record {key:?} cannot be read: it is damaged, or a newer release wrote it. An administrator finds the remedy with `synod explain`"
+                "the record {key:?} cannot be read: it is damaged, or a newer version wrote it. An administrator finds the remedy with `synod explain`"
             )),
             None => Ok(()),
         }

@@ -7,7 +7,7 @@
 //!   resumed if that is safe, and fails otherwise.
 //! - A step is durable before the process goes on, so the next attempt knows what may have happened.
 //! - The moves and restores of one application run one at a time, in order. So do its backups.
-//! - An unreadable record may be any restore of a newer release, so later moves and restores wait for it.
+//! - An unreadable record may be any restore of a newer version, so later moves and restores wait for it.
 
 mod evacuation;
 mod request;
@@ -233,7 +233,7 @@ impl Operation {
             Ok(_) => "it has another ID".to_owned(),
             Err(_) => "its record cannot be read".to_owned(),
         };
-        let mut error = format!("operation {id} is damaged, or needs a newer release: {reason}");
+        let mut error = format!("operation {id} is damaged, or needs a newer version: {reason}");
         if prefix == ACTIVE {
             let cancel = synod_advice::backup_operation(&id).flag("--cancel");
             error += &format!(". Later moves and restores wait for it, unless you run {cancel}");

@@ -117,7 +117,7 @@ impl VolumeRecord {
 }
 
 impl Job {
-    /// Returns whether the job has settings that it must never run without, and that an older release
+    /// Returns whether the job has settings that it must never run without, and that an older version
     /// would drop from its record.
     pub(crate) fn needs_v2_record(&self) -> bool {
         self.needs_volume_support()
@@ -278,7 +278,7 @@ pub fn lacks_volume_data(view: &JobSnapshot, job: &str, key: &VolumeKey) -> bool
     {
         return missing.iter().any(|id| id.is(key, record));
     }
-    // A node of an older release says so only when the instance fails to start.
+    // A node of an older version says so only when the instance fails to start.
     let (volume, number) = key;
     let task = view.task(job, *number).filter(|task| task.state == TaskState::Waiting);
     let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
@@ -380,11 +380,11 @@ pub(crate) fn supports_sharing(offers: &OfferTable, node: &str) -> bool {
     offers.get(node).is_some_and(|o| o.record.attributes.contains_key(SHARING_ATTRIBUTE.0))
 }
 
-/// Fails if a node of an older release could become the scheduler.
+/// Fails if a node of an older version could become the scheduler.
 pub(crate) fn require_sharing_support(offers: &OfferTable, feature: &str) -> Result<(), String> {
     match offers.keys().find(|node| !supports_sharing(offers, node)) {
         Some(node) => Err(format!(
-            "{feature} need every job node to be upgraded, and {node:?} runs an older release"
+            "{feature} need every job node to be upgraded, and {node:?} runs an older version"
         )),
         None => Ok(()),
     }
@@ -406,7 +406,7 @@ pub fn admit(view: &JobSnapshot, job: &Job) -> Result<(), String> {
     if let Some(node) = nodes_without_volume_support(&view.offers).first() {
         return Err(format!(
             "applications, volumes, schedules, release commands, isolated containers, --run-as, \
-             --every-node and --restart-unhealthy need every job node to be upgraded, and {node:?} runs an older release"
+             --every-node and --restart-unhealthy need every job node to be upgraded, and {node:?} runs an older version"
         ));
     }
     if job.shares_volumes() {

@@ -151,7 +151,7 @@ impl JobSnapshot {
     }
 }
 
-/// Fails if a node of an older release could get the job's volumes, or become the scheduler.
+/// Fails if a node of an older version could get the job's volumes, or become the scheduler.
 pub(crate) fn admit_standbys(view: &JobSnapshot, job: &Job) -> Result<(), String> {
     if job.has_standby() && view.feature_level() < feature_level::RELEASES {
         return Err("standbys of volumes need every job node to be upgraded".into());

@@ -176,7 +176,7 @@ pub fn plan_trial(
 ) -> Result<TrialSite, String> {
     check_volume_quota(view, needs.application, needs.disk_bytes)?;
     needs.jobs.iter().try_for_each(|job| view.check_planned_quotas(job))?;
-    // An older release says only what was free at its start, so its nodes serve only if all have it.
+    // An older version says only what was free at its start, so its nodes serve only if all have it.
     let has_newer = view.offers.values().any(|offer| offer.record.disk_space.is_some());
     let (older, usable): (Vec<_>, Vec<_>) =
         view.offers.iter().partition(|(_, offer)| has_newer && offer.record.disk_space.is_none());
@@ -197,7 +197,7 @@ pub fn plan_trial(
         }
     }
     reasons.truncate(REASONS_MAX);
-    reasons.extend(older.first().map(|(node, _)| format!("{node} runs an older release")));
+    reasons.extend(older.first().map(|(node, _)| format!("{node} runs an older version")));
     Err(if reasons.is_empty() { "no node runs jobs".into() } else { reasons.join("; ") })
 }
 
@@ -342,7 +342,7 @@ mod tests {
             site(&view)
         };
         assert_eq!(mixed(150).unwrap().node, "a");
-        assert!(mixed(149).unwrap_err().ends_with("old runs an older release"));
+        assert!(mixed(149).unwrap_err().ends_with("old runs an older version"));
     }
 
     #[test]

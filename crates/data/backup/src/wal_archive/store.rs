@@ -237,7 +237,7 @@ impl Series {
             Some(IN_PARTS) => serde_json::from_slice(&content)
                 .map(|parts| (Vec::new(), parts))
                 .map_err(|e| BackupError::damaged(&path, e)),
-            _ => Err(BackupError::Unsupported(format!("{path} needs a newer release"))),
+            _ => Err(BackupError::Unsupported(format!("{path} needs a newer version"))),
         }
     }
 

@@ -320,7 +320,7 @@ async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResul
             Ok(())
         }
         Some(false) => {
-            Err(format!("the record {key:?} does not exist, or this release can read it"))
+            Err(format!("the record {key:?} does not exist, or this version can read it"))
         }
         None => Err(format!(
             "{key:?} is no unreadable record of a job, and the node is too old to discard others"

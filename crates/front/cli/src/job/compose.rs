@@ -247,7 +247,7 @@ fn refuse_services(project: &mut Project, check: impl Fn(&Service) -> CliResult)
     }
 }
 
-/// Refuses host resources while a node runs an older release, before any service is changed.
+/// Refuses host resources while a node runs an older version, before any service is changed.
 fn check_host_resources(Service { job, .. }: &Service, view: &JobSnapshot) -> CliResult {
     let is_pinned = job.named_node().is_some() || job.every_node;
     if is_pinned { view.admit_host_resources(job) } else { Ok(()) }

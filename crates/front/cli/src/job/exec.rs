@@ -117,7 +117,7 @@ pub(super) fn explain_start_failure(output: &[u8]) -> Option<(String, i32)> {
     let is_missing = line.contains("not found") || line.contains("no such file");
     let before_program = ["exec: \"", "file `", "cannot run "];
     if before_program.iter().any(|words| line.contains(&format!("{words}{BUILTIN_PREFIX}"))) {
-        return Some(("an older release has started this instance: restart it".into(), 126));
+        return Some(("an older version has started this instance: restart it".into(), 126));
     }
     let of_runc = line.split_once("unable to start container process: ");
     let of_runc = of_runc.and_then(|(_, rest)| rest.split_once("exec: \"")?.1.split_once("\": "));
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(explain("executable file `bash` not found in $PATH: No such file\n"), missing);
         let denied = Some((r#"cannot run "/a": permission denied"#.to_owned(), 126));
         assert_eq!(runc(r#"\"/a\": permission denied"#), denied);
-        assert!(runc(r#"\"synod:pack\": not found"#).unwrap().0.contains("older release"));
+        assert!(runc(r#"\"synod:pack\": not found"#).unwrap().0.contains("older version"));
         assert_eq!(explain("sh: bash: not found\n"), None);
     }
 }

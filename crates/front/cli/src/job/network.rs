@@ -52,7 +52,7 @@ impl Stored {
     async fn read(client: &Client) -> CliResult<Stored> {
         let read = async |prefix| client.read_all(prefix).await.map_err(|e| e.to_string());
         let entry = read(RECORD_KEY).await?.1.remove(RECORD_KEY.as_bytes());
-        let unreadable = || format!("{RECORD_KEY} is damaged, or a newer release wrote it");
+        let unreadable = || format!("{RECORD_KEY} is damaged, or a newer version wrote it");
         let record = entry.as_ref().map(|one| decode(&one.value).ok_or_else(unreadable));
         let name = |key: &[u8]| String::from_utf8_lossy(&key[keys::NODES.len()..]).into_owned();
         let (_, nodes) = read(keys::NODES).await?;

@@ -17,7 +17,7 @@ pub(super) fn warn_of_older_nodes(view: &JobSnapshot, job: &Job) {
     if let Some(node) = nodes_without_volume_support(&view.offers).first().filter(|_| has_settings)
     {
         note(&format!(
-            "warning: node {node:?} runs an older release, which ignores the stop and health \
+            "warning: node {node:?} runs an older version, which ignores the stop and health \
              check settings: deploy again when all nodes are upgraded"
         ));
     }

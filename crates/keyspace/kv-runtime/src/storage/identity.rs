@@ -46,7 +46,7 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<MemberIdentity>, StartE
         .map_err(with_context(format!("{} is damaged; start with --rebuild", path.display())))?;
     if identity.format != LAYOUT_VERSION {
         return Err(StartError(format!(
-            "{} has data format {}, but this release supports format {LAYOUT_VERSION}: use the release that wrote it",
+            "{} has data format {}, but this version supports format {LAYOUT_VERSION}: use the version that wrote it",
             dir.display(),
             identity.format
         )));

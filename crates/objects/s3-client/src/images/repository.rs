@@ -90,7 +90,7 @@ impl Repository {
         match self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().as_u16() {
             204 => Ok(true),
             404 => Ok(false),
-            200 => Err("the registry runs an older release: upgrade all nodes".into()),
+            200 => Err("the registry runs an older version: upgrade all nodes".into()),
             status => Err(format!("the cluster's registry returned status {status}")),
         }
     }

@@ -152,7 +152,7 @@ def restored() -> None:
 
 
 def new_binary(machine: Machine, older: Path) -> None:
-    """The older release leaves an ended, a running and a queued operation."""
+    """The older version leaves an ended, a running and a queued operation."""
 
     def states() -> dict[str, str]:
         records = map(json.loads, run(older, "backup", "operations", "--output=json").splitlines())

@@ -1,5 +1,5 @@
-"""upgrade.py SYNOD PEERS OLDER: three nodes of an older release are upgraded by hand, under a Compose
-application whose services call each other across machines. The older release's backup is then restored."""
+"""upgrade.py SYNOD PEERS OLDER: three nodes of an older version are upgraded by hand, under a Compose
+application whose services call each other across machines. The older version's backup is then restored."""
 
 import itertools
 import json
@@ -88,12 +88,12 @@ def test() -> None:
     for service in SCRIPTS:
         assert synod("exec", "-T", service, "cat", "/data/starts", input="") == "started\n"
 
-    # A container on the new network calls one of the older release, and later the other way round.
+    # A container on the new network calls one of the older version, and later the other way round.
     wait_for("the switch", lambda: all(node["path"] != "relay" for node in json.loads(synod("network", "-ojson"))["nodes"]))
     deploy(SYNOD, web="2", db="1")
     write(front, "2 secret 1")
     assert synod("exec", "-T", "db", "wget", "-qO-", "http://web/cgi-bin/note?back", input="") == "2 secret 1"
-    # Back to a version that the older release has stored.
+    # Back to a version that the older version has stored.
     synod("rollback", "web")
     write(front, "1 secret 1")
     deploy(SYNOD, web="3", db="3")

@@ -38,7 +38,7 @@ def certificate() -> None:
     synod("put", key, "v9999:{}")
 
     assert "finish the upgrade" in synod("route", "certificates", "--output=json")
-    refuses("newer release", "route", "set", "newer.test", "web", "--certificate=auto")
+    refuses("newer version", "route", "set", "newer.test", "web", "--certificate=auto")
     assert "v9999:{}" in synod("get", key)
 
     synod("application", "discard", key)

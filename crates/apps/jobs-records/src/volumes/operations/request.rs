@@ -226,7 +226,7 @@ impl Command {
 
     fn parse(kind: Kind, options: &Value) -> Result<Command, String> {
         let parsed = match kind {
-            Kind::Unknown => return Err("this release cannot read the operation".into()),
+            Kind::Unknown => return Err("this version cannot read the operation".into()),
             Kind::BackupCreate | Kind::BackupVerify if !options.is_null() => {
                 return Err(format!("{} takes no options in this node's release", kind.command()));
             }

@@ -242,7 +242,7 @@ pub(super) fn choose_standby_node(
     now_ms: u64,
 ) -> Result<String, String> {
     if view.feature_level() < feature_level::RELEASES {
-        return Err("a node runs an older release".into());
+        return Err("a node runs an older version".into());
     }
     let bytes = copyable_bytes(view, group)?;
     let volume =

@@ -133,7 +133,7 @@ impl Cluster<'_> {
         match reports.values().all(|entry| suitable.contains(&entry.session)) {
             true => Ok(()),
             false => refuse(format!(
-                "a balancer runs an older release, which would not serve the route {route}: upgrade it first"
+                "a balancer runs an older version, which would not serve the route {route}: upgrade it first"
             )),
         }
     }
@@ -239,7 +239,7 @@ impl Draft<'_> {
             }
             if self.cluster.jobs.feature_level() < feature_level::RELEASES {
                 return refuse(format!(
-                    "{service}: a worker runs an older release, to which balancers cannot pass port {number}: upgrade it first"
+                    "{service}: a worker runs an older version, to which balancers cannot pass port {number}: upgrade it first"
                 ));
             }
         }

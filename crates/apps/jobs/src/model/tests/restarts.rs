@@ -202,7 +202,7 @@ fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
 
     view.offers.get_mut("n2").unwrap().record.attributes.remove(HOST_ATTRIBUTE.0);
     for job in [db, limited("v1", 0)] {
-        assert!(admit(&view, &job).unwrap_err().contains("\"n2\" runs an older release"));
+        assert!(admit(&view, &job).unwrap_err().contains("\"n2\" runs an older version"));
     }
 }
 

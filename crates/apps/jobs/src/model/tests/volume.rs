@@ -203,7 +203,7 @@ fn drain_stops_an_instance_with_a_volume_only_if_asked_to() {
 
 #[test]
 fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
-    // Older releases require the field `job`.
+    // Older versions require the field `job`.
     let is_readable = |record: &JobRecord| {
         assert_eq!(decode::<JobRecord>(&encode(record)).as_ref(), Some(record));
         decode::<serde_json::Value>(&encode(record)).unwrap().get("job").is_some()

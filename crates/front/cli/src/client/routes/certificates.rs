@@ -61,7 +61,7 @@ pub(crate) async fn upload(
 ) -> CliResult<Vec<String>> {
     let answer =
         JobClient::new(client.clone()).call_once::<Vec<String>>("set-certificate", request).await;
-    let too_old = "the cluster runs an older release, which cannot change your certificate";
+    let too_old = "the cluster runs an older version, which cannot change your certificate";
     answer.map_err(|e| e.to_string())?.ok_or_else(|| too_old.to_owned())
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
         stored.map(|entry| synod_facts::decode::<CertificateRecord>(key.as_bytes(), &entry.value));
     let old = old.transpose().map_err(|_| {
         format!(
-            "no certificate was requested, because the record {key:?} is damaged, or needs a newer release: upgrade this program, or first delete the certificate with --certificate none"
+            "no certificate was requested, because the record {key:?} is damaged, or needs a newer version: upgrade this program, or first delete the certificate with --certificate none"
         )
     })?;
     let record = match old {

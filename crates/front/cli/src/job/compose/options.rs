@@ -33,8 +33,8 @@ pub(in crate::job) struct ComposeArgs {
         help_heading = "Compose files"
     )]
     pub adopt: Option<String>,
-    /// With --adopt=USER@HOST, the Synod release whose binary runs there [default: this program if
-    /// it fits the machine, or else the release that it came from]
+    /// With --adopt=USER@HOST, the Synod version whose binary runs there [default: this program if
+    /// it fits the machine, or else the download of its version]
     #[arg(long, requires = "adopt", value_name = "DIR|URL", help_heading = "Compose files")]
     pub binaries: Option<String>,
     /// With --adopt or --undo-database-upgrade, go ahead without asking
