@@ -8,7 +8,8 @@ use synod_volume_archive::{Spooled, extract, from_tar};
 /// Imports the bytes as a tar archive, whose reader also unpacks images. Headers get valid checksums
 /// first, so that mutations reach their fields.
 pub fn tar(data: &[u8]) -> bool {
-    let (mut archive, mut stream) = (data.to_vec(), Vec::new());
+    let mut archive = data.to_vec();
+    let mut stream = Vec::new();
     for header in archive.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
         header[148..156].fill(b' ');
         let sum: u32 = header.iter().copied().map(u32::from).sum();
@@ -47,7 +48,9 @@ fn apply(stream: &[u8]) -> bool {
 pub fn compose(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let mut parts = text.split('\0').map(str::to_owned);
-    let (file, env, other) = (parts.next(), parts.next(), parts.next());
+    let file = parts.next();
+    let env = parts.next();
+    let other = parts.next();
     let project = synod_compose::read(&Input {
         files: &[("compose.yaml".into(), file.unwrap_or_default())],
         directory: "/shop",

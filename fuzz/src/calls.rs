@@ -17,7 +17,8 @@ pub fn turns(mut data: &[u8]) -> Vec<(Side, &[u8])> {
 /// Returns the database calls of a conversation, whose turns arrive in pieces of the sizes that
 /// `piece` returns. With `skips`, the parser sees only the bytes that it asks for.
 pub fn replay(turns: &[(Side, &[u8])], skips: bool, mut piece: impl FnMut() -> usize) -> Vec<Call> {
-    let (mut parser, mut calls) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut calls = Vec::new();
     for (now_us, &(side, mut bytes)) in (0..).zip(turns) {
         while !bytes.is_empty() {
             let skipped = if skips { parser.skippable(side).min(bytes.len()) } else { 0 };

@@ -50,7 +50,8 @@ pub fn journal(data: &[u8]) -> bool {
     journal.append(std::iter::once((3, more))).expect("an open journal takes records");
     let (_, again) = Journal::open(journal.into_disk(), NODE, options()).expect("open succeeds");
     let bytes = |r: &[synod_wal::Record]| r.iter().map(|r| r.bytes.clone()).collect::<Vec<_>>();
-    let (mut before, after) = (bytes(&found.records), bytes(&again.records));
+    let mut before = bytes(&found.records);
+    let after = bytes(&again.records);
     before.push(Bytes::from_static(more));
     assert_eq!(before, after, "the journal lost or made up records");
     !found.records.is_empty()
@@ -218,7 +219,8 @@ pub fn query(data: &[u8]) -> bool {
 pub fn page(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
     let reads = |openmetrics| synod_monitor::parse(text, openmetrics, |_| Ok(()), |_, _, _| {});
-    let (plain, open) = (reads(false), reads(true));
+    let plain = reads(false);
+    let open = reads(true);
     plain.is_ok() || open.is_ok()
 }
 
@@ -433,13 +435,15 @@ pub fn series_record(data: &[u8]) -> bool {
 pub fn monitored(samples: i64) -> (synod_tsdb::Head, MemDisk) {
     let mut head = synod_tsdb::Head::new(synod_tsdb::Limits::default());
     let opened = synod_tsdb::SeriesLog::open(MemDisk::default(), log_options(), &mut head);
-    let (mut log, mut gather) = (opened.expect("memory").0, synod_tsdb::LogBuffer::default());
+    let mut log = opened.expect("memory").0;
+    let mut gather = synod_tsdb::LogBuffer::default();
     let series = ["a", "b"].map(|name| {
         head.series(&synod_promql::Labels::new([("__name__", name), ("job", "j")]))
             .expect("within the limit")
     });
     for round in 0..samples {
-        let (at, value) = (1_000 * round, (round % 7) as f64);
+        let at = 1_000 * round;
+        let value = (round % 7) as f64;
         for id in series {
             head.append(id, synod_promql::Sample { timestamp_ms: at, value })
                 .expect("append succeeds");
@@ -454,7 +458,8 @@ pub fn monitored(samples: i64) -> (synod_tsdb::Head, MemDisk) {
 /// Whatever the file contains, an intact WAL must restore all its series.
 pub fn chunk_file(data: &[u8]) -> bool {
     static LOG: OnceLock<MemDisk> = OnceLock::new();
-    let (mut file, mut at) = (data.to_vec(), 8);
+    let mut file = data.to_vec();
+    let mut at = 8;
     while let Some(head) = file.get(at..at + 8) {
         let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let Some(body) = file.get(at + 8..(at + 8).saturating_add(len)) else { break };

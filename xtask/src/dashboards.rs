@@ -587,7 +587,9 @@ pub fn write(root: &Path, check: bool) -> Result<(), String> {
 }
 
 fn json_of(dashboard: &Dashboard) -> Value {
-    let (mut x, mut y, mut panels) = (0, 0, Vec::new());
+    let mut x = 0;
+    let mut y = 0;
+    let mut panels = Vec::new();
     for (i, panel) in dashboard.panels.iter().enumerate() {
         if x + panel.width > 24 {
             (x, y) = (0, y + 7);

@@ -68,7 +68,8 @@ pub fn is_quick(test: &Test) -> bool {
 
 /// Splits a level's arguments into options and filters.
 fn parse<'a>(args: &[&'a str]) -> Result<(Runner<'static>, Vec<&'a str>), String> {
-    let (mut runner, mut filters) = (Runner::default(), Vec::new());
+    let mut runner = Runner::default();
+    let mut filters = Vec::new();
     for arg in args {
         match *arg {
             "--" => {}
@@ -178,7 +179,8 @@ pub fn static_binary(root: &Path) -> Result<PathBuf, String> {
     let Some(program) = std::env::var_os(PROGRAM_ENV) else {
         return package::build(root, Arch::host());
     };
-    let (program, expected) = (root.join(program), Arch::host().binary_path(root));
+    let program = root.join(program);
+    let expected = Arch::host().binary_path(root);
     let failed = |error: std::io::Error| format!("{PROGRAM_ENV}: {}: {error}", program.display());
     package::output_dir(root)?;
     // Copying a file onto itself would empty it.

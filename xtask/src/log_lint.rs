@@ -75,8 +75,11 @@ fn field(argument: &str) -> &str {
 
 /// Splits macro arguments at top-level commas, up to the closing parenthesis.
 fn arguments(text: &str) -> Vec<&str> {
-    let (mut all, mut from, mut depth) = (Vec::new(), 0, 0);
-    let (mut quoted, mut escaped) = (false, false);
+    let mut all = Vec::new();
+    let mut from = 0;
+    let mut depth = 0;
+    let mut quoted = false;
+    let mut escaped = false;
     for (at, c) in text.char_indices() {
         match c {
             _ if escaped => escaped = false,
@@ -106,7 +109,8 @@ mod tests {
 
     fn findings_for(code: &str) -> Vec<String> {
         let names: BTreeSet<String> = ["error", "peer", "count"].map(str::to_owned).into();
-        let (mut used, mut findings) = (BTreeSet::new(), Vec::new());
+        let mut used = BTreeSet::new();
+        let mut findings = Vec::new();
         check("crates/x/src/y.rs", code, &names, &mut used, &mut findings);
         findings
     }
@@ -135,7 +139,8 @@ mod tests {
 
     #[test]
     fn unused_field_name_is_reported() {
-        let (names, mut findings) = (["a", "b"].map(str::to_owned).into(), Vec::new());
+        let names = ["a", "b"].map(str::to_owned).into();
+        let mut findings = Vec::new();
         check_unused(&names, &["a".to_owned()].into(), &mut findings);
         assert!(findings.len() == 1 && findings[0].contains("\"b\""), "{findings:?}");
     }

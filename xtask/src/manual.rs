@@ -84,7 +84,8 @@ pub fn check_links(root: &Path, findings: &mut Vec<String>) {
         .into_iter()
         .filter_map(|page| Some((page.canonicalize().ok()?, std::fs::read_to_string(&page).ok()?)))
         .collect();
-    let (mut named, map) = (Vec::new(), root.join("docs/README.md").canonicalize().ok());
+    let mut named = Vec::new();
+    let map = root.join("docs/README.md").canonicalize().ok();
     for (page, text) in &texts {
         let relative_path = page.strip_prefix(root).unwrap_or(page).display();
         for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {

@@ -71,7 +71,8 @@ const PER_PROTOCOL: [&str; 13] = [
 
 /// Runs the named parts, or all of them. A part that fails stops no other.
 pub fn run_parts(names: &[&str]) -> Result<(), String> {
-    let (mut timings, mut failed) = (Vec::new(), Vec::new());
+    let mut timings = Vec::new();
+    let mut failed = Vec::new();
     for (name, part) in select(names)? {
         let started = Instant::now();
         failed.extend(part().err().map(|error| format!("{name}: {error}")));

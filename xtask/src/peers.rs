@@ -307,7 +307,8 @@ pub fn consul_api_tests(root: &Path) -> Result<PathBuf, String> {
 
 /// Creates an environment with these packages of conda-forge, unless it is up to date.
 fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
-    let (prefix, stamp) = (dir.join(name), dir.join(format!("{name}.txt")));
+    let prefix = dir.join(name);
+    let stamp = dir.join(format!("{name}.txt"));
     let expected = packages.join("\n");
     if std::fs::read_to_string(&stamp).is_ok_and(|have| have == expected) {
         return Ok(());
@@ -389,7 +390,8 @@ fn maven(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
         "<project><modelVersion>4.0.0</modelVersion><groupId>peers</groupId>\
          <artifactId>{name}</artifactId><version>1</version><dependencies>{dependencies}</dependencies></project>\n"
     );
-    let (pom, stamp) = (dir.join("pom.xml"), dir.join("fetched.xml"));
+    let pom = dir.join("pom.xml");
+    let stamp = dir.join("fetched.xml");
     if std::fs::read_to_string(&stamp).is_ok_and(|have| have == pom_xml) {
         return Ok(());
     }
@@ -466,7 +468,8 @@ fn virtual_environment(
 /// Downloads the wheels that the manual and the Python tests install with pip, because they run
 /// offline.
 fn wheels(dir: &Path) -> Result<(), String> {
-    let (stamp, wanted) = (dir.join("wheels.txt"), WHEELS.join("\n"));
+    let stamp = dir.join("wheels.txt");
+    let wanted = WHEELS.join("\n");
     if std::fs::read_to_string(&stamp).is_ok_and(|have| have == wanted) {
         return Ok(());
     }

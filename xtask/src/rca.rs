@@ -103,7 +103,9 @@ fn evaluate(case: &Value) -> Result<Outcome, String> {
             "other" => Kind::Other,
             unknown => return Err(format!("{unknown:?} is not a kind of series")),
         };
-        let (owner, name, family) = (text(one, "owner")?, text(one, "name")?, text(one, "family")?);
+        let owner = text(one, "owner")?;
+        let name = text(one, "name")?;
+        let family = text(one, "family")?;
         let thresholds = Thresholds::NONE;
         series.push(Series {
             owner,

@@ -70,7 +70,8 @@ fn embedded_programs(compose: &str) -> Result<Vec<(&str, String)>, String> {
 
 /// Writes the programs of [`TEMPLATE`] to a temporary directory.
 fn extract_programs(root: &Path) -> std::io::Result<tempfile::TempDir> {
-    let (compose, dir) = (std::fs::read_to_string(root.join(TEMPLATE))?, tempfile::tempdir()?);
+    let compose = std::fs::read_to_string(root.join(TEMPLATE))?;
+    let dir = tempfile::tempdir()?;
     for (name, program) in embedded_programs(&compose).map_err(std::io::Error::other)? {
         std::fs::write(dir.path().join(format!("{name}.py")), program)?;
     }

@@ -283,7 +283,8 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_layers(root, &mut findings)?;
     check_shared_build(root, &mut findings)?;
     check_client(root, &mut findings)?;
-    let (fields, mut used) = (log_lint::documented_fields(root)?, BTreeSet::new());
+    let fields = log_lint::documented_fields(root)?;
+    let mut used = BTreeSet::new();
     let jobs_client = std::fs::read_to_string(root.join(JOBS_CLIENT))
         .map_err(|e| format!("{JOBS_CLIENT}: {e}"))?;
     for file in sources(root) {
@@ -422,7 +423,8 @@ fn check_client(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
 /// Checks that tests enable no feature that `cargo run` lacks, which would compile crates twice.
 fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let features = |edges: &str| crates_of(root, &["--workspace", "--edges", edges]);
-    let (run, test) = (features("normal,build")?, features("normal,build,dev")?);
+    let run = features("normal,build")?;
+    let test = features("normal,build,dev")?;
     for line in run.difference(&test) {
         let name = line.split(' ').next().unwrap_or_default();
         findings

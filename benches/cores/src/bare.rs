@@ -38,7 +38,8 @@ impl Replica for Bare {
     type Message = Option<Batch>;
 
     fn new(id: u64, _: u64, journal: Journal) -> Result<Self, Failure> {
-        let (came, kept) = (VecDeque::new(), VecDeque::new());
+        let came = VecDeque::new();
+        let kept = VecDeque::new();
         Ok(Bare { id, came, ready: 0, kept, commands: 0, out: Vec::new(), journal })
     }
 

@@ -157,7 +157,8 @@ fn main() -> Result<(), Failure> {
     );
     for store in [None, Some(dir)].into_iter().take(1 + usize::from(sweep.disk)) {
         let name = if store.is_some() { "Journals on disk" } else { "In memory" };
-        let (mut figures, mut ratios) = (table::figures(name), table::ratios());
+        let mut figures = table::figures(name);
+        let mut ratios = table::ratios();
         for &payload in &sweep.payloads {
             for (in_flight, batch) in sweep.windows() {
                 eprintln!("{name}: {payload} bytes, {in_flight} in flight, {batch} a call");

@@ -296,10 +296,12 @@ pub fn measure(work: &Work) -> Result<Sample, Failure> {
 /// Starts three replicas and elects a leader. Returns the network, the state machines and the
 /// leader's index.
 async fn start(config: Config) -> Result<(Wire, Vec<Rc<Applied>>, usize), Failure> {
-    let (wire, config) = (Wire::default(), Arc::new(config.validate()?));
+    let wire = Wire::default();
+    let config = Arc::new(config.validate()?);
     let mut machines = Vec::new();
     for id in 1..=3 {
-        let (log, machine) = (Log::default(), Machine::default());
+        let log = Log::default();
+        let machine = Machine::default();
         machines.push(machine.0.clone());
         let node = Raft::new(id, config.clone(), wire.clone(), log, machine).await?;
         wire.0.nodes.borrow_mut().insert(id, node);
@@ -348,9 +350,11 @@ pub fn succession() -> Result<u64, Failure> {
 async fn run(work: &Work) -> Result<Sample, Failure> {
     let (wire, machines, at) = start(config()).await?;
     let nodes: Vec<Raft<Types>> = wire.0.nodes.borrow().values().cloned().collect();
-    let (leader, machine) = (&nodes[at], &machines[at]);
+    let leader = &nodes[at];
+    let machine = &machines[at];
     let mut meter = Meter::new(work);
-    let (mut next, mut counted) = (0, 0);
+    let mut next = 0;
+    let mut counted = 0;
     while meter.goes_on(Instant::now(), wire.0.messages.get())? {
         let count = machine.state.borrow().count;
         meter.applied(count - counted);

@@ -72,8 +72,10 @@ pub fn successions(rounds: u64) -> String {
 /// Formats one row of failover times.
 pub fn add_succession(table: &mut String, name: &str, closed: bool, mut ms: Vec<u64>) {
     ms.sort_unstable();
-    let (median, p99) = (ms[ms.len() / 2], ms[ms.len() * 99 / 100]);
-    let (least, most) = (ms[0], ms[ms.len() - 1]);
+    let median = ms[ms.len() / 2];
+    let p99 = ms[ms.len() * 99 / 100];
+    let least = ms[0];
+    let most = ms[ms.len() - 1];
     let notice = if closed { "a closed connection" } else { "its silence" };
     *table += &format!("| {name} | {notice} | {median} | {p99} | {least} to {most} |\n");
 }

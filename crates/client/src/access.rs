@@ -265,9 +265,11 @@ impl Access {
             // The transport's default connector applies the TCP keepalive settings.
             true => transport.connect_lazy(),
             false => {
-                let (access, endpoint) = (self.clone(), endpoint.to_owned());
+                let access = self.clone();
+                let endpoint = endpoint.to_owned();
                 transport.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                    let (access, endpoint) = (access.clone(), endpoint.clone());
+                    let access = access.clone();
+                    let endpoint = endpoint.clone();
                     async move { access.dial(&endpoint, "h2").await.map(TokioIo::new) }
                 }))
             }

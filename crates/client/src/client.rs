@@ -139,7 +139,9 @@ impl Client {
         message: &'a str,
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            let (service, instance, message) = (service.into(), instance.into(), message.into());
+            let service = service.into();
+            let instance = instance.into();
+            let message = message.into();
             let report = v1::ServiceReportRequest { service, instance, healthy, why: message };
             let report = |channel| {
                 let report = report.clone();
@@ -170,9 +172,11 @@ impl Client {
     /// Writes a key attached to a session or lease (0 for none). The write is retried, so it may be
     /// applied twice.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>, session: i64) -> Result<(), Error> {
-        let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.into());
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        let value = value.into();
         let put = |channel| {
-            let (key, value) = (key.clone(), value.clone());
+            let key = key.clone();
+            let value = value.clone();
             let put = pb::PutRequest { key, value, lease: session, ..Default::default() };
             async move { KvClient::new(channel).put(put).await }
         };
@@ -187,7 +191,8 @@ impl Client {
         Box::pin(async move {
             let range = synod_kv_coordination::prefix_range(prefix.as_bytes());
             let list = |channel| {
-                let (key, range_end) = (range.key.clone(), range.end.clone());
+                let key = range.key.clone();
+                let range_end = range.end.clone();
                 let get = pb::RangeRequest { key, range_end, ..Default::default() };
                 async move { KvClient::new(channel).range(get).await }
             };

@@ -58,7 +58,8 @@ impl<'a> Candidate<'a> {
         name: &str,
         candidacy: Candidacy,
     ) -> Result<Candidate<'a>, Error> {
-        let (name, candidacy) = (name.to_owned(), Mutex::new(candidacy));
+        let name = name.to_owned();
+        let candidacy = Mutex::new(candidacy);
         let runtime = Handle::current();
         let candidate = Candidate { session, name, candidacy, withdrawn: false, runtime };
         candidate.publish_candidacy().await?;
@@ -98,8 +99,10 @@ impl<'a> Candidate<'a> {
     /// withdraws. Like [`Session::lock_with`], succeeds only while the session is safe.
     pub async fn campaign(&self) -> Result<Leadership<'a>, Error> {
         self.publish_candidacy().await?;
-        let (session, client) = (self.session, self.session.client());
-        let (acquisitions, value) = (session.acquisitions(), self.candidacy().value.clone());
+        let session = self.session;
+        let client = self.session.client();
+        let acquisitions = session.acquisitions();
+        let value = self.candidacy().value.clone();
         let request = v1::ElectionCampaignRequest {
             name: self.name.clone().into(),
             session: session.id(),
@@ -124,7 +127,8 @@ impl<'a> Candidate<'a> {
         guard.disarm();
         let invalid_sequencer = |e| Error::Refused(Status::internal(format!("{e}")));
         let sequencer = outcome?.parse::<Sequencer>().map_err(invalid_sequencer)?;
-        let (name, runtime) = (self.name.clone(), self.runtime.clone());
+        let name = self.name.clone();
+        let runtime = self.runtime.clone();
         let leadership = Leadership { session, name, sequencer, is_leader: true, runtime };
         // On failure, dropping `leadership` resigns in the background.
         session.wait_until_safe().await.then_some(leadership).ok_or(Error::SessionOver)
@@ -142,7 +146,8 @@ impl<'a> Candidate<'a> {
 impl Drop for Candidate<'_> {
     fn drop(&mut self) {
         if !self.withdrawn {
-            let (client, id) = (self.session.client().clone(), self.session.id());
+            let client = self.session.client().clone();
+            let id = self.session.id();
             let name = std::mem::take(&mut self.name);
             // If this fails, the candidacy ends with the session.
             self.runtime
@@ -207,9 +212,11 @@ impl Leadership<'_> {
 
     /// Updates the value shown to observers. Returns [`Error::Stale`] if leadership was lost.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        let (sequencer, value) = (self.sequencer.to_string(), value.into());
+        let sequencer = self.sequencer.to_string();
+        let value = value.into();
         let proclaim = |channel| {
-            let (sequencer, value) = (sequencer.clone(), value.clone());
+            let sequencer = sequencer.clone();
+            let value = value.clone();
             let proclaim = v1::ElectionProclaimRequest { sequencer, value };
             async move { ElectionClient::new(channel).proclaim(proclaim).await }
         };
@@ -264,7 +271,8 @@ fn candidate(c: v1::ElectionCandidate) -> synod_kv_coordination::Candidate {
 impl Drop for Leadership<'_> {
     fn drop(&mut self) {
         if self.is_leader {
-            let (client, s) = (self.session.client().clone(), self.sequencer.clone());
+            let client = self.session.client().clone();
+            let s = self.sequencer.clone();
             // If this fails, leadership ends with the session.
             self.runtime.spawn(synod_task::boxed(async move { resign(&client, &s).await }));
         }

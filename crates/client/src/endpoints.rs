@@ -50,7 +50,8 @@ impl Endpoints {
             return Err(Error::BadEndpoint("no endpoint was given".into()));
         }
         let responded = names.iter().map(|_| AtomicBool::new(false)).collect();
-        let (current, access) = (AtomicUsize::new(0), access.clone());
+        let current = AtomicUsize::new(0);
+        let access = access.clone();
         Ok(Endpoints { channels, names, current, responded, access })
     }
 

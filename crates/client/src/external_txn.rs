@@ -93,7 +93,8 @@ impl Session {
             let conditions =
                 vec![Condition::Created(key, 0), Condition::Modified(mark_key.clone(), marked)];
             if let Some(created) = self.client().write_if(conditions, changes, None).await? {
-                let (prefix, databases) = (prefix.to_owned(), Vec::new());
+                let prefix = prefix.to_owned();
+                let databases = Vec::new();
                 return Ok(Outside { session: self, prefix, id, created, databases });
             }
         }

@@ -282,8 +282,8 @@ impl Files {
         path: &str,
         contents: impl Into<Bytes>,
     ) -> Result<(i64, bool), Error> {
-        let (contents, options) =
-            (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
+        let contents = contents.into();
+        let options = SetOptions { parents: true, ..SetOptions::default() };
         match self.write(path, contents.clone(), options.clone(), true).await {
             Err(error) if error.kind() == ErrorKind::NotSealed => {
                 Ok((self.write(path, contents, options, false).await?, false))

@@ -59,7 +59,8 @@ impl Client {
     /// Returns this client's credentials, and its endpoints beginning with the one in use.
     #[doc(hidden)]
     pub fn http_endpoints(&self) -> (Access, Vec<String>) {
-        let (first, count) = (self.endpoints.current().0, self.endpoints.count());
+        let first = self.endpoints.current().0;
+        let count = self.endpoints.count();
         let names = (first..count).chain(0..first).map(|one| self.endpoints.name(one).to_owned());
         (self.endpoints.access.clone(), names.collect())
     }

@@ -37,7 +37,8 @@ pub struct Entry {
 
 impl Entry {
     pub(crate) fn from_kv(kv: KeyValue) -> (Bytes, Entry) {
-        let (created, modified) = (kv.create_revision, kv.mod_revision);
+        let created = kv.create_revision;
+        let modified = kv.mod_revision;
         (kv.key, Entry { value: kv.value, created, modified, session: kv.lease })
     }
 }
@@ -170,8 +171,10 @@ impl Client {
     /// Reads all keys under a prefix at one revision, and returns that revision too.
     pub fn read_all<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<(i64, Entries), Error>> {
         Box::pin(async move {
-            let (mut revision, mut pairs) = (0, BTreeMap::new());
-            let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
+            let mut revision = 0;
+            let mut pairs = BTreeMap::new();
+            let mut key = Bytes::copy_from_slice(prefix.as_bytes());
+            let end = range_end(prefix);
             loop {
                 let get = pb::RangeRequest {
                     key: key.clone(),
@@ -203,7 +206,8 @@ impl Client {
 
     /// Creates a local copy of the keys under a prefix, kept current by a watch.
     pub fn mirror(&self, prefix: &str) -> Mirror {
-        let (client, prefix) = (self.clone(), prefix.to_owned());
+        let client = self.clone();
+        let prefix = prefix.to_owned();
         Mirror { client, prefix, entries: BTreeMap::new(), revision: 0, stream: None }
     }
 }

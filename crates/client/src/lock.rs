@@ -110,7 +110,8 @@ impl Acquisitions {
 
     /// Returns a guard that cleans up the call unless it is disarmed.
     pub fn guard(&self, client: &Client, request: v1::LockAcquireRequest) -> AcquireGuard {
-        let (client, cleanups) = (client.clone(), self.cleanups.clone());
+        let client = client.clone();
+        let cleanups = self.cleanups.clone();
         AcquireGuard { client, request: Some(request), cleanups, runtime: Handle::current() }
     }
 
@@ -168,7 +169,8 @@ impl Acquisitions {
         }
         let sequencer = result?.parse::<Sequencer>();
         let invalid_sequencer = |e| Error::Refused(Status::internal(format!("{e}")));
-        let (client, runtime) = (client.clone(), Handle::current());
+        let client = client.clone();
+        let runtime = Handle::current();
         Ok(Lock {
             client,
             sequencer: sequencer.map_err(invalid_sequencer)?,
@@ -248,7 +250,8 @@ impl AcquireGuard {
 impl Drop for AcquireGuard {
     fn drop(&mut self) {
         let Some(request) = self.request.take() else { return };
-        let (client, leaving) = (self.client.clone(), self.cleanups.clone());
+        let client = self.client.clone();
+        let leaving = self.cleanups.clone();
         leaving.send_modify(|l| l.pending += 1);
         self.runtime.spawn(synod_task::boxed(async move {
             abandon(&client, v1::LockAcquireRequest { r#try: true, wait_ms: 0, ..request }).await;
@@ -315,7 +318,8 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         if self.is_held {
-            let (client, sequencer) = (self.client.clone(), self.sequencer.clone());
+            let client = self.client.clone();
+            let sequencer = self.sequencer.clone();
             // If this fails, the lock is released when the session ends.
             self.runtime
                 .spawn(synod_task::boxed(async move { release(&client, &sequencer).await }));

@@ -31,7 +31,8 @@ async fn post(connection: Connection, path: &str, json: &str) -> Result<Response
     let response =
         connection.oneshot(request).await.map_err(|e| Status::from_error(Box::new(e)))?;
     let status = response.status();
-    let (mut frames, mut body) = (pin!(response.into_body()), Vec::<u8>::new());
+    let mut frames = pin!(response.into_body());
+    let mut body = Vec::<u8>::new();
     while let Some(frame) = poll_fn(|context| frames.as_mut().poll_frame(context)).await {
         if let Ok(data) = frame?.into_data() {
             body.extend_from_slice(&data);

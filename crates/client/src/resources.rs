@@ -55,7 +55,9 @@ struct GrantGuard {
 impl Drop for GrantGuard {
     fn drop(&mut self) {
         if self.armed {
-            let (client, session, attempt) = (self.client.clone(), self.session, self.attempt);
+            let client = self.client.clone();
+            let session = self.session;
+            let attempt = self.attempt;
             // If this fails, the request ends with the session.
             self.runtime
                 .spawn(synod_task::boxed(async move { release(&client, session, attempt).await }));
@@ -90,7 +92,8 @@ impl Session {
     }
 
     async fn request_grant(&self, options: ResourceOptions) -> Result<Grant, Error> {
-        let (client, attempt) = (self.client().clone(), self.acquisitions().next());
+        let client = self.client().clone();
+        let attempt = self.acquisitions().next();
         let mut guard = GrantGuard {
             client: client.clone(),
             session: self.id(),

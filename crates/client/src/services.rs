@@ -58,7 +58,8 @@ impl Client {
 
     /// Lists the instances of one service, or of all services, across the cluster.
     pub async fn instances(&self, service: Option<&str>) -> Result<Vec<Instance>, Error> {
-        let (mut instances, mut after) = (Vec::new(), String::new());
+        let mut instances = Vec::new();
+        let mut after = String::new();
         loop {
             let service = service.unwrap_or_default().to_owned();
             let page = v1::ServiceListRequest { service, limit: INSTANCES_PAGE_SIZE, after };
@@ -142,7 +143,8 @@ fn instance(i: v1::ServiceInstance) -> Instance {
     };
     let is_leader = i.active && mode == ServiceMode::ActivePassive;
     let silence_reason = Some(i.silent).filter(|reason| !reason.is_empty());
-    let (service, instance) = (i.service, i.instance);
+    let service = i.service;
+    let instance = i.instance;
     Instance {
         service,
         instance,

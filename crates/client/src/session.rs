@@ -445,7 +445,8 @@ impl KeepAliveStream {
 /// Renews the session and publishes its state until it ends. One stream carries all renewals until
 /// it breaks.
 async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>) {
-    let (mut stream, mut failures) = (None, 0_u32);
+    let mut stream = None;
+    let mut failures = 0_u32;
     loop {
         let (renew_at, ends) = {
             let clock = shared.clock();

@@ -86,7 +86,8 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
         return args;
     }
     let build_command = build_command();
-    let (mut command, mut ends) = (&build_command, command_index);
+    let mut command = &build_command;
+    let mut ends = command_index;
     while let Some(inner) = args.get(ends).and_then(|arg| command.find_subcommand(arg)) {
         (command, ends) = (inner, ends + 1);
     }

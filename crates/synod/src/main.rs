@@ -276,7 +276,8 @@ mod tests {
         };
         let mut errors = Vec::new();
         for command in synod_advice::examples(value) {
-            let (bare, scoped) = (command.to_string(), scope.apply(&command.to_string()));
+            let bare = command.to_string();
+            let scoped = scope.apply(&command.to_string());
             let is_local = ["logout", "replay", "rules"].iter().any(|word| bare.contains(word));
             assert!(scoped.contains("--endpoints") || is_local, "{scoped}");
             for line in [bare, scoped] {

@@ -235,7 +235,8 @@ async fn maintenance(client: &mut Client) -> Result<(), Error> {
     let alarms = client.alarm(AlarmAction::Get, AlarmType::None, None).await?;
     assert!(alarms.alarms().is_empty());
     alarm(client).await?;
-    let (mut bytes, mut promised) = (0, None);
+    let mut bytes = 0;
+    let mut promised = None;
     let mut snapshot = client.snapshot().await?;
     while let Some(part) = snapshot.message().await? {
         bytes += part.blob().len() as u64;

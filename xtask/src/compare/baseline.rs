@@ -50,6 +50,7 @@ fn table_cell([now, older]: &[Vec<Sample>; 2], figure: fn(&Sample) -> f64) -> St
     };
     let median = |samples: &[Sample]| sorted(samples.iter().map(figure).collect())[PAIRS / 2];
     let ratios = sorted(now.iter().zip(older).map(|(a, b)| figure(a) / figure(b)).collect());
-    let (low, high) = (ratios[PAIRS / 4], ratios[3 * PAIRS / 4 - 1]);
+    let low = ratios[PAIRS / 4];
+    let high = ratios[3 * PAIRS / 4 - 1];
     format!("{:.3}, {:.3} ({low:.2} to {high:.2})", median(now), median(older))
 }

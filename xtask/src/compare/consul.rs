@@ -100,7 +100,8 @@ fn start_consul(program: &Path, dir: &Path) -> Result<ChildGuard, String> {
 /// `cargo xtask compare consul [--seconds S]`.
 pub fn consul(root: &Path, args: &[&str]) -> Result<(), String> {
     let seconds = if args.is_empty() { SECONDS } else { seconds(args)? };
-    let (program, synod) = (peers::reference_consul(root)?, build(root)?);
+    let program = peers::reference_consul(root)?;
+    let synod = build(root)?;
     let mut samples: [[Vec<Sample>; 2]; ROWS.len()] = Default::default();
     for side in [0, 1, 1, 0] {
         let rows = if side == 0 {

@@ -10,7 +10,8 @@ const KEYS: &str = "1000000";
 
 /// `cargo xtask compare deletion`.
 pub fn deletion(root: &Path) -> Result<(), String> {
-    let (etcd, synod) = (peers::newest_etcd_server(root)?, build(root)?);
+    let etcd = peers::newest_etcd_server(root)?;
+    let synod = build(root)?;
     let mut text = format!(
         "Machine: {}.\n\n\
          - The peer is etcd {}. Each product runs once, with three nodes and values of 64 bytes.\n\

@@ -49,7 +49,8 @@ fn image(root: &Path) -> Result<PathBuf, String> {
     for name in ["usr", "lib", "lib64", "srv", "tmp"] {
         std::fs::create_dir_all(dir.join(name)).map_err(|e| e.to_string())?;
     }
-    let (to, from) = (path.to_string_lossy(), dir.to_string_lossy());
+    let to = path.to_string_lossy();
+    let from = dir.to_string_lossy();
     crate::run(root, "tar", &["--create", "--file", &to, "--directory", &from, "."])?;
     Ok(path)
 }

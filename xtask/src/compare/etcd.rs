@@ -191,7 +191,8 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
         ["--short", "--seconds", s] | ["--seconds", s, "--short"] => (true, s),
         _ => return Err("this benchmark takes only the options --short and --seconds S".into()),
     };
-    let (etcd, synod) = (peers::newest_etcd_server(root)?, build(root)?);
+    let etcd = peers::newest_etcd_server(root)?;
+    let synod = build(root)?;
     let etcd_client = peers::etcd_client_load(root)?;
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Etcd(etcd)];
     let comparison = Comparison { root, synod: &synod, etcd_client, sides, seconds };

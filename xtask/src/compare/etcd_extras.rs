@@ -11,7 +11,8 @@ const KILLS: usize = 5;
 
 /// `cargo xtask compare etcd-extras`.
 pub fn etcd_extras(root: &Path) -> Result<(), String> {
-    let (etcd, synod) = (peers::newest_etcd_server(root)?, build(root)?);
+    let etcd = peers::newest_etcd_server(root)?;
+    let synod = build(root)?;
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Etcd(etcd)];
     let mut text =
         format!("Machine: {}. The peer is etcd {}.\n", describe_machine(), peers::NEWEST_ETCD);

@@ -51,7 +51,8 @@ fn children(parent: u32, subcommand: &str) -> Vec<u32> {
 
 /// `cargo xtask compare idle`.
 pub fn idle(root: &Path) -> Result<(), String> {
-    let (synod, dir) = (build(root)?, fresh_dir(root, "up")?);
+    let synod = build(root)?;
+    let dir = fresh_dir(root, "up")?;
     let args = ["up".to_owned(), format!("--data-dir={}", dir.join("data").display())];
     let log = dir.join("log");
     // The nodes and the balancer end with their parent.

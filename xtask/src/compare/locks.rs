@@ -13,7 +13,9 @@ const LOCKS: [&str; 2] = ["1", "64"];
 
 /// `cargo xtask compare locks [--seconds S]`.
 pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
-    let (seconds, jars, synod) = (seconds(args)?, peers::reference_zookeeper(root)?, build(root)?);
+    let seconds = seconds(args)?;
+    let jars = peers::reference_zookeeper(root)?;
+    let synod = build(root)?;
     let mut samples: [[Vec<Sample>; 2]; LOCKS.len()] = Default::default();
     for side in [0, 1, 1, 0] {
         let mut measure_rows = |workload: &str, addresses: &str, cpu: &dyn Fn() -> f64| {

@@ -15,7 +15,9 @@ const WARM_UP_SECS: u64 = 3;
 
 /// `cargo xtask compare many-keys [--seconds S]`.
 pub fn many_keys(root: &Path, args: &[&str]) -> Result<(), String> {
-    let (seconds, etcd, synod) = (seconds(args)?, peers::newest_etcd_server(root)?, build(root)?);
+    let seconds = seconds(args)?;
+    let etcd = peers::newest_etcd_server(root)?;
+    let synod = build(root)?;
     let mut text = format!(
         "Machine: {}.\n\n\
          - The peer is etcd {}. One node holds the keys, with values of 256 bytes. 64 clients read or write \
@@ -52,7 +54,8 @@ fn measure(
     keys: u64,
     seconds: &str,
 ) -> Result<(Vec<Vec<Sample>>, f64), String> {
-    let (all, batches) = (keys.to_string(), (keys / 100).to_string());
+    let all = keys.to_string();
+    let batches = (keys / 100).to_string();
     bench(synod, &["batch", "--fill", "--clients", "16", "--keys", &batches], 1)?;
     // Wait until the store has finished compacting.
     let mut before = -1.0;

@@ -39,7 +39,8 @@ pub(super) fn io_error(path: &Path) -> impl Fn(std::io::Error) -> String {
 
 /// Generates text with twelve words per line.
 fn text(bytes: usize) -> Vec<u8> {
-    let (mut numbers, mut text) = (Xorshift(7), String::new());
+    let mut numbers = Xorshift(7);
+    let mut text = String::new();
     while text.len() < bytes {
         for at in 0..12 {
             let number = numbers.next();
@@ -67,14 +68,15 @@ pub(super) fn write_text(path: &Path, bytes: u64) -> Result<(), String> {
 }
 
 fn write_records(path: &Path, mib: u64) -> Result<(), String> {
-    let (text, mut numbers) = (text(1 << 20), Xorshift(11));
+    let text = text(1 << 20);
+    let mut numbers = Xorshift(11);
     let text: Vec<u8> = text.iter().map(|b| if *b == b'\n' { b' ' } else { *b }).collect();
     let mut file = BufWriter::with_capacity(1 << 20, File::create(path).map_err(io_error(path))?);
     let mut record = [b'\n'; RECORD_BYTES];
     record[KEY_BYTES] = b'\t';
     for _ in 0..(mib << 20) / RECORD_BYTES as u64 {
-        let (mut key, from) =
-            (numbers.next(), numbers.next() as usize % (text.len() - RECORD_BYTES));
+        let mut key = numbers.next();
+        let from = numbers.next() as usize % (text.len() - RECORD_BYTES);
         for byte in &mut record[..KEY_BYTES] {
             *byte = b'a' + (key % 26) as u8;
             key /= 26;
@@ -105,7 +107,8 @@ pub fn sort(root: &Path, args: &[&str]) -> Result<(), String> {
         [mib] => mib.parse().map_err(|_| format!("{mib:?} is not a number of MiB"))?,
         _ => return Err("usage: compare sort [MIB]".into()),
     };
-    let (mut synod, dir) = (Command::new(build(root)?), fresh_dir(root, "sort")?);
+    let mut synod = Command::new(build(root)?);
+    let dir = fresh_dir(root, "sort")?;
     let job = dir.join("job.toml");
     let settings = format!("input = \"records\"\noutput = \"out\"\nmemory = {TASK_MEMORY:?}\n");
     std::fs::write(&job, settings).map_err(io_error(&job))?;
@@ -142,7 +145,8 @@ mod tests {
     #[test]
     fn generated_inputs_have_the_expected_format() {
         let dir = tempfile::tempdir().unwrap();
-        let (records, words) = (dir.path().join("records"), dir.path().join("words"));
+        let records = dir.path().join("records");
+        let words = dir.path().join("words");
         write_records(&records, 1).unwrap();
         let text = std::fs::read_to_string(records).unwrap();
         assert!(

@@ -73,8 +73,10 @@ impl Server {
         };
         let config = self.dir.join("prometheus.yml");
         std::fs::write(&config, scrape).map_err(|e| e.to_string())?;
-        let (config, data) = (config.display(), self.dir.join("data"));
-        let (data, port) = (data.display(), self.port());
+        let config = config.display();
+        let data = self.dir.join("data");
+        let data = data.display();
+        let port = self.port();
         let mut args: Vec<String> = match self.kind {
             ServerKind::Synod => vec![
                 "server".into(),

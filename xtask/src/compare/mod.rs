@@ -130,10 +130,12 @@ fn measure(
 ) -> Result<Sample, String> {
     generate("1")?;
     let before = servers.cpu();
-    let (segments, switches) = (servers::tcp_segments(), servers.context_switches());
+    let segments = servers::tcp_segments();
+    let switches = servers.context_switches();
     let line = generate(seconds)?;
     let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
-    let (cpu, requests) = (servers.cpu() - before, number("ok").max(1.0));
+    let cpu = servers.cpu() - before;
+    let requests = number("ok").max(1.0);
     Ok(Sample {
         per_second: number("per_second"),
         p99_ms: number("p99_ms"),
@@ -165,7 +167,8 @@ fn failover_gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
 /// Describes the hardware, kernel and Synod version.
 fn describe_machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-    let (cpu, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
+    let cpu = read("/proc/cpuinfo");
+    let memory = read("/proc/meminfo");
     let model = cpu.lines().find_map(|l| l.strip_prefix("model name")).unwrap_or("");
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let kib: u64 = memory.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);
@@ -191,7 +194,8 @@ fn publish(root: &Path, benchmark: &str, text: &str) -> Result<(), String> {
 
 /// Replaces the text between the `name` markers on a page.
 fn write_section(path: &Path, name: &str, text: &str) -> Result<(), String> {
-    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
+    let begin = format!("<!-- {name}: begin -->");
+    let end = format!("<!-- {name}: end -->");
     let old = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let (Some(a), Some(b)) = (old.find(&begin), old.find(&end)) else {
         return Err(format!("{} has no markers for {name:?}", path.display()));

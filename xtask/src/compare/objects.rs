@@ -193,7 +193,8 @@ fn p99_ms(before: &[(f64, f64)], after: &[(f64, f64)]) -> f64 {
 
 /// `cargo xtask compare objects`.
 pub fn objects(root: &Path) -> Result<(), String> {
-    let (synod, minio) = (build(root)?, peers::minio(root)?);
+    let synod = build(root)?;
+    let minio = peers::minio(root)?;
     let mut text = format!(
         "Machine: {}.\n\n\
          - The peer is {}, with default settings. Both products keep all their data on one disk.\n\
@@ -222,7 +223,8 @@ pub fn objects(root: &Path) -> Result<(), String> {
                 wait_until(name, || side.load(&synod, &fill).is_ok())?;
             }
             for at in [0, 1, 1, 0] {
-                let (side, before) = (&sides[at], sides[at].cpu());
+                let side = &sides[at];
+                let before = sides[at].cpu();
                 let run = [&base_args[..], &["--filled", "--seconds", SECONDS]].concat();
                 let line = side.load(&synod, &run)?;
                 let number = |name: &str| line[name].as_f64().unwrap_or(f64::NAN);
@@ -287,7 +289,8 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
         });
         seen.flatten().fold(0.0, f64::max)
     };
-    let (before, idle) = (leaders(), writes()?);
+    let before = leaders();
+    let idle = writes()?;
     let (_, _, bytes, clients, keys) = LOADS[2];
     let bulk_args = ["put", "--bytes", bytes, "--clients", clients, "--keys", keys];
     let bulk_args = [&bulk_args[..], &["--seconds", "20"]].concat();
@@ -325,7 +328,8 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
 /// each write `mib_per_second` and sync every 2 MiB.
 fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
     const DURATION: Duration = Duration::from_secs(8);
-    let (journal, piece) = (File::create(dir.join("journal"))?, vec![7; 2 << 20]);
+    let journal = File::create(dir.join("journal"))?;
+    let piece = vec![7; 2 << 20];
     journal.write_all_at(&piece, 0).and_then(|()| journal.sync_all())?;
     let started = Instant::now();
     let bulk = |number: usize| {
@@ -341,7 +345,8 @@ fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
         let bulk_threads = [0, 1, 2].map(|number| scope.spawn(move || bulk(number)));
         let mut took = Vec::new();
         while started.elapsed() < DURATION {
-            let (at, now) = (512 * took.len() as u64, Instant::now());
+            let at = 512 * took.len() as u64;
+            let now = Instant::now();
             journal.write_all_at(&piece[..512], at).and_then(|()| journal.sync_data())?;
             took.push(now.elapsed());
             std::thread::sleep(Duration::from_millis(5));

@@ -94,7 +94,8 @@ type RequestSample = (Instant, Duration, bool);
 /// Sends a request and returns whether it succeeded, or `None` if the connection is unusable.
 fn send_request(stream: &mut TcpStream) -> Option<bool> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").ok()?;
-    let (mut read, mut piece) = (Vec::new(), [0; 1024]);
+    let mut read = Vec::new();
+    let mut piece = [0; 1024];
     loop {
         let head = read.windows(4).position(|end| end == b"\r\n\r\n");
         if let Some(head) = head {
@@ -172,8 +173,8 @@ pub fn outages(root: &Path) -> Result<(), String> {
             Ok::<(), String>(())
         };
         for instance in &instances {
-            let (name, address) =
-                (instance.port.to_string(), format!("127.0.0.1:{}", instance.port));
+            let name = instance.port.to_string();
+            let address = format!("127.0.0.1:{}", instance.port);
             let check = format!("http://{address}/");
             let register = ["service", "register", "web", "--instance", &name, "--mode"];
             let service_args = ["active/active", "--address", &address, "--check", &check];
@@ -187,7 +188,8 @@ pub fn outages(root: &Path) -> Result<(), String> {
         run(&[&proxy[..], &["--pages", "127.0.0.1:0", "--dns", "127.0.0.1:0"]].concat(), "proxy")?;
         std::thread::sleep(HEALTHY_PHASE);
 
-        let (stop, all) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+        let stop = AtomicBool::new(false);
+        let all = Mutex::new(Vec::new());
         let failed_at = std::thread::scope(|scope| {
             for _ in 0..CLIENTS {
                 scope.spawn(|| client(port, &stop, &all));

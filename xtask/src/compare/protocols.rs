@@ -33,7 +33,8 @@ pub fn protocols(root: &Path, args: &[&str]) -> Result<(), String> {
         }
         let cell = |s: &Vec<Sample>| {
             let cpu = mean(s, |s| s.cpu_s_per_1000);
-            let (rate, p99) = (mean(s, |s| s.per_second), mean(s, |s| s.p99_ms));
+            let rate = mean(s, |s| s.per_second);
+            let p99 = mean(s, |s| s.p99_ms);
             format!("{rate:.0}/s, p99 {p99:.1} ms, CPU {cpu:.3} s per 1,000")
         };
         let line = format!("| {name} | {} |\n", samples.each_ref().map(cell).join(" | "));
@@ -49,7 +50,8 @@ pub fn protocols(root: &Path, args: &[&str]) -> Result<(), String> {
     let cell = |gaps: &Vec<f64>| {
         let mut sorted = gaps.clone();
         sorted.sort_by(f64::total_cmp);
-        let (low, high) = (sorted[0], sorted[KILLS - 1]);
+        let low = sorted[0];
+        let high = sorted[KILLS - 1];
         format!("{:.0} ms ({low:.0} to {high:.0})", sorted[KILLS / 2])
     };
     let line = format!(

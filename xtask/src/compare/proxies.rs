@@ -146,7 +146,8 @@ impl<'a> Sides<'a> {
         run("1", &tools.nginx, &["-c", &config], "behind.log")?;
         wait_for_port(backend_port)?;
 
-        let (http, bytes) = (free_port()?, free_port()?);
+        let http = free_port()?;
+        let bytes = free_port()?;
         let config = format!(
             "global\n  nbthread 1\n  maxconn 4096\ndefaults\n  mode http\n  timeout connect 2s\n  \
              timeout client 60s\n  timeout server 60s\n  http-reuse always\nfrontend h\n  \
@@ -168,7 +169,8 @@ impl<'a> Sides<'a> {
         let pid = run("0", &tools.nginx, &["-c", &config], "nginx.log")?;
         proxies.insert("nginx 1.22", (http, None, pid));
 
-        let (http, bytes) = (free_port()?, free_port()?);
+        let http = free_port()?;
+        let bytes = free_port()?;
         let addresses = [backend_port, http, bytes].map(|port| format!("127.0.0.1:{port}"));
         let pid = start_synod(synod, is_example, &addresses, &mut run)?;
         proxies.extend([(PLAIN, (http, Some(bytes), pid)), (LOGGED, (http, None, pid))]);
@@ -197,7 +199,8 @@ impl<'a> Sides<'a> {
     /// Measures requests per second, and per CPU second of the proxy.
     fn request_rate(&self, name: &str) -> Result<(f64, f64), String> {
         let (port, _, pid) = self.proxies[name];
-        let (url, before) = (url_of(name, port), cpu_of(pid));
+        let url = url_of(name, port);
+        let before = cpu_of(pid);
         let clients = format!("-c{CLIENTS}");
         let text = self.tool(&self.tools.wrk, &["-t1", &clients, "-d", SECONDS, &url])?;
         if text.contains("Non-2xx") {
@@ -216,8 +219,10 @@ impl<'a> Sides<'a> {
     fn p99_latency(&self, name: &str, log: &Path) -> Result<f64, String> {
         let (port, ..) = self.proxies[name];
         let _ = std::fs::remove_file(log);
-        let (clients, rate) = (CLIENTS.to_string(), (RATE / CLIENTS).to_string());
-        let (url, log_file) = (url_of(name, port), format!("--log-file={}", log.display()));
+        let clients = CLIENTS.to_string();
+        let rate = (RATE / CLIENTS).to_string();
+        let url = url_of(name, port);
+        let log_file = format!("--log-file={}", log.display());
         let args =
             ["--h1", "-t1", "-c", &clients, "--rps", &rate, "-D", LATENCY_SECONDS, &log_file, &url];
         self.tool(&self.tools.h2load, &args)?;
@@ -232,7 +237,8 @@ impl<'a> Sides<'a> {
     /// Measures the throughput of one large response, in MiB/s.
     fn throughput(&self, name: &str) -> Result<f64, String> {
         let (_, Some(port), _) = self.proxies[name] else { return Ok(f64::NAN) };
-        let (url, started) = (format!("http://127.0.0.1:{port}/big"), Instant::now());
+        let url = format!("http://127.0.0.1:{port}/big");
+        let started = Instant::now();
         self.tool(Path::new("curl"), &["-sSf", "-o", "/dev/null", &url])?;
         Ok(FILE_MIB as f64 / started.elapsed().as_secs_f64())
     }
@@ -295,7 +301,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         let bytes = if bytes.is_nan() { "–".to_owned() } else { format!("{bytes:.0}") };
         let _ = writeln!(text, "| {name} | {rate:.0} | {per_cpu:.0} | {late:.2} | {bytes} |");
     }
-    let (own, peer) = (medians[PLAIN], medians["HAProxy 2.6"]);
+    let own = medians[PLAIN];
+    let peer = medians["HAProxy 2.6"];
     let _ = writeln!(
         text,
         "\nThe ratio of Synod to HAProxy is {:.2} for requests per CPU second, {:.2} for p99 \

@@ -70,7 +70,8 @@ impl Bench {
 
     /// Returns the share of a core that a worker takes for everything that it does, in percent.
     fn measure_worker(&mut self, seconds: u64) -> Result<f64, String> {
-        let (endpoint, listen) = (self.endpoint.clone(), local_address()?);
+        let endpoint = self.endpoint.clone();
+        let listen = local_address()?;
         let line = format!("worker --name w --endpoints {endpoint} --listen {listen}");
         let pid = self.start("worker", &line)?;
         for task in 0..TASKS {
@@ -78,7 +79,8 @@ impl Bench {
             let deploy = || self.client(&line, &["--command", "python3", "-c", TASK]).is_ok();
             wait_until("a task runs", deploy)?;
         }
-        let (before, started) = (cpu_of(pid), Instant::now());
+        let before = cpu_of(pid);
+        let started = Instant::now();
         std::thread::sleep(Duration::from_secs(seconds));
         Ok(100.0 * (cpu_of(pid) - before) / started.elapsed().as_secs_f64())
     }
@@ -86,8 +88,10 @@ impl Bench {
     /// Starts a routed service behind two balancers, of which the first records. Returns their ports
     /// and process IDs.
     fn start_balancers(&mut self) -> Result<Vec<(u16, u32)>, String> {
-        let (synod, nginx) = (self.synod.clone(), self.tools.nginx.clone());
-        let (endpoint, backend) = (self.endpoint.clone(), local_address()?);
+        let synod = self.synod.clone();
+        let nginx = self.tools.nginx.clone();
+        let endpoint = self.endpoint.clone();
+        let backend = local_address()?;
         let server = format!("server {{ listen {backend}; location / {{ return 200 hello; }} }}");
         let config = write(&self.dir.join("nginx.conf"), nginx_config(&self.dir, &server))?;
         self.start_on("1", &nginx, &["-c".to_owned(), config])?;
@@ -173,7 +177,8 @@ pub fn recording(root: &Path, args: &[&str]) -> Result<(), String> {
         endpoint: local_address()?,
         running: ChildGuard(Vec::new()),
     };
-    let (client, peer) = (bench.endpoint.clone(), local_address()?);
+    let client = bench.endpoint.clone();
+    let peer = local_address()?;
     let line = format!(
         "server --listen-client-urls http://{client} --listen-peer-urls http://{peer} --listen-s3-urls http://127.0.0.1:0 --listen-http-urls="
     );

@@ -10,7 +10,8 @@ const SCRIPT: &str = include_str!("scheduler.py");
 
 /// `cargo xtask compare scheduler [OPTIONS]`. Only a run without options writes the page.
 pub fn scheduler(root: &Path, options: &[&str]) -> Result<(), String> {
-    let (nomad, synod) = (peers::nomad(root)?, build(root)?);
+    let nomad = peers::nomad(root)?;
+    let synod = build(root)?;
     let synod = synod.canonicalize().map_err(|e| format!("{}: {e}", synod.display()))?;
     let dir = fresh_dir(root, "scheduler")?;
     let mut script = Command::new("python3");

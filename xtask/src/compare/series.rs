@@ -134,7 +134,9 @@ pub fn series(root: &Path) -> Result<(), String> {
             m.scraped_per_cpu_second
         );
     }
-    let (ours, theirs, victoria) = (&measurements[0], &measurements[1], &measurements[2]);
+    let ours = &measurements[0];
+    let theirs = &measurements[1];
+    let victoria = &measurements[2];
     let _ = writeln!(
         text,
         "\nThe ratios of Synod's figures to Prometheus's are:\n\n\
@@ -164,7 +166,8 @@ fn measure(
 ) -> Result<Measured, String> {
     let mut server = Server::start(root, kind, program, ScrapeTargets::Defaults)?;
     std::thread::sleep(Duration::from_secs(3));
-    let (empty, before) = (server.memory_kib(), server.cpu());
+    let empty = server.memory_kib();
+    let before = server.cpu();
     let report = server.push(synod, HOSTS, SAMPLES)?;
     // Include deferred writes, and let freed memory return to the system.
     std::thread::sleep(SETTLE_TIME);
@@ -206,7 +209,9 @@ fn measure_week(
 ) -> Result<f64, String> {
     let server = Server::start(root, kind, program, ScrapeTargets::Nothing)?;
     let report = server.push(synod, WEEK_HOSTS, WEEK_SAMPLES)?;
-    let (started, mut changed, mut bytes) = (Instant::now(), Instant::now(), 0);
+    let started = Instant::now();
+    let mut changed = Instant::now();
+    let mut bytes = 0;
     while changed.elapsed() < STABLE_FOR {
         if started.elapsed() > STABLE_TIMEOUT {
             return Err(format!("the data size of {} did not stabilise", program.display()));
@@ -238,9 +243,11 @@ fn measure_scraping(
         let server = Server::start(root, kind, program, ScrapeTargets::Page(&listen))?;
         // Skip the first scrapes, which create the series.
         std::thread::sleep(Duration::from_secs(12));
-        let (before, count) = (server.cpu(), server.scrapes()?);
+        let before = server.cpu();
+        let count = server.scrapes()?;
         std::thread::sleep(SCRAPE_DURATION);
-        let (cpu, scrapes) = (server.cpu() - before, server.scrapes()? - count);
+        let cpu = server.cpu() - before;
+        let scrapes = server.scrapes()? - count;
         Ok(scrapes * 100_000.0 / cpu)
     })();
     let _ = page.kill();
@@ -339,7 +346,8 @@ impl Server {
 
 /// Returns the bytes and samples of all blocks under `dir`.
 fn blocks(dir: &Path) -> Result<(f64, f64), String> {
-    let (mut bytes, mut samples) = (0, 0.0);
+    let mut bytes = 0;
+    let mut samples = 0.0;
     let mut dirs = vec![dir.to_owned()];
     while let Some(folder) = dirs.pop() {
         if let Ok(text) = std::fs::read_to_string(folder.join("meta.json")) {

@@ -103,7 +103,8 @@ impl Servers {
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let cluster: Vec<String> =
             (0..self.nodes).map(|n| format!("n{n}={}", url(PORTS[n] + 1))).collect();
-        let (client, peer) = (url(PORTS[i]), url(PORTS[i] + 1));
+        let client = url(PORTS[i]);
+        let peer = url(PORTS[i] + 1);
         let mut flags = vec![
             format!("--name=n{i}"),
             format!("--data-dir={}", self.dir.join(format!("n{i}")).display()),
@@ -252,7 +253,8 @@ impl Side {
             Side::Etcd(_) => "etcd",
         };
         let dir = fresh_dir(root, name)?;
-        let (side, certificates) = (self.clone(), certificates.map(Path::to_owned));
+        let side = self.clone();
+        let certificates = certificates.map(Path::to_owned);
         let mut servers = Servers { side, nodes, children: Vec::new(), dir, certificates };
         servers.launch()?;
         Ok(servers)

@@ -26,7 +26,8 @@ pub fn sizes(root: &Path, rows: &[&str]) -> Result<(), String> {
     if let Some(other) = rows.iter().find(|row| !names.contains(row)) {
         return Err(format!("unknown row {other:?}; the rows are {}", names.join(", ")));
     }
-    let (etcd, synod) = (Side::Etcd(peers::newest_etcd_server(root)?), build(root)?);
+    let etcd = Side::Etcd(peers::newest_etcd_server(root)?);
+    let synod = build(root)?;
     let raft = Side::Synod(synod.clone(), "raft");
     let mut text = format!(
         "Machine: {}.\n\n\

@@ -176,11 +176,16 @@ const STYLE: &str = "text{font:13px sans-serif;fill:#1f2328}rect{fill:#fff}line{
 
 /// Draws a line of dots for each comparison, one dot for each ratio.
 fn chart(summaries: &[Summary]) -> String {
-    let (width, left, right, top, step) = (860, 280.0, 740.0, 36, 26);
+    let width = 860;
+    let left = 280.0;
+    let right = 740.0;
+    let top = 36;
+    let step = 26;
     let measured: Vec<&Summary> = summaries.iter().filter(|s| !s.ratios.is_empty()).collect();
     let powers = measured.iter().flat_map(|summary| &summary.ratios).map(|ratio| ratio.log2());
     let (low, high) = powers.fold((-2f64, 2f64), |(low, high), p| (low.min(p), high.max(p)));
-    let (low, high) = (low.floor(), high.ceil());
+    let low = low.floor();
+    let high = high.ceil();
     let x = |power: f64| left + (right - left) * (power - low) / (high - low);
     let bottom = top + step * measured.len();
     let height = bottom + 32;
@@ -196,7 +201,9 @@ fn chart(summaries: &[Summary]) -> String {
         format!(r#"<text x="{:.0}" y="24">Synod is better →</text>"#, x(0.0) + 8.0),
     ];
     for power in low as i32..=high as i32 {
-        let (at, factor, y) = (x(power.into()), 1u64 << power.abs(), bottom + 18);
+        let at = x(power.into());
+        let factor = 1u64 << power.abs();
+        let y = bottom + 18;
         let label = if power < 0 { format!("1/{factor}") } else { format!("{factor}×") };
         let class = if power == 0 { "even" } else { "grid" };
         lines.push(format!(
@@ -205,14 +212,17 @@ fn chart(summaries: &[Summary]) -> String {
     }
     for (row, summary) in measured.into_iter().enumerate() {
         let y = top + step * row + step / 2;
-        let (title, range, baseline) = (summary.title, summary.range(), y + 4);
+        let title = summary.title;
+        let range = summary.range();
+        let baseline = y + 4;
         lines.push(format!(
             r#"<text x="{}" y="{baseline}" text-anchor="end">{title}</text><text x="{}" y="{baseline}">{range}</text>"#,
             left - 14.0,
             right + 14.0
         ));
         for ratio in &summary.ratios {
-            let (class, at) = (if *ratio < 1.0 { "loss" } else { "win" }, x(ratio.log2()));
+            let class = if *ratio < 1.0 { "loss" } else { "win" };
+            let at = x(ratio.log2());
             lines.push(format!(r#"<circle class="{class}" cx="{at:.1}" cy="{y}" r="5"/>"#));
         }
     }
@@ -250,7 +260,9 @@ mod tests {
 
     #[test]
     fn losses_are_counted_and_drawn() {
-        let (anchor, commit, ratios) = ("a".into(), "1f".into(), vec![0.1, 3.0, 50.0]);
+        let anchor = "a".into();
+        let commit = "1f".into();
+        let ratios = vec![0.1, 3.0, 50.0];
         let summaries = [Summary { title: "keys", anchor, commit, ratios }];
         assert!(table(&summaries).ends_with("| [keys](#a) | 0.10 to 50 | 1 of 3 | 1f |\n"));
         let chart = chart(&summaries);

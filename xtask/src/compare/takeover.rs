@@ -47,7 +47,9 @@ fn output(command: &mut Command) -> Result<String, String> {
 /// Waits until a program exits successfully or `is_done`. Returns the elapsed seconds and peak
 /// memory in MiB.
 fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String> {
-    let (started, mut most, mut end) = (Instant::now(), 0f64, None);
+    let started = Instant::now();
+    let mut most = 0f64;
+    let mut end = None;
     wait_until("a program's end", || {
         most = most.max(status_kib(child.id(), "VmHWM:") / 1024.0);
         end = child.try_wait().ok().flatten();
@@ -87,7 +89,8 @@ impl Bench {
         args.extend(["listen", "initial-advertise"].map(|how| format!("--{how}-peer-urls={peer}")));
         args.push("--bcrypt-cost=4".into());
         let program = if is_synod { self.synod.clone() } else { self.etcd.join("etcd") };
-        let (started, log) = (Instant::now(), PathBuf::from(format!("{dir}.log")));
+        let started = Instant::now();
+        let log = PathBuf::from(format!("{dir}.log"));
         let running = ChildGuard(vec![spawn(&program, &args, &log)?]);
         let ready =
             || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("ready to serve"));
@@ -137,7 +140,10 @@ impl Bench {
     fn round_trip(&self) -> Result<[String; 9], String> {
         let [first, again, restored, back, following] =
             ["first", "again", "restored", "back", "following"].map(|name| self.node(name));
-        let (first, again, restored, back) = (first?, again?, restored?, back?);
+        let first = first?;
+        let again = again?;
+        let restored = restored?;
+        let back = back?;
         let [theirs, ours] =
             ["theirs.db", "ours.db"].map(|f| self.dir.join(f).display().to_string());
         let (etcd, _) = self.start(&first, false)?;
@@ -179,8 +185,8 @@ impl Bench {
     ) -> Result<(String, String), String> {
         let words =
             |what: &str| ["takeover", what, ROOT, "--endpoints", &etcd.client].map(String::from);
-        let (log, args) =
-            (self.dir.join("follow.log"), [&words("follow")[..], &new.data_dir_flags()].concat());
+        let log = self.dir.join("follow.log");
+        let args = [&words("follow")[..], &new.data_dir_flags()].concat();
         let mut copy = ChildGuard(vec![spawn(&self.synod, &args, &log)?]);
         let is_in_sync = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in sync"));
         let in_step = cost(&mut copy.0[0], is_in_sync)?;
@@ -198,7 +204,8 @@ impl Bench {
 
 /// `cargo xtask compare takeover`.
 pub fn takeover(root: &Path) -> Result<(), String> {
-    let (synod, etcd) = (build(root)?, peers::newest_etcd(root)?);
+    let synod = build(root)?;
+    let etcd = peers::newest_etcd(root)?;
     let bench = Bench { synod, etcd, dir: fresh_dir(root, "takeover")? };
     let costs = bench.round_trip()?;
     let _ = std::fs::remove_dir_all(&bench.dir);

@@ -54,7 +54,8 @@ fn memory_mib(first: u32) -> f64 {
             children.entry(stat(&name).get(1).copied().unwrap_or(0)).or_default().push(process);
         }
     }
-    let (mut open, mut kib) = (vec![first], 0.0);
+    let mut open = vec![first];
+    let mut kib = 0.0;
     while let Some(process) = open.pop() {
         kib += status_kib(process, "RssAnon:");
         open.extend(children.remove(&process.into()).unwrap_or_default());
@@ -68,7 +69,9 @@ fn measure(command: &mut Command, dir: &Path) -> Result<ResourceUsage, String> {
     let log = File::create(&path).map_err(io_error(&path))?;
     command.current_dir(dir).env("LC_ALL", "C").stdin(Stdio::null());
     command.stdout(Stdio::null()).stderr(log);
-    let (started, before, mut mib) = (Instant::now(), children_cpu_s(), 0_f64);
+    let started = Instant::now();
+    let before = children_cpu_s();
+    let mut mib = 0_f64;
     let mut child = command.spawn().map_err(|e| format!("{command:?}: {e}"))?;
     let status = loop {
         if let Some(status) = child.try_wait().map_err(|e| e.to_string())? {

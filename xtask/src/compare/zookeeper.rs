@@ -28,7 +28,9 @@ const ROWS: [(&str, &[&str]); 5] = [
 
 /// `cargo xtask compare zookeeper [--seconds S]`.
 pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
-    let (seconds, jars, synod) = (seconds(args)?, peers::reference_zookeeper(root)?, build(root)?);
+    let seconds = seconds(args)?;
+    let jars = peers::reference_zookeeper(root)?;
+    let synod = build(root)?;
     let all_rows = |at: &str, cpu: &dyn Fn() -> f64| {
         let row = |(_, load): &(&str, &[&str])| {
             let run = |seconds: &str| {
@@ -69,8 +71,9 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
         let means = |of: fn(&Sample) -> f64| (mean(own, of), mean(peer, of));
-        let (rate, p99, cpu) =
-            (means(|s| s.per_second), means(|s| s.p99_ms), means(|s| s.cpu_s_per_1000));
+        let rate = means(|s| s.per_second);
+        let p99 = means(|s| s.p99_ms);
+        let cpu = means(|s| s.cpu_s_per_1000);
         let _ = writeln!(
             text,
             "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} |",

@@ -138,7 +138,9 @@ pub fn is_static(program: &[u8], arch: Arch) -> Result<bool, String> {
         Some(bytes.iter().rev().fold(0, |n, b| n << 8 | usize::from(*b)))
     };
     let headers = || -> Option<Vec<usize>> {
-        let (begin, size, count) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
+        let begin = number(32, 8)?;
+        let size = number(54, 2)?;
+        let count = number(56, 2)?;
         (0..count).map(|i| number(begin + i * size, 4)).collect()
     };
     const ELF64_MAGIC: &[u8] = b"\x7fELF\x02\x01";

@@ -28,8 +28,8 @@ pub fn pack(
     let layer = layer.finish();
     let config = config(&sha256(&layer), program.arch.name, source).to_string();
 
-    let (layer_name, config_name) =
-        (format!("{}.tar", sha256(&layer)), format!("{}.json", sha256(config.as_bytes())));
+    let layer_name = format!("{}.tar", sha256(&layer));
+    let config_name = format!("{}.json", sha256(config.as_bytes()));
     let tags = [format!("synod:{}", source.version), "synod:latest".to_owned()];
     let manifest = json!([{ "Config": config_name, "RepoTags": tags, "Layers": [layer_name] }]);
     let mut image = Tar::new(source.time);

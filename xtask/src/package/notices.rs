@@ -69,7 +69,8 @@ fn linked_packages(meta: &Value) -> BTreeSet<&str> {
         nodes.filter_map(|node| Some((node["id"].as_str()?, node))).collect();
     let synod = meta["packages"].as_array().into_iter().flatten();
     let synod = synod.filter(|p| p["name"] == "synod").filter_map(|p| p["id"].as_str());
-    let (mut found, mut next) = (BTreeSet::new(), synod.collect::<Vec<_>>());
+    let mut found = BTreeSet::new();
+    let mut next = synod.collect::<Vec<_>>();
     while let Some(id) = next.pop() {
         if !found.insert(id) {
             continue;

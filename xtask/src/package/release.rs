@@ -54,7 +54,8 @@ impl<'a> ReleaseArgs<'a> {
 
 /// Builds the assets in `target/package/release`, replacing its contents.
 pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
-    let (options, source) = (ReleaseArgs::parse(describe)?, SourceRevision::from_git(root)?);
+    let options = ReleaseArgs::parse(describe)?;
+    let source = SourceRevision::from_git(root)?;
     // Validate as much as possible before the builds, which take over an hour.
     options.tag.map(|tag| check_tag(tag, &source)).transpose()?;
     let changes = String::from_utf8_lossy(&read(&root.join("CHANGELOG.md"))?).into_owned();
@@ -188,7 +189,8 @@ fn section(changes: &str, title: &str) -> Result<String, String> {
 
 /// Replaces repository links with plain paths, since they would break on a release page.
 fn without_local_links(text: &str) -> String {
-    let (mut plain, mut rest) = (String::new(), text);
+    let mut plain = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("](")
         && let Some((to, after)) = after.split_once(')')
     {

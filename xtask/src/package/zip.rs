@@ -44,7 +44,8 @@ impl Zip {
         let end = packed.len().checked_sub(GZIP_TAIL).filter(|end| *end > GZIP_HEAD);
         // Without a file name, the gzip header has no optional fields.
         let end = end.filter(|_| packed[3] == 0).ok_or("gzip wrote what is not known here")?;
-        let (deflated, sum) = (&packed[GZIP_HEAD..end], &packed[end..end + 4]);
+        let deflated = &packed[GZIP_HEAD..end];
+        let sum = &packed[end..end + 4];
         let header_offset = u32::try_from(self.bytes.len()).map_err(too_large)?;
 
         // Fields shared by the local header and the central directory.

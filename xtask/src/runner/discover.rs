@@ -46,7 +46,8 @@ pub struct Test {
 impl Test {
     /// Returns whether the name has one of the words, and none that follows a `--skip`.
     pub fn matches(&self, filters: &[&str]) -> bool {
-        let (mut wanted, mut filters) = (Vec::new(), filters.iter());
+        let mut wanted = Vec::new();
+        let mut filters = filters.iter();
         while let Some(filter) = filters.next() {
             match *filter {
                 "--skip" if filters.next().is_some_and(|word| self.name.contains(word)) => {

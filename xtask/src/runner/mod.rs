@@ -46,7 +46,8 @@ impl Runner<'_> {
         if tests.is_empty() {
             return Err("no test matches".into());
         }
-        let (started, jobs) = (Instant::now(), jobs()?);
+        let started = Instant::now();
+        let jobs = jobs()?;
         println!("running {} tests", tests.len());
         let (exclusive, shared): (Vec<_>, Vec<_>) = tests.iter().partition(|t| t.is_exclusive());
         let (computing, waiting): (Vec<_>, Vec<_>) = shared.iter().partition(|t| t.is_cpu_bound());
@@ -116,7 +117,8 @@ impl Runner<'_> {
             .stdout(log.try_clone()?)
             .stderr(log.try_clone()?)
             .spawn()?;
-        let (started, mut reminder) = (Instant::now(), REMINDER_INTERVAL);
+        let started = Instant::now();
+        let mut reminder = REMINDER_INTERVAL;
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break Some(status);
@@ -153,7 +155,8 @@ impl Runner<'_> {
         for one in finished.iter().take(SLOWEST_LISTED) {
             println!("  {:6.1} s  {}", one.duration.as_secs_f64(), one.test);
         }
-        let (mut skipped, mut failed) = (Vec::new(), Vec::new());
+        let mut skipped = Vec::new();
+        let mut failed = Vec::new();
         for Finished { test, outcome, .. } in &finished {
             match outcome {
                 Outcome::Passed => {}
@@ -218,7 +221,8 @@ mod tests {
         // A file that this process has just written could be busy in another thread's child.
         let create = "printf '#!/bin/sh\\nexec sleep infinity' >test && chmod +x test";
         crate::run(dir.path(), "sh", &["-c", create]).unwrap();
-        let (package_dir, executable) = (dir.path().to_owned(), dir.path().join("test"));
+        let package_dir = dir.path().to_owned();
+        let executable = dir.path().join("test");
         let test = Test { package_dir, executable, ..Test::example("synod", "cluster", "a::b") };
         let (outcome, output) = Runner::default().execute(&test, Duration::ZERO).unwrap();
         assert_eq!(outcome, Outcome::Failed);

@@ -12,8 +12,8 @@ fn root() -> PathBuf {
 /// Runs a command to completion, and returns its output.
 fn done(command: &mut Command) -> String {
     let out = command.output().unwrap();
-    let (text, errors) =
-        (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    let text = String::from_utf8_lossy(&out.stdout);
+    let errors = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{command:?}: {text}{errors}");
     format!("{text}{errors}")
 }
@@ -92,7 +92,8 @@ fn wheel_passes_package_tests_and_manual_examples() {
     require_root("give each page its own namespaces");
     let dir = tempfile::tempdir().unwrap();
     let [release, env] = ["release", "env"].map(|name| dir.path().join(name));
-    let (wheel, python) = (pack(&release), env.join("bin/python"));
+    let wheel = pack(&release);
+    let python = env.join("bin/python");
     done(pip_install(&env).arg(wheel).arg("gevent"));
     // Next to the sources, the tests would import those instead of the installed package.
     done(Command::new("cp").arg("-r").arg(root().join("python/tests")).arg(dir.path()));

@@ -67,7 +67,8 @@ fn containers<'a>(
 #[test]
 fn kubernetes_manifest_forms_a_three_node_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
+    let image = Image::open(&package("synod-image-amd64.tar"));
+    let net = Net::new(3);
     let mut nodes = containers(&image, &net, dir.path(), kubernetes());
     assert_eq!(nodes.len(), 3);
     nodes.iter_mut().for_each(Container::start);
@@ -85,7 +86,8 @@ fn kubernetes_manifest_forms_a_three_node_cluster() {
 #[test]
 fn compose_file_forms_a_three_node_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
+    let image = Image::open(&package("synod-image-amd64.tar"));
+    let net = Net::new(3);
     let mut nodes = containers(&image, &net, dir.path(), compose());
     assert_eq!(nodes.len(), 3);
     let (healthy, why) = nodes[0].health();

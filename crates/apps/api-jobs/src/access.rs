@@ -144,7 +144,8 @@ impl Permissions<'_> {
     /// The balancer finds a service by the request's host name, in any case, unless a route has
     /// that name.
     fn check_host_name(&self, view: &JobSnapshot, job: &Job) -> Result<(), JobError> {
-        let (application, name) = (job.application_name(), job.name.to_ascii_lowercase());
+        let application = job.application_name();
+        let name = job.name.to_ascii_lowercase();
         let is_running = view
             .jobs
             .get(&job.name)
@@ -261,7 +262,8 @@ impl Permissions<'_> {
             restart_limit: _, min_healthy_ms: _, auto_rollback: _, absent_volumes: _, volume_group: _,
             remedies: _,
         } = job;
-        let (application, default) = (job.application_name(), Job::default());
+        let application = job.application_name();
+        let default = Job::default();
         if queue != application && (*queue != default.queue || *priority > default.priority) {
             return deny(format!(
                 "application {application:?} may use only the queue {:?} up to \
@@ -402,7 +404,8 @@ pub(crate) fn check_run_access(
 
 /// Writes a refusal to the audit log.
 pub(super) fn log_denied(caller: &Caller, method: &str, name: &str) {
-    let (identity, address) = (&caller.identity, Some(caller.address.ip()));
+    let identity = &caller.identity;
+    let address = Some(caller.address.ip());
     audit::log_rejected(identity, address, method, name.as_bytes(), "PermissionDenied");
 }
 

@@ -35,7 +35,8 @@ pub(crate) fn pack(keyspace: &Keyspace, job: &str, records: &[u8]) -> io::Result
     };
     // A team reads the runs whose token is later than its job's creation.
     let run = format!("{job}{ACCESS_SUFFIX}.0.{}", stored.created + 1);
-    let (oldest, mut is_unknown) = (LazyCell::new(|| oldest_route(keyspace, job)), false);
+    let oldest = LazyCell::new(|| oldest_route(keyspace, job));
+    let mut is_unknown = false;
     let segment = access_segment(records, &run, |revision| {
         is_unknown |= revision < stored.created && oldest.is_none();
         revision >= stored.created || oldest.is_some_and(|oldest| revision >= oldest)

@@ -152,8 +152,8 @@ impl JobApi {
         let keyspace = self.keyspace.clone();
         let report = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
-                let (view, users) =
-                    (replica.view(&Scope::All, Visibility::All)?, permissions.users);
+                let view = replica.view(&Scope::All, Visibility::All)?;
+                let users = permissions.users;
                 if let Some(name) = wanted.as_deref().filter(|name| visibility.includes(name)) {
                     view.check_application_readable(name).map_err(JobError::Invalid)?;
                 }

@@ -74,7 +74,8 @@ impl JobApi {
         pinned: &mut Vec<Pinned>,
         permissions: Permissions<'_>,
     ) -> Result<(), JobError> {
-        let (client, ca) = (self.own_client().await?, self.registry_ca.as_deref());
+        let client = self.own_client().await?;
+        let ca = self.registry_ca.as_deref();
         let registry = Registry::discover_with_ca(&client, "", ca).await;
         let registry = registry.map_err(JobError::Invalid)?;
         for index in (0..pinned.len()).rev() {

@@ -65,7 +65,8 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
     if may_change_all_jobs(keyspace, caller) {
         return Ok(());
     }
-    let (users, principal) = (keyspace.users(), &caller.identity);
+    let users = keyspace.users();
+    let principal = &caller.identity;
     let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
     let view = view.unwrap_or_default();
     let checked = view.jobs.get(job).ok_or_else(|| "the job no longer exists".to_owned()).and_then(
@@ -90,7 +91,8 @@ fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Resu
 /// Returns whether the user of a running command has lost the right to it, or `None` if this node
 /// cannot tell.
 pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Option<bool> {
-    let (users, signer) = (keyspace.users(), TicketSigner::from_keyspace(keyspace));
+    let users = keyspace.users();
+    let signer = TicketSigner::from_keyspace(keyspace);
     // A command that began before authentication was enabled has no ticket.
     if !users.enabled || ticket.is_empty() {
         return Some(users.enabled);
@@ -190,7 +192,8 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
     let Some(ticket) = sign(keyspace, &signer, caller, json).await else { return sealed() };
-    let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+    let user = caller.identity.user().map(|user| &**user);
+    let address = caller.address.ip();
     let command = format!("{:?}", request.command);
     tracing::info!(
         target: "synod::audit",
@@ -275,7 +278,8 @@ async fn issue_for_volumes(
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
     let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
-    let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+    let user = caller.identity.user().map(|user| &**user);
+    let address = caller.address.ip();
     let command = format!("{:?}", describe(request));
     tracing::info!(target: "synod::audit", event = "volume_copy", user, %address, command, "authorized a user to copy or replace volumes");
     respond(StatusCode::OK, "text/plain", ticket)
@@ -296,7 +300,8 @@ async fn issue_for_shells(
     }
     let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
     if let ShellsRequest::End { id } = request {
-        let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+        let user = caller.identity.user().map(|user| &**user);
+        let address = caller.address.ip();
         tracing::info!(target: "synod::audit", event = "exec_end", user, %address, key = id, "authorized a user to end a command inside a task");
     }
     respond(StatusCode::OK, "text/plain", ticket)
@@ -322,7 +327,8 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
     });
     let judge = keyspace.clone();
     router.route(RECHECK_EXEC_PATH, permission, move |request: Request, _: Caller| {
-        let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let json = query_param(&request, "task");
+        let ticket = query_param(&request, "ticket");
         let (status, verdict) = match is_revoked(&judge, &json, &ticket) {
             Some(is_revoked) => (StatusCode::OK, if is_revoked { INVALID } else { VALID }),
             None => (StatusCode::SERVICE_UNAVAILABLE, ""),
@@ -331,7 +337,8 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
     });
     let verifier = keyspace.clone();
     router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
-        let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let json = query_param(&request, "task");
+        let ticket = query_param(&request, "ticket");
         let verdict = judge_ticket(&verifier, &json, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
     });
@@ -353,7 +360,8 @@ impl UsedTickets {
 /// Registers the endpoint for the tasks in `dir`. A worker has no keyspace, and its guard checks the
 /// ticket instead.
 pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
-    let (keyspace, shells) = (authority.keyspace(), Shells::new(authority));
+    let keyspace = authority.keyspace();
+    let shells = Shells::new(authority);
     let is_allowed = move |json: &str, ticket: &str| {
         keyspace.as_ref().is_none_or(|keyspace| judge_ticket(keyspace, json, ticket) != INVALID)
     };
@@ -363,7 +371,8 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
         _ => RequiredAccess::Root,
     };
     router.route(EXEC_PATH, permission, move |request: Request, caller: Caller| {
-        let (json, ticket) = (query_param(&request, "request"), query_param(&request, "ticket"));
+        let json = query_param(&request, "request");
+        let ticket = query_param(&request, "ticket");
         let is_exec = request.uri().path() == EXEC_PATH && request.method() == Method::POST;
         let control = serde_json::from_str::<ShellsRequest>(&json).ok();
         let transfer =
@@ -380,7 +389,8 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
                 "the one-time access ticket is invalid or was already used".into(),
             )),
         };
-        let (dir, shells) = (dir.clone(), shells.clone());
+        let dir = dir.clone();
+        let shells = shells.clone();
         async move {
             let opened = match (admitted, transfer) {
                 (Err((status, reason)), _) => return respond(status, "text/plain", reason + "\n"),
@@ -401,7 +411,8 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
             };
             let user = Claims::unverified(&ticket)
                 .and_then(|claims| Some(claims.user?.name().to_string()));
-            let (id, address) = (String::new(), caller.address.ip().to_string());
+            let id = String::new();
+            let address = caller.address.ip().to_string();
             let shell = Shell { id, job, task, user, address, command, since_ms: now_ms() };
             shells.relay(shell, (json, ticket), request, stream)
         }
@@ -419,7 +430,8 @@ async fn start_command(
     let shim = exec::connect(&dir.join(&wanted.run), &wanted).await.map_err(|_| {
         format!("task {task} of job {job} has ended, or was started by an older version\n")
     })?;
-    let (address, command) = (caller.address.ip(), format!("{:?}", wanted.command));
+    let address = caller.address.ip();
+    let command = format!("{:?}", wanted.command);
     tracing::info!(
         target: "synod::audit",
         event = "exec_started",

@@ -13,7 +13,8 @@ use synod_kv_runtime::MemberHandle;
 /// Registers the jobs page.
 pub fn route(router: &mut Router, handle: MemberHandle) {
     router.route(JOBS_PATH, output::permission, move |request: Request, caller: Caller| {
-        let (handle, job) = (handle.clone(), requested_job(&request));
+        let handle = handle.clone();
+        let job = requested_job(&request);
         let [find, state] =
             ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
         let page = move || -> Result<Option<String>, &'static str> {
@@ -68,7 +69,8 @@ fn detail(view: &JobSnapshot, visibility: Visibility<'_>, job: &str) -> Option<S
 /// Returns the job report with counts per state and the drained nodes. `find` filters by name
 /// substring and `state` by state; both may be empty.
 fn report(view: &JobSnapshot, visibility: Visibility<'_>, find: &str, state: &str) -> Value {
-    let (mut states, now_ms) = (BTreeMap::<&str, usize>::new(), now_ms());
+    let mut states = BTreeMap::<&str, usize>::new();
+    let now_ms = now_ms();
     let mut report = view.report(now_ms, |record| {
         if !record.job.name.contains(find) || !visibility.includes(record.job.application_name()) {
             return false;

@@ -102,9 +102,11 @@ pub(crate) fn start(router: &mut Router, keyspace: &Keyspace, config: Config) ->
     if config.has_object_store {
         keyspace.jobs().add(archive.clone());
     }
-    let (keyspace, shared) = (keyspace.clone(), archive.clone());
+    let keyspace = keyspace.clone();
+    let shared = archive.clone();
     router.route(ARCHIVE_PATH, permission, move |request: Request, caller: Caller| {
-        let (archive, is_upload) = (shared.clone(), request.method() == Method::POST);
+        let archive = shared.clone();
+        let is_upload = request.method() == Method::POST;
         let job = query_param(&request, "job");
         let authorized =
             if is_upload { Ok(0) } else { authorize(&keyspace, &caller, job_of(&job)) };
@@ -160,7 +162,8 @@ impl Archive {
         };
         let bucket = self.bucket()?;
         if is_upload && job.ends_with(ACCESS_SUFFIX) {
-            let (keyspace, name) = (self.keyspace.clone(), job_of(&job).to_owned());
+            let keyspace = self.keyspace.clone();
+            let name = job_of(&job).to_owned();
             let pack = move || crate::access_log::pack(&keyspace, &name, &segment);
             let packed = synod_task::spawn_blocking(pack).await.map_err(unavailable)?;
             segment = packed.map_err(unavailable)?.into();
@@ -241,7 +244,9 @@ impl LeaderJob for Archive {
 
 /// Validates an uploaded segment. Its key depends only on its content, so a retry overwrites it.
 fn inspect_segment(job: String, segment: &Bytes) -> Result<SegmentInfo, String> {
-    let (mut first_ms, mut last_ms, mut is_own) = (u64::MAX, 0, true);
+    let mut first_ms = u64::MAX;
+    let mut last_ms = 0;
+    let mut is_own = true;
     let read = read_segment(segment, |line| {
         (first_ms, last_ms) = (first_ms.min(line.time_ms), line.time_ms.max(last_ms));
         is_own &= parse_run(&line.run).is_some_and(|(run_job, _)| run_job == job);
@@ -252,7 +257,8 @@ fn inspect_segment(job: String, segment: &Bytes) -> Result<SegmentInfo, String> 
             "a log segment must be non-empty, and contain only lines of job {job}"
         ));
     }
-    let (unique, bytes) = (synod_base::hash64(&[&segment[..]]), segment.len() as u64);
+    let unique = synod_base::hash64(&[&segment[..]]);
+    let bytes = segment.len() as u64;
     Ok(SegmentInfo { job, first_ms, last_ms, unique, bytes })
 }
 
@@ -273,7 +279,8 @@ async fn list(bucket: &SystemBucket, prefix: &str) -> io::Result<Vec<SegmentInfo
 
 /// Replaces segments with their concatenation. If this is interrupted, lines are stored twice.
 async fn merge(bucket: &SystemBucket, group: &[SegmentInfo]) -> io::Result<()> {
-    let (mut merged, mut bytes) = (group[0].clone(), Vec::new());
+    let mut merged = group[0].clone();
+    let mut bytes = Vec::new();
     for segment in group {
         bytes.extend_from_slice(&bucket.get(segment.key(), SEGMENT_BYTES_MAX).await?);
         merged.last_ms = merged.last_ms.max(segment.last_ms);
@@ -294,8 +301,11 @@ async fn search(
     filter: &LogFilter,
     matches: &mut Matches<'_>,
 ) -> io::Result<bool> {
-    let (mut pending, mut visited) = (Vec::<SegmentInfo>::new(), std::collections::BTreeSet::new());
-    let (mut bytes, mut is_partial, mut is_stale) = (0, false, true);
+    let mut pending = Vec::<SegmentInfo>::new();
+    let mut visited = std::collections::BTreeSet::new();
+    let mut bytes = 0;
+    let mut is_partial = false;
+    let mut is_stale = true;
     loop {
         if std::mem::take(&mut is_stale) {
             pending = list(bucket, &format!("{job}/")).await?;
@@ -314,8 +324,8 @@ async fn search(
             return Ok(!is_partial && batch.is_empty());
         }
         let read = |segment: SegmentInfo| async move {
-            let (data, filter) =
-                (bucket.get(segment.key(), SEGMENT_BYTES_MAX).await?, filter.clone());
+            let data = bucket.get(segment.key(), SEGMENT_BYTES_MAX).await?;
+            let filter = filter.clone();
             io::Result::Ok(
                 synod_task::spawn_blocking(move || search_segment(&data, &filter)).await?,
             )

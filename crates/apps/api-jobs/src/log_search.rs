@@ -72,7 +72,8 @@ struct Source {
 }
 
 fn sources(view: &JobSnapshot, record: &JobRecord) -> Vec<Source> {
-    let (job, mut all) = (&record.job.name, Vec::new());
+    let job = &record.job.name;
+    let mut all = Vec::new();
     for number in 0..view.shown_tasks(record) {
         let Some(task) = view.task(job, number) else { continue };
         let latest = match &task.state {
@@ -114,12 +115,13 @@ fn plan(
         _ => {}
     }
     let is_recent = |ended_ms: u64| ended_ms.saturating_add(CLOCK_SKEW_MS) >= filter.earliest_ms();
-    let (mut runs, mut jobs) = (Vec::new(), Vec::new());
+    let mut runs = Vec::new();
+    let mut jobs = Vec::new();
     for it in stored.into_iter().filter(|it| it.record.job.schedule.is_none()) {
         // An earlier job of the same name may have belonged to another application.
         let placed_after = if reads_all { 0 } else { it.created };
-        let (own, filter) =
-            (sources(view, &it.record), LogFilter { placed_after, ..filter.clone() });
+        let own = sources(view, &it.record);
+        let filter = LogFilter { placed_after, ..filter.clone() };
         let last_ms = own.iter().map(|source| source.ended_ms).max();
         let last_ms =
             last_ms.filter(|_| view.has_ended(&it.record) && !target.is_access).unwrap_or(u64::MAX);
@@ -172,7 +174,8 @@ impl Searcher {
             permit.map_err(|_| unavailable("this node is busy with other searches; try again"))?;
         // A change of roles after this point invalidates the tickets.
         let signer = TicketSigner::from_keyspace(&self.keyspace);
-        let (keyspace, copy) = (self.keyspace.clone(), filter.clone());
+        let keyspace = self.keyspace.clone();
+        let copy = filter.clone();
         let planned = synod_task::spawn_blocking(move || {
             let ((view, _), users) = (read_snapshot(keyspace.handle())?, keyspace.users());
             let permissions = Permissions { users: &users, principal: &caller.identity };
@@ -189,7 +192,8 @@ impl Searcher {
             plan.jobs.iter_mut().for_each(|(name, _)| name.push_str(ACCESS_SUFFIX));
         }
 
-        let (on_nodes, mut matches) = (Mutex::new(Matches::new(filter)), Matches::new(filter));
+        let on_nodes = Mutex::new(Matches::new(filter));
+        let mut matches = Matches::new(filter);
         let machines = plan.runs.iter().map(|((node, address), runs)| {
             let work = self.search_machine(address, runs, &signer, filter, &on_nodes);
             let is_up = view.offers.contains_key(node);

@@ -52,7 +52,8 @@ async fn handle(
     {
         return refuse(StatusCode::BAD_REQUEST, reason);
     }
-    let (since_ms, began_ms) = (filter.since_ms.unwrap_or(0), now_ms());
+    let since_ms = filter.since_ms.unwrap_or(0);
+    let began_ms = now_ms();
     if wants_errors {
         (filter.since_ms, filter.errors_only) = (Some(since_ms.saturating_sub(LOOKBACK_MS)), true);
     }
@@ -108,7 +109,8 @@ async fn handle(
 
 /// Leaves a trace at the cut edge of a page to the next page, where it is whole.
 fn without_cut_trace(mut lines: Vec<LogLine>, keeps_oldest: bool) -> Vec<LogLine> {
-    let (count, half) = (lines.len(), lines.len() / 2);
+    let count = lines.len();
+    let half = lines.len() / 2;
     let is_border = |at: &usize| !lines[at - 1..=*at].iter().any(|line| is_inner_line(&line.text));
     let kept = match keeps_oldest {
         true => 0..(half + 1..count).rfind(is_border).unwrap_or(count),

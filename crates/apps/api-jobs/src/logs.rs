@@ -44,7 +44,8 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, config: &Config) {
     let keyspace = keyspace.clone();
     let access = output_access(config);
     router.route(LOGS_PATH, output::permission, move |request: Request, caller: Caller| {
-        let (replica, access) = (Replica::from_keyspace(&keyspace), access.clone());
+        let replica = Replica::from_keyspace(&keyspace);
+        let access = access.clone();
         let job = requested_job(&request).unwrap_or_default();
         let signer = tickets::TicketSigner::from_keyspace(&keyspace);
         let allowed = check_job_access(&keyspace, &caller, &job, None, KeyPermission::Read);

@@ -49,7 +49,8 @@ mod tests {
     fn node_belongs_to_the_original_until_it_joins() {
         let original = OriginalNodes { sessions: [("b".to_owned(), 7)].into(), revision: 100 };
         let holds = |node: &str, modified: i64, session: Option<i64>| {
-            let (mut view, key) = (JobSnapshot::default(), ("db".to_owned(), 0));
+            let mut view = JobSnapshot::default();
+            let key = ("db".to_owned(), 0);
             let record = VolumeRecord { node: node.into(), ..VolumeRecord::default() };
             view.volumes.insert(key.clone(), Stored { record, created: 1, modified, session: 0 });
             if let Some(session) = session {

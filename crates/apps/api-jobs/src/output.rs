@@ -34,8 +34,10 @@ pub fn route(router: &mut Router, dir: PathBuf, authority: crate::Authority) {
     let keyspace = authority.keyspace();
     crate::exec::route(router, dir.clone(), authority);
     router.route(OUTPUT_PATH, permission, move |request: Request, caller: Caller| {
-        let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
-        let (keyspace, run) = (keyspace.clone(), query_param(&request, "task"));
+        let dir = dir.clone();
+        let query = request.uri().query().unwrap_or("").to_owned();
+        let keyspace = keyspace.clone();
+        let run = query_param(&request, "task");
         let ticket = query_param(&request, "ticket");
         let read = synod_task::spawn_blocking(move || {
             let check =

@@ -39,7 +39,8 @@ fn report(
     name: Option<String>,
     job: Option<String>,
 ) -> Option<Value> {
-    let (view, users) = (read_production(keyspace.handle())?, keyspace.users());
+    let view = read_production(keyspace.handle())?;
+    let users = keyspace.users();
     let owner = |job: String| view.jobs.get(&job).map_or("", |it| it.record.job.application_name());
     let name = name.as_deref().or(job.map(owner));
     let range = prefix_range(ROUTES.as_bytes());

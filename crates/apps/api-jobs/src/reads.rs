@@ -45,7 +45,8 @@ impl JobApi {
         loop {
             permissions.mark_unchanged();
             revisions.mark_unchanged();
-            let (scope, started) = (scope.clone(), Instant::now());
+            let scope = scope.clone();
+            let started = Instant::now();
             let current = self.with_state(caller, move |replica, permissions| {
                 permissions.with_visibility(|sees| Ok(fingerprint(&replica.select(&scope, sees)?)))
             });
@@ -163,8 +164,8 @@ let stored =
         });
         let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
         let ticket = tickets::issue(&TicketSigner::from_keyspace(&self.keyspace), &run, now_ms());
-        let (ticket, stream) =
-            (ticket.unwrap_or_default(), if stderr { "stderr" } else { "stdout" });
+        let ticket = ticket.unwrap_or_default();
+        let stream = if stderr { "stderr" } else { "stdout" };
         let encoded: String = form_urlencoded::byte_serialize(run.as_bytes()).collect();
         let query = format!("task={encoded}&ticket={ticket}&stream={stream}&from={offset}");
         let fetch = fetch_output(&self.output_access, &address, &query, OUTPUT_BYTES_MAX);

@@ -33,14 +33,17 @@ impl Replica {
         let state = handle.published();
         let revision = state.revision();
         let read = move |from: Bytes, to: Bytes, limit: usize| -> Result<Entries, JobError> {
-            let (range, limit) = (between(from, to), limit as i64);
+            let range = between(from, to);
+            let limit = limit as i64;
             let found = state.range(&RangeRequest { range, limit, ..RangeRequest::default() });
             let found = found.ok().and_then(Result::ok);
             let found = found.ok_or_else(|| {
                 unavailable("this node cannot read its local copy of the keyspace".into())
             })?;
             let entry = |kv: KeyValue| {
-                let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
+                let created = kv.create_revision;
+                let modified = kv.mod_revision;
+                let session = kv.lease;
                 (kv.key, Entry { value: kv.value, created, modified, session })
             };
             Ok(found.kvs.into_iter().map(entry).collect())

@@ -240,7 +240,8 @@ impl JobApi {
                 target,
             );
         }
-        let (mut conditions, mut writes) = (Vec::new(), Vec::new());
+        let mut conditions = Vec::new();
+        let mut writes = Vec::new();
         let mut claims = Vec::<(String, String, Option<String>)>::new();
         let mut unchanged = Ok(());
         for (route, target) in &changes {
@@ -298,7 +299,8 @@ impl JobApi {
                 Ok(replica.revision)
             });
             // The check holds only for the routes that it has seen.
-            let (revision, mut conditions) = (fits.await?, conditions.clone());
+            let revision = fits.await?;
+            let mut conditions = conditions.clone();
             conditions.push(txn::unwritten_since(prefix_range(ROUTES.as_bytes()), revision));
             let write = txn::change_if(conditions, writes.clone());
             if self.commit_for(caller, write, ("RouteWrite", names.as_str()), check).await? {

@@ -123,7 +123,8 @@ impl JobApi {
             .or(request["job"]["name"].as_str())
             .or(request["application"].as_str());
         let name = name.unwrap_or_default().to_owned();
-        let (started, waits) = (Instant::now(), request["wait_ms"].as_u64() > Some(0));
+        let started = Instant::now();
+        let waits = request["wait_ms"].as_u64() > Some(0);
         let batch = head.uri.query().and_then(|query| query.strip_prefix("batch=")?.parse().ok());
         let mut response = match self.dispatch(method, request, batch.unwrap_or(0), &caller).await {
             Ok(json) => respond(StatusCode::OK, "application/json", json),
@@ -209,7 +210,8 @@ impl JobApi {
         caller: &Caller,
         work: impl FnOnce(&Replica, Permissions<'_>) -> Result<T, JobError> + Send + 'static,
     ) -> Result<T, JobError> {
-        let (keyspace, principal) = (self.keyspace.clone(), caller.identity.clone());
+        let keyspace = self.keyspace.clone();
+        let principal = caller.identity.clone();
         let work = move || {
             let users = keyspace.users();
             work(

@@ -155,7 +155,8 @@ async fn copy_frames(request: Request, shim: UnixStream, output: &mpsc::Sender<V
     let copy_output = async {
         let mut from_shim = BufReader::with_capacity(BATCH_BYTES_MAX, from_shim);
         while let Ok((kind, data)) = FrameKind::read(&mut from_shim).await {
-            let (mut batch, more) = (kind.encode(&data), whole_frames(from_shim.buffer()));
+            let mut batch = kind.encode(&data);
+            let more = whole_frames(from_shim.buffer());
             batch.extend_from_slice(&from_shim.buffer()[..more]);
             from_shim.consume(more);
             if output.send(batch).await.is_err() {

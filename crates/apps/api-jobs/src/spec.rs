@@ -11,7 +11,9 @@ const VALUES_MAX: usize = 100_000;
 
 /// Parses a request's body.
 pub(crate) fn read_request(body: &[u8]) -> Result<Value, JobError> {
-    let (mut values, mut in_string, mut bytes) = (0, false, body.iter());
+    let mut values = 0;
+    let mut in_string = false;
+    let mut bytes = body.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => drop(bytes.next()),
@@ -65,7 +67,8 @@ pub(crate) fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
     *spec = json!(
         Job::deserialize(&given).map_err(|e| JobError::Invalid(format!("invalid request: {e}")))?
     );
-    let (mut dropped, mut known) = (Vec::new(), BTreeSet::new());
+    let mut dropped = Vec::new();
+    let mut known = BTreeSet::new();
     find_dropped(&given, spec, "", &mut dropped);
     for pointer in dropped {
         // A field that has its default value is dropped too. It differs from an unknown field in

@@ -194,7 +194,9 @@ pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
     let lock_prefix = format!("{JOB_LEADER_LOCK}/");
     let has_scheduler = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
     let entry = |kv: KeyValue| {
-        let (created, modified, session) = (kv.create_revision, kv.mod_revision, kv.lease);
+        let created = kv.create_revision;
+        let modified = kv.mod_revision;
+        let session = kv.lease;
         (kv.key, Entry { value: kv.value, created, modified, session })
     };
     let entries: BTreeMap<Bytes, Entry> = found.kvs.into_iter().map(entry).collect();
@@ -274,7 +276,9 @@ fn failed_schedules(view: &JobSnapshot, totals: &JobTotals) -> Vec<String> {
 }
 
 fn release_signal(release: &UnfinishedRelease) -> synod_diagnose::UnfinishedRelease {
-    let (summary, evidence, remedy) = (release.summary(), release.evidence(), release.remedy());
+    let summary = release.summary();
+    let evidence = release.evidence();
+    let remedy = release.remedy();
     synod_diagnose::UnfinishedRelease { job: release.job.clone(), summary, evidence, remedy }
 }
 
@@ -346,7 +350,8 @@ fn scan(
     } else {
         *stall = StallDetector::default()
     }
-    let (upkeep, view) = (view.node_upkeep(now_ms), view.without_trials());
+    let upkeep = view.node_upkeep(now_ms);
+    let view = view.without_trials();
     let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
         let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)
         {
@@ -355,9 +360,11 @@ fn scan(
         };
         (subject, waited_ms / 1_000)
     });
-    let (totals, nodes) = (view.totals(now_ms), view.node_statuses(now_ms));
+    let totals = view.totals(now_ms);
+    let nodes = view.node_statuses(now_ms);
     let noisy_applications = view.noisy_applications(now_ms);
-    let (volumes, lost_volumes) = (view.volume_usages(), lost_volumes(handle, &view));
+    let volumes = view.volume_usages();
+    let lost_volumes = lost_volumes(handle, &view);
     let standbys = view.standby_statuses(now_ms);
     Some((
         Scan {
@@ -405,9 +412,10 @@ impl JobScanner {
         let connection = in_process.clone();
         synod_task::spawn(async move {
             let mut due_ms: Option<u64> = None;
-            let (mut seen, mut is_ageing) = (None, false);
-            let (mut stall, progress) =
-                (StallDetector::default(), Progress::new("the scan of jobs"));
+            let mut seen = None;
+            let mut is_ageing = false;
+            let mut stall = StallDetector::default();
+            let progress = Progress::new("the scan of jobs");
             progress.expect_within(STALLED_AFTER);
             while let Some(last_scan) = weak_scan.upgrade() {
                 // There may be many finished jobs, so skip the scan if nothing was written. But

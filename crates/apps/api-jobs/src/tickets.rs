@@ -144,7 +144,8 @@ impl Claims {
     /// Reads a ticket without checking its signature.
     pub(crate) fn unverified(ticket: &str) -> Option<Claims> {
         let mut parts = ticket.rsplit_once('.')?.0.split('.');
-        let (expiry_ms, revision) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let expiry_ms = parts.next()?.parse().ok()?;
+        let revision = parts.next()?.parse().ok()?;
         let user = parts
             .next()
             .and_then(|user| UserId::decode(&BASE64_URL_SAFE_NO_PAD.decode(user).ok()?));
@@ -180,7 +181,8 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     let issuer = keyspace.clone();
     router.route(ISSUE_PATH, permission, move |request: Request, caller: Caller| {
         // A role change after this point invalidates the ticket.
-        let (signer, run) = (TicketSigner::from_keyspace(&issuer), query_param(&request, "task"));
+        let signer = TicketSigner::from_keyspace(&issuer);
+        let run = query_param(&request, "task");
         if let Err(rejection) = super::access::check_run_access(&issuer, &caller, &run) {
             return std::future::ready(rejection.to_response());
         }
@@ -201,7 +203,8 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     let verifier = keyspace.clone();
     router.route(VERIFY_PATH, permission, move |request: Request, _: Caller| {
         let signer = TicketSigner::from_keyspace(&verifier);
-        let (run, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
+        let run = query_param(&request, "task");
+        let ticket = query_param(&request, "ticket");
         let verdict = signer.verdict(&run, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
     });
@@ -233,7 +236,8 @@ mod tests {
 
     #[test]
     fn equal_requests_in_one_millisecond_get_different_tickets() {
-        let (signer, user) = (signer("secret", 7), UserId::from("ann"));
+        let signer = signer("secret", 7);
+        let user = UserId::from("ann");
         let [first, second] = [0; 2].map(|now| issue_to(&signer, "sh", Some(&user), now).unwrap());
         assert_ne!(first, second);
         assert_eq!(Claims::verified(&signer, "sh", &first).unwrap().user, Some(user));
@@ -243,7 +247,8 @@ mod tests {
 
     #[test]
     fn ticket_outlasts_only_a_change_that_keeps_its_right() {
-        let (issuer, changed) = (signer("secret", 7), signer("secret", 8));
+        let issuer = signer("secret", 7);
+        let changed = signer("secret", 8);
         let [expired, ticket] = [0, u64::MAX / 2].map(|now| issue(&issuer, "sh", now).unwrap());
         let verdicts = [Some(false), Some(true), None]
             .map(|is_revoked| changed.lasting_verdict("sh", &ticket, || is_revoked));

@@ -39,7 +39,8 @@ pub struct Verifier {
 impl Verifier {
     /// Creates a verifier that asks the nodes at these endpoints.
     pub fn new(endpoints: Vec<String>, access: Access) -> Verifier {
-        let (preferred, has_seen_tickets) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let preferred = AtomicUsize::new(0);
+        let has_seen_tickets = AtomicBool::new(false);
         Verifier { endpoints, access, preferred, has_seen_tickets }
     }
 
@@ -61,7 +62,8 @@ impl Verifier {
         // Any user who may read jobs knows the key, so exec requests never fall back to it.
         let allows_fallback = endpoint == VERIFY_PATH;
         let path = format!("{endpoint}?task={}&ticket={}", url_encode(subject), url_encode(ticket));
-        let (first, count) = (self.preferred.load(Relaxed), self.endpoints.len());
+        let first = self.preferred.load(Relaxed);
+        let count = self.endpoints.len();
         let mut fallback = Verdict::Unreachable;
         for offset in 0..count {
             let index = (first + offset) % count;
@@ -119,7 +121,8 @@ impl Guard for OutputGuard {
         if !has_key && ticket.is_empty() {
             return Admission::Reject(rejection(Verdict::Invalid));
         }
-        let (verifier, principal) = (self.verifier.clone(), caller.identity.clone());
+        let verifier = self.verifier.clone();
+        let principal = caller.identity.clone();
         Admission::Deferred(Box::pin(async move {
             match verifier.verify_at(endpoint, &subject, &ticket).await {
                 Verdict::Valid => Ok(principal),

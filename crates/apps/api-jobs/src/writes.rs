@@ -80,7 +80,8 @@ impl JobApi {
         let job = Job { image: Some(PinnedImage { name, digest: None }), ..Job::default() };
         self.check_digests(&job, caller).await?;
         let Some(image) = self.pin(job).await?.image else { return Ok(Value::Null) };
-        let (client, ca) = (self.own_client().await?, self.registry_ca.as_deref());
+        let client = self.own_client().await?;
+        let ca = self.registry_ca.as_deref();
         let volumes = synod_jobs::image_volumes(&client, image.clone(), ca).await?;
         Ok(json!(ImageResponse { image, volumes }))
     }

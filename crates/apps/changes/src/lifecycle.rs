@@ -35,7 +35,8 @@ pub fn check_successor(
 ) -> Result<(), String> {
     match successor {
         Some((other, volume)) if !other.stopped || starting.contains(&other.job.name) => {
-            let (name, other) = (label(job), label(&other.job));
+            let name = label(job);
+            let other = label(&other.job);
             Err(format!(
                 "{other} has taken over volume {volume} from {name}. Stop it first, or deploy a Compose file that has both"
             ))
@@ -50,7 +51,8 @@ pub async fn start(
     view: &JobSnapshot,
     record: &JobRecord,
 ) -> Result<Option<u64>, JobError> {
-    let (job, is_stopped) = (&record.job, record.stopped);
+    let job = &record.job;
+    let is_stopped = record.stopped;
     if !job.is_service {
         if is_stopped {
             jobs.submit(job).await?;

@@ -32,7 +32,8 @@ pub async fn set_maintenance(
     subject: &str,
     retry_after_s: Option<u64>,
 ) -> Result<Maintenance, Error> {
-    let (mut changes, mut notices) = (RouteChanges::default(), Vec::new());
+    let mut changes = RouteChanges::default();
+    let mut notices = Vec::new();
     for (key, value) in list(client).await? {
         let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         let is_named = route == subject || host_of(&route).eq_ignore_ascii_case(subject);
@@ -159,7 +160,8 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Erro
         Err(error) if is_denied(&error) => None,
         read => Some(read?),
     };
-    let (mut conditions, mut writes) = (Vec::new(), Vec::new());
+    let mut conditions = Vec::new();
+    let mut writes = Vec::new();
     for (route, target) in &changes.targets {
         let key = format!("{ROUTES}{route}");
         if let Some(entry) = stored.as_ref().map(|(_, all)| all.get(key.as_bytes())) {
@@ -252,12 +254,13 @@ mod tests {
     #[test]
     fn change_is_checked_against_a_route_that_has_arrived_meanwhile() {
         let open = RouteTarget { service: "web".into(), ..RouteTarget::default() };
-        let (mut closed, mut paused) = (open.clone(), open.clone());
+        let mut closed = open.clone();
+        let mut paused = open.clone();
         closed.options.allow.push("10.0.0.0/8".into());
         paused.options.maintenance_s = Some(60);
         let targets = [("a.test".to_owned(), Some(paused))].into();
-        let (changes, mut stored) =
-            (RouteChanges { targets, ..Default::default() }, BTreeMap::new());
+        let changes = RouteChanges { targets, ..Default::default() };
+        let mut stored = BTreeMap::new();
         let mut fits_after = |route: &str, target: &RouteTarget| {
             let value = json!(target).to_string().into();
             let entry = Entry { value, created: 1, modified: 1, session: 0 };

@@ -82,7 +82,8 @@ impl Project {
         let exists = |name: &str| view.volumes.contains_key(&(name.to_owned(), 0));
         let mut renames = Vec::new();
         for service in self.services.iter_mut().filter(|service| service.job.is_service) {
-            let (yaml_path, job) = (format!("{}.volumes", service.path()), &mut service.job);
+            let yaml_path = format!("{}.volumes", service.path());
+            let job = &mut service.job;
             for Bind { source, target, .. } in service.binds.iter().filter(|bind| !bind.read_only) {
                 let Some(volume) = job.volumes.iter_mut().find(|v| v.path == *target) else {
                     continue;
@@ -144,7 +145,9 @@ pub(crate) fn mount(
     options.take("create_host_path");
     options.take("selinux");
     options.finish(&["propagation"], findings);
-    let (yaml_path, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
+    let yaml_path = entry.path.clone();
+    let source = bind.source.clone();
+    let path = bind.target.clone();
     let is_relative = entry.take(RELATIVE).is_some();
     let is_on_host = !is_relative
         && !Path::new(&source).starts_with(input.directory)
@@ -185,7 +188,8 @@ pub(crate) fn writable_copy(path: &str) -> String {
 
 /// Adds the mount, the upload and the volume of a bind mount.
 pub(crate) fn add(service: &mut Service, bind: Bind) {
-    let (source, path) = (bind.source.clone(), bind.target.clone());
+    let source = bind.source.clone();
+    let path = bind.target.clone();
     let content = match (bind.kind, bind.read_only) {
         (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
         (_, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
@@ -229,10 +233,8 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
     nesting::add_inner_mounts(services);
     let binds = list(services);
     for service in services {
-        let (path, lasts) = (
-            format!("{}.volumes", service.path()),
-            service.job.is_service || service.job.schedule.is_some(),
-        );
+        let path = format!("{}.volumes", service.path());
+        let lasts = service.job.is_service || service.job.schedule.is_some();
         for bind in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
             let Bind { source, target, .. } = bind;
             let others = || binds.iter().filter(|(name, ..)| *name != service.name);

@@ -71,8 +71,8 @@ pub(crate) fn apply_limits(
         }
         nested.or(direct)
     };
-    let (cpus_milli, pids_limit) =
-        (read("cpus", "cpus", millicores), read("pids_limit", "pids", pids));
+    let cpus_milli = read("cpus", "cpus", millicores);
+    let pids_limit = read("pids_limit", "pids", pids);
     if pids_limit > Some(PIDS_LIMIT_MAX) {
         let message =
             format!("a container can have at most {PIDS_LIMIT_MAX} processes and threads");

@@ -33,7 +33,8 @@ impl Reservations {
 impl Service {
     /// Spares a service that an older version has deployed an update only for a changed default.
     pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot, findings: &mut Findings) {
-        let (path, job) = (format!("{}.volumes", self.path()), &mut self.job);
+        let path = format!("{}.volumes", self.path());
+        let job = &mut self.job;
         let record = view.jobs.get(&job.name).map(|stored| &stored.record);
         let Some(record) = record.filter(|record| !record.stopped) else { return };
         let old = &record.job;

@@ -42,7 +42,8 @@ pub(crate) fn load(
     for (name, text) in input.files {
         layers.push(findings.check(name, yaml::parse(text))?);
     }
-    let (mut variables, mut unset) = (Variables::new(), BTreeSet::new());
+    let mut variables = Variables::new();
+    let mut unset = BTreeSet::new();
     for (path, text) in input.env_files {
         findings.check(path, dotenv::parse(text, input.environment, &mut variables, &mut unset))?;
     }
@@ -106,7 +107,8 @@ impl Loader<'_, '_> {
 
     /// Merges a project's files in order.
     fn combine(&mut self, layers: Vec<Layer>, origin: Origin<'_>, depth: usize) -> Value {
-        let (mut root, mut dropped) = (json!({}), BTreeSet::new());
+        let mut root = json!({});
+        let mut dropped = BTreeSet::new();
         for mut layer in layers {
             self.prepare(&mut layer, origin);
             let mut resolved = self.apply_extends(&layer, origin.variables);
@@ -141,7 +143,8 @@ impl Loader<'_, '_> {
 
     /// Returns a file's content, with the inherited settings in each service that has `extends`.
     fn apply_extends(&mut self, layer: &Layer, variables: &Variables) -> Value {
-        let (mut root, mut extended) = (layer.root.clone(), Extended::new());
+        let mut root = layer.root.clone();
+        let mut extended = Extended::new();
         let services = root.get_mut("services").and_then(Value::as_object_mut);
         // A file with more services is refused later.
         for (name, service) in services.into_iter().flatten().take(SERVICES_MAX) {
@@ -206,12 +209,14 @@ impl Loader<'_, '_> {
         let mut paths = |key: &str| -> Result<Vec<String>, String> {
             entry.list(key).iter().map(|path| Ok(origin.resolve(&scalar(path)?))).collect()
         };
-        let (files, env_files) = (paths("path")?, paths("env_file")?);
+        let files = paths("path")?;
+        let env_files = paths("env_file")?;
         let first = files.first().ok_or("expected a `path`")?;
         let directory = paths("project_directory")?.pop().unwrap_or_else(|| parent(first).into());
         entry.finish(&[], self.findings);
 
-        let (mut variables, default) = (Variables::new(), [format!("{directory}/.env")]);
+        let mut variables = Variables::new();
+        let default = [format!("{directory}/.env")];
         for path in if env_files.is_empty() { &default[..] } else { &env_files[..] } {
             let text = self.read(path)?.or_else(|| env_files.is_empty().then(String::new));
             let text = text.ok_or_else(|| format!("{path}: no such file"))?;

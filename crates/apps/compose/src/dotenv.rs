@@ -39,7 +39,8 @@ fn parse_as(
     unset: &mut BTreeSet<String>,
 ) -> Result<(), String> {
     let text = normalize(text);
-    let (mut rest, mut total) = (text.trim_start(), 0);
+    let mut rest = text.trim_start();
+    let mut total = 0;
     while !rest.is_empty() {
         let mut scope = Scope { sets: &[outer, &*into], unset: &mut *unset };
         let (variable, after) = statement(values, rest, &mut scope).map_err(|error| {
@@ -153,7 +154,8 @@ fn split_line(text: &str) -> (&str, &str) {
 
 /// Reads up to the closing quote. Literal dollar signs are doubled, so they survive interpolation.
 fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match chars.next()? {
             c if c == quote => break,
@@ -177,8 +179,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<Variables, String> {
-        let (outer, mut variables) =
-            (Variables::from([("S".into(), "shell".into())]), Variables::new());
+        let outer = Variables::from([("S".into(), "shell".into())]);
+        let mut variables = Variables::new();
         parse(text, &outer, &mut variables, &mut BTreeSet::new()).map(|()| variables)
     }
 

@@ -43,8 +43,10 @@ fn origin(
 ) -> Option<Origin> {
     let external = declaration.take("external").filter(|value| boolean(value) != Ok(false));
     let mut text = |key: &str| declaration.parse(key, findings, scalar);
-    let (name, file) = (text("name"), text("file"));
-    let (variable, content) = (text("environment"), text("content"));
+    let name = text("name");
+    let file = text("file");
+    let variable = text("environment");
+    let content = text("content");
     let origin = match (external, file, variable, content) {
         (Some(external), ..) => {
             let legacy_name = external["name"].as_str().unwrap_or(key).to_owned();

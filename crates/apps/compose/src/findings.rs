@@ -118,7 +118,8 @@ impl Section {
 
     /// Takes a list of strings. A single one counts as a list of one.
     pub fn strings(&mut self, key: &str, findings: &mut Findings) -> Vec<String> {
-        let (path, items) = (self.path_of(key), self.list(key));
+        let path = self.path_of(key);
+        let items = self.list(key);
         items.iter().filter_map(|item| findings.check(&path, crate::syntax::scalar(item))).collect()
     }
 

@@ -131,8 +131,8 @@ pub(crate) fn add_devices(service: &mut Service, section: &mut Section, findings
             findings.refuse(&yaml_path, "name each device by its path, such as /dev/dri");
             continue;
         };
-        let (path, access) =
-            (clean(part(1).unwrap_or(source)), part(2).unwrap_or("rwm").to_owned());
+        let path = clean(part(1).unwrap_or(source));
+        let access = part(2).unwrap_or("rwm").to_owned();
         let source = MountSource::Device { path: clean(source), access };
         service.add_mount(Mount { path, read_only: false, source });
     }
@@ -186,7 +186,8 @@ impl Project {
     /// Refuses an external volume that does not exist, and reports data that goes out of sight.
     pub(crate) fn check_existing_volumes(&mut self, view: &JobSnapshot) {
         for service in &self.services {
-            let (path, job) = (format!("{}.volumes", service.path()), &service.job);
+            let path = format!("{}.volumes", service.path());
+            let job = &service.job;
             for name in job.volumes.iter().map(|mount| &mount.name) {
                 if self.volumes.values().any(|volume| volume.is_external && volume.name == *name)
                     && !view.volumes.contains_key(&(name.clone(), 0))
@@ -229,7 +230,8 @@ fn data_left_behind(old: &Job, new: &Job) -> Vec<String> {
         let is_kept = old.named_node() == new.named_node()
             && mount_at(new, &mount.path).is_some_and(|now| now.source == mount.source);
         if !mount.read_only && !is_kept {
-            let (path, node) = (&mount.path, old.named_node().unwrap_or("each node"));
+            let path = &mount.path;
+            let node = old.named_node().unwrap_or("each node");
             messages.push(format!(
                 "{path} is no longer {source} of {node}, whose data is kept but not copied"
             ));

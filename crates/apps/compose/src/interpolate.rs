@@ -57,7 +57,8 @@ impl Scope<'_> {
         if depth > DEPTH_MAX {
             return Err(InterpolationError::TooDeep);
         }
-        let (mut result, mut rest) = (String::new(), text);
+        let mut result = String::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             result += before;
             let (name, after_name) = split_name(after);

@@ -48,7 +48,8 @@ pub(crate) fn add_inner_mounts(services: &mut [Service]) {
                 {
                     continue;
                 }
-                let (read_only, parent) = (outer.read_only, Some(outer.target.clone()));
+                let read_only = outer.read_only;
+                let parent = Some(outer.target.clone());
                 bind_mounts::add(service, Bind { target, read_only, parent, ..inner.clone() });
             }
         }

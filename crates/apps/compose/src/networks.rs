@@ -133,7 +133,8 @@ pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &m
             findings.ignore(&section.path_of("expose"), message);
         }
     }
-    let (path, mut published_ports) = (section.path_of("ports"), Vec::new());
+    let path = section.path_of("ports");
+    let mut published_ports = Vec::new();
     for entry in section.list("ports") {
         let entry = match scalar(&entry) {
             Ok(text) => PortEntry::from_short(&text),
@@ -169,8 +170,8 @@ struct Published {
 
 fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
     let Published { number, target, is_udp, address } = port;
-    let (ports, isolation) =
-        (&mut service.job.extras.ports, service.job.isolation.get_or_insert_default());
+    let ports = &mut service.job.extras.ports;
+    let isolation = service.job.isolation.get_or_insert_default();
     // One port of the job serves both protocols.
     let existing = ports.iter().find(|port| number.is_some() && port.number == number);
     let name = match existing.map(|port| port.name.clone()) {
@@ -222,7 +223,8 @@ fn long_syntax(mut entry: Section, findings: &mut Findings) -> PortEntry {
 
 fn expand(entry: &PortEntry) -> Result<Vec<Published>, String> {
     let PortEntry { host_ip, published, target, protocol } = entry;
-    let (targets, is_udp) = (port_range(target)?, protocol == "udp");
+    let targets = port_range(target)?;
+    let is_udp = protocol == "udp";
     if !is_tcp(entry) && !is_udp {
         return Err(format!("{target}: only TCP and UDP can be published"));
     }

@@ -78,10 +78,8 @@ impl Project {
                     self.services.iter().find(|other| other.name == on.service)?.job.name.clone();
                 Some(Dependency { job, needs_health: on.condition == Condition::Healthy })
             };
-            let (job, spec) = (
-                service.job.name.clone(),
-                Some(service.job.clone()).filter(|_| !service.is_skipped),
-            );
+            let job = service.job.name.clone();
+            let spec = Some(service.job.clone()).filter(|_| !service.is_skipped);
             deployment
                 .routes
                 .extend(service.routes.iter().map(|name| (name.clone(), service.route(name))));

@@ -86,10 +86,12 @@ pub struct Project {
 
 /// Reads a Compose file. The result may be deployed only if `findings.refused` is empty.
 pub fn read(input: &Input<'_>) -> Project {
-    let (mut findings, mut name) = (Findings::default(), String::new());
+    let mut findings = Findings::default();
+    let mut name = String::new();
     let document = document::load(input, &mut findings, &mut name);
     let project = document.map(|document| translate(input, document, &mut findings));
-    let (directory, source) = (input.directory.to_owned(), input.files.to_vec());
+    let directory = input.directory.to_owned();
+    let source = input.files.to_vec();
     Project { name, findings, directory, source, ..project.unwrap_or_default() }
 }
 
@@ -122,7 +124,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.refuse("services", format!("a file can have at most {SERVICES_MAX} services"));
         sections.clear();
     }
-    let (mut services, mut disabled_jobs) = (Vec::new(), BTreeSet::new());
+    let mut services = Vec::new();
+    let mut disabled_jobs = BTreeSet::new();
     let mut disabled = Vec::new();
     let mut profiles_for = BTreeMap::<String, Vec<String>>::new();
     for (service, mut section) in sections {

@@ -45,7 +45,8 @@ pub(crate) fn read(
         // Released versions accept any word here.
         parse(&text).map_err(|message| findings.ignore(&section.path_of(key), message)).ok()?
     };
-    let (direct, nested) = (read(service, "restart"), read(&mut policy, "condition"));
+    let direct = read(service, "restart");
+    let nested = read(&mut policy, "condition");
     let attempts = policy.parse("max_attempts", findings, count);
     let nested = match nested {
         Some(Restart::OnFailure(UNLIMITED)) => Some(on_failure(attempts)),
@@ -69,7 +70,8 @@ impl Service {
     /// Returns whether a service without a policy is done when it exits with 0, as a script that seeds
     /// a database is. Docker would not run it again. A server's work never ends.
     pub(crate) fn may_finish(&self, all: &[Service]) -> bool {
-        let (job, check) = (&self.job, self.health_check());
+        let job = &self.job;
+        let check = self.health_check();
         // A script that extends a server's settings gets its check too.
         let shares_check =
             |other: &Service| other.health_check() == check && other.job.command != job.command;
@@ -96,7 +98,8 @@ impl Service {
 
     /// Sets the job's restart limit, once it is known whether the job is a service.
     pub(crate) fn apply_restart(&mut self, may_finish: bool, findings: &mut Findings) {
-        let (path, job) = (format!("{}.restart", self.path()), &mut self.job);
+        let path = format!("{}.restart", self.path());
+        let job = &mut self.job;
         match self.restart {
             None if may_finish && job.is_service => job.restart_limit = Some(UNLIMITED),
             None => {}

@@ -80,7 +80,8 @@ impl Service {
     /// Replaces such a port with a routed one. UDP at the same number stays on the instance's machine.
     fn hand_to_balancers(&mut self, number: u16) -> Option<(usize, u16)> {
         let ((index, target), routed) = (self.public_port(number)?, Port::routed(number));
-        let (ports, isolation) = (&mut self.job.extras.ports, self.job.isolation.as_mut()?);
+        let ports = &mut self.job.extras.ports;
+        let isolation = self.job.isolation.as_mut()?;
         isolation.published.insert(routed.name.clone(), target);
         let fixed = std::mem::replace(&mut ports[index], routed);
         isolation.published.remove(&fixed.name);
@@ -127,14 +128,15 @@ impl Service {
 
     /// Refuses options that no route would carry, or that a published port would bypass.
     fn check_route_options(&self, findings: &mut Findings) {
-        let (options, path) = (&self.routing.options, format!("{}.x-synod", self.path()));
+        let options = &self.routing.options;
+        let path = format!("{}.x-synod", self.path());
         if !options.is_empty() && self.routes.is_empty() {
             return findings.refuse(&path, "the options of a route need `hosts`");
         }
         let is_restricted = options.contains_key("allow") || options.contains_key("basic_auth");
         let Some(isolation) = self.job.isolation.as_ref().filter(|_| is_restricted) else { return };
-        let (ports, target_of) =
-            (&self.job.extras.ports, |port: &Port| isolation.published.get(&port.name));
+        let ports = &self.job.extras.ports;
+        let target_of = |port: &Port| isolation.published.get(&port.name);
         let served =
             ports.first().and_then(target_of).filter(|_| self.http_routes().next().is_some());
         let routed = ports.iter().filter(|port| port.routed_number().is_some());
@@ -161,8 +163,8 @@ impl Service {
 
     fn route_http(&mut self, findings: &mut Findings) {
         let Some((index, target)) = self.hand_to_balancers(HTTP) else { return };
-        let (path, served) =
-            (format!("{}.ports", self.path()), self.routing.served_port.unwrap_or(target));
+        let path = format!("{}.ports", self.path());
+        let served = self.routing.served_port.unwrap_or(target);
         if served == target {
             self.job.extras.ports[..=index].rotate_right(1);
         }
@@ -177,8 +179,8 @@ impl Service {
 
     fn route_https(&mut self, findings: &mut Findings) {
         let Some((index, _)) = self.public_port(HTTPS) else { return };
-        let (path, name) =
-            (format!("{}.ports", self.path()), self.job.extras.ports[index].name.clone());
+        let path = format!("{}.ports", self.path());
+        let name = self.job.extras.ports[index].name.clone();
         if self.isolation().published_udp.remove(&name).is_some() {
             findings
                 .ignore(&path, "443/udp: the balancers do not pass on HTTP/3, so browsers use TCP");

@@ -379,9 +379,10 @@ fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
     }
     // In Docker, zero selects the default.
     let mut duration = |key: &str| section.parse(key, findings, duration_ms).filter(|ms| *ms > 0);
-    let (interval_ms, timeout_ms) = (duration("interval"), duration("timeout"));
-    let (start_period_ms, start_interval_ms) =
-        (duration("start_period"), duration("start_interval"));
+    let interval_ms = duration("interval");
+    let timeout_ms = duration("timeout");
+    let start_period_ms = duration("start_period");
+    let start_interval_ms = duration("start_interval");
     let retries = section.parse("retries", findings, count).filter(|retries| *retries > 0);
     section.finish(&[], findings);
     let test = test.unwrap_or_default();

@@ -73,7 +73,8 @@ pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
         |(name, mounts): (&&str, &Vec<_>)| Some((name.to_string(), owner(mounts)?.to_owned()));
     let mut owners: BTreeMap<String, String> = mounts.iter().filter_map(named_owner).collect();
     for service in services.iter_mut() {
-        let (path, job) = (format!("{}.volumes", service.path()), &mut service.job);
+        let path = format!("{}.volumes", service.path());
+        let job = &mut service.job;
         for index in 0..job.volumes.len() {
             let mount = &job.volumes[index];
             // Two anonymous volumes that get one name by accident must not be shared.

@@ -10,7 +10,8 @@ pub(crate) fn parse(
     extension: &mut Section,
     findings: &mut Findings,
 ) -> Option<(u64, Option<u64>)> {
-    let (path, value) = (extension.path_of("standby"), extension.take("standby")?);
+    let path = extension.path_of("standby");
+    let value = extension.take("standby")?;
     if !value.is_object() {
         let is_on = boolean(&value)
             .map_err(|_| "expected true, false or a mapping such as { interval: 5m }".to_owned());

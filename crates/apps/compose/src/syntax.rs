@@ -80,8 +80,10 @@ pub(crate) fn millicores(value: &Value) -> Result<u64, String> {
 /// Splits a command into words. No shell runs it, so like Docker Compose this stops at an unquoted
 /// shell operator, which it returns too.
 pub(crate) fn split_command(text: &str) -> Result<(Vec<String>, Option<char>), String> {
-    let (mut words, mut word) = (Vec::new(), None::<String>);
-    let (mut quote, mut operator) = (None, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut operator = None;
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {

@@ -123,7 +123,8 @@ fn services_become_jobs_in_dependency_order() {
 
 #[test]
 fn byte_order_marks_and_crlf_change_nothing() {
-    let (saved, clean) = (read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n"))), read(SHOP));
+    let saved = read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n")));
+    let clean = read(SHOP);
     assert_eq!(Project { source: clean.source.clone(), ..saved }, clean);
 }
 
@@ -215,7 +216,8 @@ fn plan(
     let cluster = releases::Cluster { jobs: view, read: &|_, _, _| Ok(Default::default()), now_ms };
     let deployment =
         releases::Deployment { anyway: true, take_over: true, ..project.deployment(view) };
-    let (application, intent) = (project.name.clone(), releases::Intent::Deploy(deployment.into()));
+    let application = project.name.clone();
+    let intent = releases::Intent::Deploy(deployment.into());
     let request =
         releases::ReleaseRequest { application, id: 1, dry_run: true, intent, seen: None };
     Ok(releases::submit(cluster, (&request, 0), &releases::Unrestricted, &|_| Ok(None))
@@ -404,7 +406,8 @@ fn one_off_jobs_are_not_orphans() {
 
 #[test]
 fn an_active_job_cannot_change_between_service_and_one_off() {
-    let (service, one_off) = (read_service("scale: 1"), read(ONE_OFF));
+    let service = read_service("scale: 1");
+    let one_off = read(ONE_OFF);
     for (before, after) in [(&service, &one_off), (&one_off, &service)] {
         let mut view = cluster([before.services[0].job.clone()]);
         let conflicts = plan(after, &view, 0).expect_err("a conflict");
@@ -479,7 +482,8 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     assert_eq!(mounts(&named("a", &empty)), mounts(&named("renamed", &empty)));
 
     let job = named("a", &empty).services.remove(0).job;
-    let (name, mut view) = (job.volumes[0].name.clone(), cluster([job]));
+    let name = job.volumes[0].name.clone();
+    let mut view = cluster([job]);
     let volume = Stored { record: Default::default(), created: 1, modified: 1, session: 0 };
     view.volumes.insert((name.clone(), 0), volume.clone());
     let mut moved = read_service("volumes: ['./moved:/b']");

@@ -118,7 +118,9 @@ pub(crate) fn mount(
     for entry in section.list("volumes") {
         let mut entry = Section::new(path.clone(), entry, findings);
         let mut text = |key: &str| entry.parse(key, findings, scalar).unwrap_or_default();
-        let (kind, source, target) = (text("type"), text("source"), text("target"));
+        let kind = text("type");
+        let source = text("source");
+        let target = text("target");
         let read_only = entry.flag("read_only", findings);
         match kind.as_str() {
             "volume" => {
@@ -281,7 +283,8 @@ pub fn add_image_volumes(
 }
 
 fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
-    let (yaml_path, subject) = (service.path(), format!("the image's VOLUME {path}"));
+    let yaml_path = service.path();
+    let subject = format!("the image's VOLUME {path}");
     let job = &mut service.job;
     if !job.is_service {
         findings.ignore(

@@ -186,7 +186,8 @@ pub(crate) async fn take_over(
     }
     loop {
         let (_, entries) = client.read_all(&keys::grants(node)).await?;
-        let (mut granted, mut rebinds) = (BTreeMap::new(), Vec::new());
+        let mut granted = BTreeMap::new();
+        let mut rebinds = Vec::new();
         for (run, key, grant) in grants_of(&entries, node, runs) {
             granted.insert(run.clone(), *previous_sessions.entry(run).or_insert(grant.session));
             rebinds.extend((grant.session != session).then(|| rebind(key, grant, session)));

@@ -56,7 +56,8 @@ impl MainProcess {
     }
 
     fn change_root(&self) -> io::Result<()> {
-        let (root, own) = (File::open(self.0.join("root"))?, fs::metadata("/")?);
+        let root = File::open(self.0.join("root"))?;
+        let own = fs::metadata("/")?;
         let found = root.metadata()?;
         if (found.dev(), found.ino()) == (own.dev(), own.ino()) {
             return Err(io::Error::other("the container is not running"));
@@ -86,7 +87,8 @@ impl MainProcess {
     fn enter_as_parser(&self) -> io::Result<()> {
         self.change_network()?;
         self.change_root()?;
-        let (uid, gid) = (Uid::from_raw(PARSER_ID), Gid::from_raw(PARSER_ID));
+        let uid = Uid::from_raw(PARSER_ID);
+        let gid = Gid::from_raw(PARSER_ID);
         thread::set_no_new_privs(true)?;
         thread::set_keep_capabilities(true)?;
         thread::set_thread_groups(&[])?;

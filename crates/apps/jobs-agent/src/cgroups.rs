@@ -123,7 +123,9 @@ fn mount_point(controller: Option<&str>) -> Option<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
     mounts.lines().find_map(|line| {
         let mut fields = line.split(' ');
-        let (dir, kind, options) = (fields.nth(1)?, fields.next()?, fields.next()?);
+        let dir = fields.nth(1)?;
+        let kind = fields.next()?;
+        let options = fields.next()?;
         let found = match controller {
             Some(name) => kind == "cgroup" && options.split(',').any(|option| option == name),
             None => kind == "cgroup2",
@@ -313,7 +315,8 @@ impl ParentCgroup {
             Enforcement::CgroupV2 => ("memory.current", ""),
             _ => ("memory.usage_in_bytes", "total_"),
         };
-        let (limit, dir) = (self.memory_limit?, self.dirs.first()?.parent()?);
+        let limit = self.memory_limit?;
+        let dir = self.dirs.first()?.parent()?;
         let stat = std::fs::read_to_string(dir.join("memory.stat")).ok()?;
         let names = ["active_file", "inactive_file", "slab_reclaimable"];
         let cached: u64 =

@@ -85,7 +85,8 @@ fn outgoing<'a>(
 /// Returns the first sockets of the processes that have this program's name.
 fn synod_inodes() -> BTreeSet<u32> {
     let name = |pid: &str| fs::read(format!("/proc/{pid}/comm")).ok();
-    let (own, entries) = (name("self"), fs::read_dir("/proc").into_iter().flatten().flatten());
+    let own = name("self");
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     let pids = pids.filter(|pid| name(&pid.to_string()) == own);
     pids.flat_map(|pid| inodes_of(pid, FIRST_FILES)).collect()
@@ -163,7 +164,8 @@ impl PeerFinder {
                 task.bundle.into_iter().flat_map(|_| inodes_of(task.shim_pid, FIRST_FILES));
             jobs.extend(own.iter().copied().chain(published).map(|inode| (inode, task.job)));
         }
-        let (known, mut found) = (std::mem::take(&mut self.is_synod), None);
+        let known = std::mem::take(&mut self.is_synod);
+        let mut found = None;
         let mut owner = |inode: u32| {
             if let Some(job) = jobs.get(&inode) {
                 return Owner::Task(job);

@@ -82,7 +82,8 @@ impl ContainerSupport {
             ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &parent_cgroup, adopted).await?;
         let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
 
-        let (images, directory) = (Arc::new(images), Directory::default());
+        let images = Arc::new(images);
+        let directory = Directory::default();
         Ok(ContainerSupport { images, runtime, parent_cgroup, directory, network: None })
     }
 
@@ -122,8 +123,10 @@ impl ContainerSupport {
         (image, run_dir): (&Image, &Path),
         env: &mut BTreeMap<String, String>,
     ) -> Result<(IsolatedTask, Peers), String> {
-        let (peers, bundle) = (self.directory.peers(&shared.client).await?, bundle_dir(run_dir));
-        let (image, node) = (&image.config, &shared.settings);
+        let peers = self.directory.peers(&shared.client).await?;
+        let bundle = bundle_dir(run_dir);
+        let image = &image.config;
+        let node = &shared.settings;
         let task = IsolatedTask::new(job, isolation, image, &bundle, node, &peers.secret, env);
         let mut task = task.map_err(|e| e.to_string())?;
         if job.has_host_network() {
@@ -131,7 +134,8 @@ impl ContainerSupport {
         }
         let network = self.network.as_ref().ok_or("this node cannot isolate containers")?;
         let lease = IsolatedTask::lease(job, isolation, &run_name(run_dir), env);
-        let (networks, apis) = (lease.networks.clone(), crate::gateway::names(isolation));
+        let networks = lease.networks.clone();
+        let apis = crate::gateway::names(isolation);
         let apis = apis.map(str::to_owned).collect();
         let attachment = network.lease(lease).await?;
         let finds_replicas = job.finds_replicas();
@@ -151,7 +155,8 @@ impl ContainerSupport {
         shared: &AgentContext,
         digest: &Digest,
     ) -> Result<Arc<Image>, String> {
-        let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
+        let client = shared.client.clone();
+        let local_node = shared.settings.name.clone();
         let registry = async move { Registry::discover(&client, &local_node).await };
         self.images.get(digest, registry).await
     }
@@ -279,7 +284,8 @@ impl Container {
         let digest = image.digest.as_ref().ok_or("the image has not been resolved to a digest")?;
         let _address = containers.reserve_address(job, spec);
         let cached_image = containers.image(shared, digest).await.map_err(failed)?;
-        let (name, dir) = (run_name(&spec.dir), bundle_dir(&spec.dir));
+        let name = run_name(&spec.dir);
+        let dir = bundle_dir(&spec.dir);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
         let is_explicit =
             |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
@@ -314,7 +320,8 @@ impl Container {
             options,
             registry,
         };
-        let (runtime, unpacked) = (containers.runtime.clone(), cached_image.clone());
+        let runtime = containers.runtime.clone();
+        let unpacked = cached_image.clone();
         let prepared = synod_task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
         let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
         if let Some(((isolated, peers), isolation)) = isolated.zip(job.isolation.as_ref()) {
@@ -337,7 +344,8 @@ impl Container {
         spec.stop_signal = spec.stop_signal.or(cached_image.config.stop_signal());
         spec.container_exec = containers.runtime.exec_args(&name);
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
-        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
+        let runtime = containers.runtime.clone();
+        let image = image.name.clone();
         Ok(Some(Container {
             runtime,
             name,
@@ -351,10 +359,13 @@ impl Container {
 
     /// Returns the container of an adopted task, if its job has an image.
     pub async fn adopt(shared: &AgentContext, job: &Job, run_dir: &Path) -> Option<Container> {
-        let (containers, image) = (shared.containers.as_ref()?, job.image.as_ref()?);
+        let containers = shared.containers.as_ref()?;
+        let image = job.image.as_ref()?;
         let cached_image = containers.image(shared, image.digest.as_ref()?).await.ok();
-        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        let (name, dir) = (run_name(run_dir), bundle_dir(run_dir));
+        let runtime = containers.runtime.clone();
+        let image = image.name.clone();
+        let name = run_name(run_dir);
+        let dir = bundle_dir(run_dir);
         let _names = containers.publish_names(shared, job, run_dir);
         let _address = containers.network.as_ref().map(|network| network.guard(&name));
         Some(Container { runtime, name, image, dir, _image: cached_image, _names, _address })

@@ -174,15 +174,18 @@ async fn watch_old_relays(mut offers: Mirror, sender: watch::Sender<Option<bool>
 
 /// Mirrors the jobs and their instances. Keeps the last list while the cluster is unreachable.
 async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
-    let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
+    let mut records = client.mirror(JOB_RECORDS);
+    let mut instances = client.mirror(SERVICES);
     let (secret_sender, mut secrets) = watch::channel(None);
     let mut poller = JoinSet::new();
     poller.spawn(synod_task::boxed(poll_secret(client.clone(), secret_sender)));
     let (old_sender, mut old_relays) = watch::channel(None);
     poller.spawn(synod_task::boxed(watch_old_relays(client.mirror(OFFERS), old_sender)));
-    let (mut jobs, mut decoded_revision) = (Vec::new(), 0);
+    let mut jobs = Vec::new();
+    let mut decoded_revision = 0;
     let mut owners = Arc::default();
-    let (mut is_outdated, mut due) = (false, Instant::now());
+    let mut is_outdated = false;
+    let mut due = Instant::now();
     loop {
         let changed = tokio::select! {
             changed = records.changed() => Some(changed),
@@ -207,7 +210,8 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
                 owners = Arc::new(NameOwners::of(&jobs));
             }
             let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
-            let (applications, fenced_jobs) = (by_application.into(), fenced_jobs(&jobs).into());
+            let applications = by_application.into();
+            let fenced_jobs = fenced_jobs(&jobs).into();
             let owners = owners.clone();
             let latest =
                 Some(Listing { secret, applications, owners, fenced_jobs, has_old_relays });
@@ -243,7 +247,8 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> 
 }
 
 async fn publish(mut updates: Updates, isolation: Option<Isolation>, bundle: PathBuf) {
-    let (mut written, mut has_warned) = (None, false);
+    let mut written = None;
+    let mut has_warned = false;
     loop {
         let turn = UPDATE_TURN.lock().await;
         tokio::task::yield_now().await;

@@ -79,7 +79,9 @@ impl State {
 
     fn kill(&mut self, verdict: Verdict) {
         let Some((run, sender)) = self.runs.remove(&verdict.run) else { return };
-        let (job, task, reason) = (&*run.job, run.task, &*verdict.reason);
+        let job = &*run.job;
+        let task = run.task;
+        let reason = &*verdict.reason;
         tracing::warn!(job, task, reason, "killing a task that uses too much disk space");
 
         let is_own_limit = matches!(verdict.cause, Cause::Limit(..));
@@ -155,7 +157,8 @@ impl Drop for TrackedRun<'_> {
 
 /// Refuses to start an instance that was killed, until the cause is gone or its version changes.
 pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
-    let (users, key) = (&runner.shared.disk_users, (runner.job.clone(), runner.task));
+    let users = &runner.shared.disk_users;
+    let key = (runner.job.clone(), runner.task);
     let Some((version, verdict)) = users.state().held.get(&key).cloned() else { return Ok(()) };
     let is_held = match verdict.cause {
         _ if version != runner.grant.version => false,
@@ -184,7 +187,9 @@ pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
 /// Returns the space that the files below a directory take. Follows no links, and stays on the
 /// directory's file system. Adds their number to `entries`, and their sizes to `parts`.
 fn tree_bytes(root: &Path, device: u64, entries: &mut u32, parts: &mut DirectorySizes) -> u64 {
-    let (mut bytes, mut dirs, mut linked) = (0, vec![root.to_owned()], HashSet::new());
+    let mut bytes = 0;
+    let mut dirs = vec![root.to_owned()];
+    let mut linked = HashSet::new();
     while let Some(dir) = dirs.pop() {
         let before = bytes;
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -238,7 +243,9 @@ impl Scanner {
         volumes: &[(VolumeId, String)],
     ) -> io::Result<(Report, Vec<Growth>, Vec<LimitUse>)> {
         let own_device = self.dir.metadata()?.dev();
-        let (mut sizes, mut usage, mut entries) = (BTreeMap::new(), Usage::new(), 0);
+        let mut sizes = BTreeMap::new();
+        let mut usage = Usage::new();
+        let mut entries = 0;
         // Returns the directory's growth, the part of it that is on the node's file system, its size, and
         // that of its parts.
         let mut measure = |dir: PathBuf, application: &str| {
@@ -252,7 +259,9 @@ impl Scanner {
             let growth = bytes as i64 - before as i64;
             (growth, if device == own_device { growth } else { 0 }, bytes, parts)
         };
-        let (mut by_volume, mut reported, mut limits) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut by_volume = BTreeMap::new();
+        let mut reported = Vec::new();
+        let mut limits = Vec::new();
         let mut mounted = Vec::new();
         let mut baselines = std::mem::take(&mut self.baselines);
         for (id, application) in volumes {
@@ -300,7 +309,8 @@ impl Scanner {
 
     /// Measures if it is time to, and kills the tasks that are responsible. Blocks.
     fn poll(&mut self, users: &DiskUsers, volumes: &[(VolumeId, String)]) -> io::Result<()> {
-        let (started, space) = (Instant::now(), DiskSpace::measure(&self.dir)?);
+        let started = Instant::now();
+        let space = DiskSpace::measure(&self.dir)?;
         let state = users.state();
         let runs: BTreeMap<String, Run> =
             state.runs.iter().map(|(name, (run, _))| (name.clone(), run.clone())).collect();
@@ -368,7 +378,8 @@ pub(crate) async fn guard(
         let scanner = Arc::new(Mutex::new(Scanner { dir, ..Scanner::default() }));
         loop {
             crate::wakeups::sleep_aligned(POLL_INTERVAL).await;
-            let (scanner, users) = (scanner.clone(), users.clone());
+            let scanner = scanner.clone();
+            let users = users.clone();
             let volumes = scans.borrow().assigned.clone();
             let poll = move || {
                 let mut scanner = scanner.lock().unwrap_or_else(PoisonError::into_inner);
@@ -439,7 +450,8 @@ mod tests {
     #[test]
     fn links_and_holes_take_no_space() {
         let [dir, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (dir, outside) = (dir.path(), outside.path());
+        let dir = dir.path();
+        let outside = outside.path();
         for file in [dir.join("file"), outside.join("file")] {
             fs::write(file, vec![1; 1 << 20]).unwrap();
         }
@@ -477,7 +489,8 @@ mod tests {
 
     #[test]
     fn standbys_count_for_their_applications_quota() {
-        let (dir, users) = (tempfile::tempdir().unwrap(), DiskUsers::default());
+        let dir = tempfile::tempdir().unwrap();
+        let users = DiskUsers::default();
         users.state().quotas.insert("shop".into(), QuotaUse { quota: 100, used: 40 });
         users.set_standbys(vec![("shop".into(), 30), ("blog".into(), 7), ("shop".into(), 5)]);
         Scanner { dir: dir.path().into(), ..Scanner::default() }.poll(&users, &[]).unwrap();

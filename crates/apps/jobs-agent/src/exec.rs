@@ -201,7 +201,9 @@ impl Streams {
         let (input, stdout, stderr) = match &master {
             Some(master) => (master.try_clone()?, master.try_clone()?, None),
             None => {
-                let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+                let stdin = io::pipe()?;
+                let stdout = io::pipe()?;
+                let stderr = io::pipe()?;
                 command.stdin(stdin.0).stdout(stdout.1).stderr(stderr.1);
                 (stdin.1.into(), stdout.0.into(), Some(OwnedFd::from(stderr.0)))
             }

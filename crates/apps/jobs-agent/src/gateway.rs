@@ -65,8 +65,8 @@ impl GatewayWriter {
 
     async fn write(&self) -> Result<(), String> {
         let ca = self.client.ca_file().and_then(|file| std::path::absolute(file).ok());
-        let (mut upstreams, mut identity) =
-            (Upstreams { ca, ..Upstreams::default() }, String::new());
+        let mut upstreams = Upstreams { ca, ..Upstreams::default() };
+        let mut identity = String::new();
         if self.has_etcd {
             let body = self.client.fetch(&format!("{ETCD_ACCESS_PATH}?job={}", self.job)).await;
             let access = decode(&body.map_err(|e| e.to_string())?);

@@ -171,7 +171,8 @@ impl IsolatedTask {
         let bundle = &self.network.dir;
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
-        let (extra, membership) = (Vec::from_iter(extra), self.network.membership.clone());
+        let extra = Vec::from_iter(extra);
+        let membership = self.network.membership.clone();
         let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
         self.save_peers(&table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
@@ -230,7 +231,8 @@ impl IsolatedTask {
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
         }
-        let (address, key) = (address.to_string(), self.network.current_key());
+        let address = address.to_string();
+        let key = self.network.current_key();
         Some(Endpoint { address, key, ..Endpoint::default() })
     }
 
@@ -300,7 +302,8 @@ impl IsolatedTask {
         if ports.is_empty() {
             ports.push(0);
         }
-        let (mut errors, mut has_timed_out) = (Vec::new(), false);
+        let mut errors = Vec::new();
+        let mut has_timed_out = false;
         for port in ports {
             match tokio::time::timeout(limit, endpoint.connect(port)).await {
                 Ok(Ok(_)) => return Ok(()),
@@ -364,7 +367,8 @@ impl IsolatedInstance {
         let (sender, verdicts) = mpsc::channel(1);
         // A check is never cancelled, since that would leave its process in the container.
         synod_task::spawn(async move {
-            let (started, mut history) = (Instant::now(), CheckHistory::new(is_healthy));
+            let started = Instant::now();
+            let mut history = CheckHistory::new(is_healthy);
             let mut has_warned = false;
             loop {
                 let result = task.check_once(&check, &runtime, &name).await;
@@ -410,7 +414,8 @@ mod tests {
         let extras = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
         let job = Job { name: "web".into(), extras, ..Job::default() };
         let image = ImageConfig::parse(image.as_bytes()).unwrap();
-        let (bundle, node) = (Path::new("/b"), NodeSettings::default());
+        let bundle = Path::new("/b");
+        let node = NodeSettings::default();
         let task = IsolatedTask::new(&job, &isolation, &image, bundle, &node, "s", &mut env);
         let network = task.unwrap().network;
         assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
@@ -430,7 +435,8 @@ mod tests {
         let mut job = Job { isolation: Some(isolation.clone()), ..Job::service("web") };
         job.extras.ports = vec![Port { name: name.into(), number: None }];
         let mut env = BTreeMap::from([(job.extras.ports[0].variable(), "20001".to_owned())]);
-        let (image, mut node) = (ImageConfig::parse(b"{}").unwrap(), NodeSettings::default());
+        let image = ImageConfig::parse(b"{}").unwrap();
+        let mut node = NodeSettings::default();
         node.overrides.private_ports = is_private;
         let task = IsolatedTask::new(&job, &isolation, &image, "/b".as_ref(), &node, "s", &mut env);
         let task = task.unwrap();

@@ -50,7 +50,8 @@ impl<T: Send + Sync + 'static> Source<T> {
                     }
                 };
                 sender.send_modify(|records: &mut Option<Records<T>>| {
-                    let (records, entries) = (records.get_or_insert_default(), mirror.entries());
+                    let records = records.get_or_insert_default();
+                    let entries = mirror.entries();
                     let keys = keys.unwrap_or_else(|| {
                         let known = records.keys().map(|name| [self.prefix, name].concat().into());
                         known.chain(entries.keys().cloned()).collect()

@@ -105,7 +105,9 @@ pub async fn run_node(
     groups.kill_leftovers(&alive);
     log_enforcement(groups.enforcement());
     let _allocator = settings.schedules.then(|| spawn_allocator(&client));
-    let (mut machine, mut network, mut lost_session) = (None, None, false);
+    let mut machine = None;
+    let mut network = None;
+    let mut lost_session = false;
     let stopped = loop {
         let opened = async {
             let found = match machine.take() {
@@ -120,7 +122,8 @@ pub async fn run_node(
             stop = &mut stop => break stop,
         };
         (machine, runs) = (Some((offer.clone(), containers.clone())), BTreeSet::new());
-        let (session, memory) = (Arc::new(session), offer.memory);
+        let session = Arc::new(session);
+        let memory = offer.memory;
         let shared = Arc::new(AgentContext {
             settings: settings.clone(),
             client: client.clone(),
@@ -227,7 +230,8 @@ pub async fn run_scheduler(
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let client = Client::connect_as(&settings.endpoints, &settings.access).await?;
-    let (no_runs, _allocator) = (BTreeSet::new(), spawn_allocator(&client));
+    let no_runs = BTreeSet::new();
+    let _allocator = spawn_allocator(&client);
     tokio::pin!(stop);
     loop {
         let (session, _) = tokio::select! {

@@ -108,7 +108,8 @@ impl ProcessTree {
     }
 
     fn descendants(&self, root: i32) -> BTreeSet<i32> {
-        let (mut found, mut pending) = (BTreeSet::new(), vec![root]);
+        let mut found = BTreeSet::new();
+        let mut pending = vec![root];
         while let Some(pid) = pending.pop() {
             // The scan is not atomic, so the tree might contain a cycle.
             pending.extend(self.0.get(&pid).into_iter().flatten().filter(|c| found.insert(**c)));

@@ -74,7 +74,8 @@ impl Agent {
         };
         agent.advertise_relay_tls();
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
-            let (shared, name) = (agent.shared.clone(), job.name.clone());
+            let shared = agent.shared.clone();
+            let name = job.name.clone();
             let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
             if granted(&run) {
                 JobEvent::Adopted { job: name.clone(), task, node: shared.settings.name.clone() }
@@ -150,8 +151,9 @@ impl Agent {
             let (sender, mut points) = watch::channel(Vec::new());
             background.spawn(synod_task::boxed(restore_points::maintain(shared.clone(), sender)));
             let (sender, mut usages) = watch::channel(Default::default());
-            let (client, settings, users) =
-                (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
+            let client = shared.client.clone();
+            let settings = shared.settings.clone();
+            let users = shared.disk_users.clone();
             background.spawn(synod_task::boxed(disk_pressure::guard(
                 client,
                 settings,
@@ -163,7 +165,8 @@ impl Agent {
             let mut reboot_checks = tokio::time::interval(REBOOT_CHECK_INTERVAL);
             // When the node entered its current state. No offer is published before the disk has been
             // measured.
-            let (mut since_ms, mut retry_delay) = (None::<u64>, RETRY_DELAY);
+            let mut since_ms = None::<u64>;
+            let mut retry_delay = RETRY_DELAY;
             loop {
                 let result = tokio::select! {
                     () = shared.session.over() => return,
@@ -253,7 +256,8 @@ impl Agent {
 
     /// Publishes the node's offer and record if either is missing or out of date.
     async fn publish_offer(&mut self, view: &JobSnapshot, since_ms: u64) -> Result<(), Error> {
-        let (session, offer) = (self.shared.session.id(), self.shared.offer());
+        let session = self.shared.session.id();
+        let offer = self.shared.offer();
         let name = &self.shared.settings.name;
         let is_current = |stored: &Stored<_>| stored.session == session && stored.record == offer;
         let is_offered = view.offers.get(name).is_some_and(is_current);
@@ -298,8 +302,9 @@ impl Agent {
 
         for (run, (job, task, stored)) in own_grants {
             let sender = self.commands.entry(run).or_insert_with(|| {
-                let (shared, job, grant) =
-                    (self.shared.clone(), job.clone(), stored.record.clone());
+                let shared = self.shared.clone();
+                let job = job.clone();
+                let grant = stored.record.clone();
                 let runner = TaskRunner {
                     shared,
                     job,
@@ -344,8 +349,10 @@ impl Agent {
     /// Takes the node out of scheduling, and stops its tasks in order. Each instance is requeued as
     /// soon as it has stopped.
     pub async fn leave(&self) {
-        let (client, settings) = (self.shared.client.clone(), &self.shared.settings);
-        let (node, session) = (settings.name.clone(), self.shared.session.id());
+        let client = self.shared.client.clone();
+        let settings = &self.shared.settings;
+        let node = settings.name.clone();
+        let session = self.shared.session.id();
         let mut withdrawal = JoinSet::new();
         withdrawal.spawn(synod_task::boxed(async move {
             let delete = vec![Change::Delete(keys::offer(&node))];

@@ -68,7 +68,8 @@ impl InstanceSpec {
         if let Some(verdicts) = verdicts {
             return (verdicts, HealthTracker::new(1, 1));
         }
-        let (mut address, settings) = (self.address(), &self.check);
+        let mut address = self.address();
+        let settings = &self.check;
         let mut host = settings.host.clone();
         if IsolatedTask::has_private_port(&self.bundle) {
             host.get_or_insert(address);
@@ -156,9 +157,12 @@ impl Registration {
     ) -> Registration {
         let IsolatedInstance { tags, check_results, roles, is_listed_early } =
             isolated.unwrap_or_default();
-        let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
+        let port = spec.port;
+        let address = spec.address();
+        let is_tcp = spec.is_tcp;
         let bundle = spec.bundle.clone();
-        let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
+        let mode = ServiceMode::ActiveActive;
+        let version = spec.version.to_string();
         let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
         let (status, statuses) = watch::channel(InstanceStatus::default());
         let has_primary = roles.is_some();
@@ -213,8 +217,9 @@ impl Registration {
         let was_healthy = self.was_healthy || self.status.borrow().health == Some(Ok(()));
         if was_healthy && !self.has_primary {
             let _ = self.stop.send(Directive::Drain { has_successor });
-            let (port, is_tcp, propagation_delay) =
-                (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
+            let port = self.port;
+            let is_tcp = self.is_tcp;
+            let propagation_delay = PROPAGATION_DELAY.min(timeout);
             let bundle = &self.bundle;
             let wait_for_idle = async {
                 tokio::time::sleep(propagation_delay).await;
@@ -391,7 +396,8 @@ impl Registrar {
     /// Keeps the registration up to date until `session` ends.
     async fn maintain(&mut self, session: &Session) {
         let mut directives = self.directives.clone();
-        let (mut is_changed, mut reported_at) = (true, Instant::now());
+        let mut is_changed = true;
+        let mut reported_at = Instant::now();
         loop {
             if std::mem::take(&mut is_changed) && self.is_listed() && !self.register(session).await
             {
@@ -417,8 +423,8 @@ impl Registrar {
                 Err(CheckFailure::Printed { reason, .. }) => Some(reason.clone()),
                 _ => None,
             };
-            let (is_healthy, explanation) =
-                (result.is_ok(), explain_failure(result, self.spec.port));
+            let is_healthy = result.is_ok();
+            let explanation = explain_failure(result, self.spec.port);
             let error_changed = match &self.status.borrow().health {
                 Some(Err(before)) => {
                     !is_healthy && *before != explanation && reported_at.elapsed() > REPORT_INTERVAL

@@ -75,7 +75,8 @@ impl RunAs {
     pub(crate) fn assume(&self) -> io::Result<()> {
         synod_jobs_containers::expose_dirs(&self.dirs, |dir| self.may_search(dir))?;
         let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
-        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let uid = Uid::from_raw(self.uid);
+        let gid = Gid::from_raw(self.gid);
         set_thread_groups(&groups)?;
         set_thread_res_gid(gid, gid, gid)?;
         Ok(set_thread_res_uid(uid, uid, uid)?)

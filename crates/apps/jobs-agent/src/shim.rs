@@ -478,10 +478,13 @@ pub(crate) async fn supervise(
     let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
     tokio::pin!(time_limit);
     let mut terminate = signal(SignalKind::terminate())?;
-    let (stop, grace) = (spec.stop_signal(), spec.grace_period());
+    let stop = spec.stop_signal();
+    let grace = spec.grace_period();
     // Such a task may run beside its replacement, so its end has no deadline.
     let outlives_agent = spec.deadline_ms == u64::MAX && spec.adoption_timeout_ms > 0;
-    let (mut deadline, mut timed_out, mut terminated) = (spec.deadline_ms, None, false);
+    let mut deadline = spec.deadline_ms;
+    let mut timed_out = None;
+    let mut terminated = false;
     loop {
         let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
         let is_unlimited = deadline == u64::MAX && agent.stream.is_some();
@@ -530,7 +533,8 @@ async fn copy_output(
     output_errors: mpsc::Sender<String>,
 ) -> String {
     let Some(mut pipe) = pipe else { return String::new() };
-    let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
+    let mut bytes = vec![0; 64 << 10];
+    let mut tail = VecDeque::new();
     let mut failed = false;
     while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
         // A full disk leaves a gap in the output but does not stop the task.

@@ -61,7 +61,8 @@ pub(crate) async fn stop_in_order(
     dir: &Path,
     supervisors: &BTreeMap<String, mpsc::Sender<TaskCommand>>,
 ) -> io::Result<()> {
-    let (mut runs, mut result) = (Vec::new(), Ok(()));
+    let mut runs = Vec::new();
+    let mut result = Ok(());
     for (dir, manifest) in adopt::manifests(&dir.canonicalize()?)? {
         match manifest {
             Ok(manifest) => runs.push(Run { dir, manifest }),

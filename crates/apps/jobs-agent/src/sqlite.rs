@@ -43,7 +43,8 @@ fn has_extension(path: &Path, extensions: &[&str]) -> bool {
 /// Returns whether a page has the layout of a leaf in SQLite's B-trees.
 fn is_leaf(page: &[u8]) -> bool {
     let number = |at: usize| usize::from(u16::from_be_bytes([page[at], page[at + 1]]));
-    let (cells, content) = (number(3), number(5));
+    let cells = number(3);
+    let content = number(5);
     if !LEAF_KINDS.contains(&page[0]) || !(8 + 2 * cells..=page.len()).contains(&content) {
         return false;
     }
@@ -105,8 +106,10 @@ fn check_database(path: &Path, report: &mut SqliteReport) -> io::Result<()> {
 
 /// Fails if the file may be a database, but cannot be checked.
 fn check_file(path: &Path, report: &mut SqliteReport) -> io::Result<()> {
-    let (file, mut start) = (File::open(path)?, Vec::new());
-    let (length, was_database) = (file.metadata()?.len(), is_known(path, report));
+    let file = File::open(path)?;
+    let mut start = Vec::new();
+    let length = file.metadata()?.len();
+    let was_database = is_known(path, report);
     file.take(HEADER.len() as u64).read_to_end(&mut start)?;
     if start == HEADER {
         return check_database(path, report);
@@ -209,7 +212,8 @@ mod tests {
         let create = "PRAGMA synchronous = OFF; CREATE TABLE t AS SELECT 1 AS a";
         Connection::open(&path).unwrap().execute_batch(create).unwrap();
         let run = |known: &[String]| check(vec![dir.path().into()], known.to_vec());
-        let (whole, known) = (fs::read(&path).unwrap(), run(&[]).databases);
+        let whole = fs::read(&path).unwrap();
+        let known = run(&[]).databases;
         let judge = |bytes: &[u8], known: &[String]| {
             fs::write(&path, bytes).unwrap();
             let report = run(known);

@@ -111,7 +111,8 @@ fn assignments(agent: &AgentContext, entries: &Entries) -> BTreeMap<u64, Option<
 /// Follows the records, and sends the reports for the node's offer. Runs until dropped.
 pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Reports>) {
     let mut mirror = agent.client.mirror(keys::STANDBYS);
-    let (first_copies, updates) = (Semaphore::new(PASSES_MAX), Semaphore::new(PASSES_MAX));
+    let first_copies = Semaphore::new(PASSES_MAX);
+    let updates = Semaphore::new(PASSES_MAX);
     let next_scrub = Mutex::new(Instant::now());
     let site = Arc::new(Site { agent, reports, first_copies, updates, next_scrub });
     let mut running: BTreeMap<u64, (Option<StandbyRecord>, JoinSet<()>)> = BTreeMap::new();

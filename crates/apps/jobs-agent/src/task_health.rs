@@ -31,8 +31,10 @@ pub(crate) struct TaskHealth {
 impl TaskHealth {
     /// Returns the health that a previous agent recorded.
     pub fn from_record(record: &TaskRecord) -> TaskHealth {
-        let (since_ms, error) = (record.healthy_ms, record.health_error.clone());
-        let (was_healthy, is_primary) = (since_ms.is_some(), record.is_primary);
+        let since_ms = record.healthy_ms;
+        let error = record.health_error.clone();
+        let was_healthy = since_ms.is_some();
+        let is_primary = record.is_primary;
         TaskHealth { since_ms, error, was_healthy, is_primary, ..TaskHealth::default() }
     }
 

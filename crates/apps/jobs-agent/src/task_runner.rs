@@ -241,7 +241,8 @@ impl TaskRunner {
             let record = self.finish_record(job, previous, run, None);
             return self.write(vec![Change::Put(key, encode(&record), 0)], true).await;
         }
-        let (job, task) = (self.job.clone(), self.task);
+        let job = self.job.clone();
+        let task = self.task;
         JobEvent::Ended { job, task, node: node.clone(), end: end.clone() }.log();
         let attempt = Attempt::new(&node, end, now_ms());
         let record = TaskRecord::transition(previous, TaskState::Waiting).with_attempt(attempt);
@@ -307,7 +308,8 @@ impl TaskRunner {
             memory: if job.has_trial_variable() { 0 } else { self.grant.memory },
             memory_max: job.memory_max.unwrap_or(self.grant.memory),
         };
-        let (cgroups, name) = (self.shared.cgroups.clone(), self.name());
+        let cgroups = self.shared.cgroups.clone();
+        let name = self.name();
         let cgroup = start_queue::run(move || cgroups.create(&name, &limits)).await;
         let cgroup = cgroup.map_err(|e| format!("cannot set the task's resource limits: {e}"))?;
         if job.is_service {
@@ -388,9 +390,12 @@ impl TaskRunner {
     /// Starts the task under a shim, and saves the manifest for the next agent.
     async fn start_shim(&self, job: &Job, mut spec: LaunchSpec) -> std::io::Result<ShimHandle> {
         self.add_fence(job, &mut spec).await?;
-        let (args, dir) = (self.shared.settings.shim_args.clone(), spec.dir.clone());
+        let args = self.shared.settings.shim_args.clone();
+        let dir = spec.dir.clone();
         let mut shim = start_queue::run(move || ShimHandle::start(&args, &dir)).await?;
-        let (task, token, grant) = (self.task, self.token, self.grant.clone());
+        let task = self.task;
+        let token = self.token;
+        let grant = self.grant.clone();
         let manifest = RunManifest { job: job.clone(), task, token, grant, shim_pid: shim.pid };
         if let Err(e) = manifest.save(&spec.dir) {
             shim.kill().await;
@@ -502,7 +507,8 @@ impl TaskRunner {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(e) => {
-                    let (job, task) = (&*self.job, self.task);
+                    let job = &*self.job;
+                    let task = self.task;
                     tracing::warn!(job, task, error = %e, "cannot record a task's state");
                     if !release || changes.len() == 1 || self.shared.should_give_up() {
                         return;

@@ -265,7 +265,8 @@ impl TaskUsage {
         });
         due.sort_by_key(|(is_batch, ..)| *is_batch);
         due.truncate(TASKS_MAX);
-        let (mut tree, mut running) = (None, Vec::new());
+        let mut tree = None;
+        let mut running = Vec::new();
         for (_, sample, run) in &mut due {
             let Some(run) = run.as_deref() else { continue };
             sample.calls = run.bundle.as_deref().map(Calls::load).unwrap_or_default();
@@ -345,7 +346,8 @@ impl TaskRunner {
     pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> Option<TrackedRun<'_>> {
         let cgroups = &self.shared.cgroups;
         let name = run_name(&self.job, self.task, self.token);
-        let (dirs, run_dir) = (cgroups.dirs_of(&name), self.shared.settings.dir.join(&name));
+        let dirs = cgroups.dirs_of(&name);
+        let run_dir = self.shared.settings.dir.join(&name);
         // The errors and the restarts of a backup's trial must not reach the diagnosis.
         if job.has_trial_variable() && crate::load_gate::closed_marker(&run_dir).is_some() {
             return None;

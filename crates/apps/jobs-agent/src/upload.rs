@@ -15,9 +15,11 @@ pub(crate) async fn unpack(
 ) -> Result<(), String> {
     let digest = digest.ok_or("the service's files were not uploaded")?;
     let registry = Registry::discover(&shared.client, &shared.settings.name).await?;
-    let (work, owner) = (spec.dir.join(WORK_DIR), spec.run_as.as_ref().map(|u| (u.uid, u.gid)));
+    let work = spec.dir.join(WORK_DIR);
+    let owner = spec.run_as.as_ref().map(|u| (u.uid, u.gid));
     let unpacked = synod_task::spawn_blocking(move || -> io::Result<()> {
-        let (media_type, mut bytes) = (String::new(), Vec::new());
+        let media_type = String::new();
+        let mut bytes = Vec::new();
         let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
         registry.layer(&blob).take(CONTENT_BYTES_MAX).read_to_end(&mut bytes)?;
         verify_digest(&blob.digest, &bytes)?;

@@ -214,7 +214,8 @@ fn inspect(shims: &[Pid]) -> io::Result<(Pass, bool)> {
     let before = Pass::default();
     let OpenFiles { mapped, protected, open, has_aio, has_ring, is_partial, .. } =
         OpenFiles::of_descendants(shims)?;
-    let (is_async, has_unlisted) = (has_aio || has_ring, is_partial || has_ring);
+    let is_async = has_aio || has_ring;
+    let has_unlisted = is_partial || has_ring;
     Ok((Pass { mapped, protected, open, is_async, has_unlisted, ..before }, has_ring))
 }
 
@@ -285,7 +286,8 @@ impl Transfer {
     }
 
     fn receive(&self, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
-        let (volumes_dir, mut created) = (self.jobs_dir.join(VOLUMES_DIR), Vec::new());
+        let volumes_dir = self.jobs_dir.join(VOLUMES_DIR);
+        let mut created = Vec::new();
         let mut receive = || {
             let mut locks = Vec::new();
             DirBuilder::new().recursive(true).mode(0o700).create(&volumes_dir)?;

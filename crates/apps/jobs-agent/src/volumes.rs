@@ -84,7 +84,8 @@ async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, Ope
         return Err(OpenError::Unusable("it is not on this node, or is being removed".into()));
     };
     let dir = volume_dir(&shared.settings.dir, key, &record);
-    let (target, initialized) = (dir.clone(), record.initialized);
+    let target = dir.clone();
+    let initialized = record.initialized;
     let ensured = synod_task::spawn_blocking(move || ensure_dir(&target, initialized)).await;
     let ensured = ensured.unwrap_or_else(|e| Err(io::Error::other(e)));
     ensured.map_err(|e| OpenError::Unusable(format!("{}: {e}", dir.display())))?;

@@ -244,7 +244,8 @@ impl JobClient {
 
     /// Submits a job, replacing a finished or a scheduled job of the same name.
     pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
-        let (job, take_over) = (Box::new(job.clone()), self.take_over);
+        let job = Box::new(job.clone());
+        let take_over = self.take_over;
         self.change(JobChange::Submit { job, anyway: true, take_over }).await.map(drop)
     }
 
@@ -262,7 +263,8 @@ impl JobClient {
             let current = stored.map(|stored| &stored.record.job).filter(|job| job.is_service);
             let job = Box::new(change(current).map_err(JobError::Invalid)?);
             let revision = Some(stored.map_or(0, |stored| stored.modified));
-            let (restart, take_over) = (force_restart, self.take_over);
+            let restart = force_restart;
+            let take_over = self.take_over;
             let deploy = JobChange::Deploy { job, anyway: true, restart, revision, take_over };
             match self.change(deploy).await {
                 Err(JobError::Contended(_)) => {}
@@ -404,7 +406,8 @@ impl JobClient {
         intent: Intent,
         dry_run: bool,
     ) -> Result<Option<Plan>, JobError> {
-        let (application, id) = (application.to_owned(), self.as_one_batch().batch);
+        let application = application.to_owned();
+        let id = self.as_one_batch().batch;
         self.send_release(ReleaseRequest { application, id, dry_run, intent, seen: None }).await
     }
 

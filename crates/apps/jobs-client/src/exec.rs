@@ -235,7 +235,8 @@ impl FrameKind {
     pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameKind, Vec<u8>)> {
         use FrameKind::*;
         loop {
-            let (number, length) = (reader.read_u8().await?, reader.read_u32().await? as usize);
+            let number = reader.read_u8().await?;
+            let length = reader.read_u32().await? as usize;
             if length > FRAME_BYTES_MAX {
                 return Err(io::Error::other(format!("a frame exceeds {FRAME_BYTES_MAX} bytes")));
             }

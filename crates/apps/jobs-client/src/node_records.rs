@@ -20,7 +20,8 @@ impl JobClient {
     /// Applies the changes, except in batches where a record has changed since it was read.
     pub async fn apply_upkeep(&self, upkeep: &NodeUpkeep) -> Result<(), JobError> {
         for batch in upkeep.changes.chunks(CHANGES_MAX) {
-            let (mut conditions, mut changes) = (Vec::new(), Vec::new());
+            let mut conditions = Vec::new();
+            let mut changes = Vec::new();
             for (node, modified, change) in batch {
                 conditions.push(Condition::Modified(keys::node(node), *modified));
                 changes.push(match change {

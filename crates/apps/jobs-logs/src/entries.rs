@@ -19,7 +19,8 @@ fn follows(previous: &LogLine, next: &LogLine) -> bool {
 
 /// Yields the entries of lines that come stream by stream, in the order of their offsets.
 pub fn entries(mut lines: impl Iterator<Item = LogLine>) -> impl Iterator<Item = LogEntry> {
-    let (mut parser, mut open) = (ErrorParser::default(), Vec::<LogLine>::new());
+    let mut parser = ErrorParser::default();
+    let mut open = Vec::<LogLine>::new();
     std::iter::from_fn(move || {
         for line in lines.by_ref() {
             let has_gap = open.last().is_some_and(|last| !follows(last, &line));
@@ -96,7 +97,9 @@ mod tests {
     use crate::OutputStream;
 
     fn line(time_ms: u64, run: &str, offset: u64, text: &str) -> LogLine {
-        let (run, stream, text) = (run.into(), OutputStream::Stderr, text.into());
+        let run = run.into();
+        let stream = OutputStream::Stderr;
+        let text = text.into();
         LogLine { time_ms, run, stream, offset, text }
     }
 

@@ -210,8 +210,8 @@ impl FromStr for Position {
 
     fn from_str(text: &str) -> Result<Position, String> {
         let parse = |mut parts: std::str::SplitN<'_, char>| {
-            let (time_ms, stream) =
-                (parts.next()?.parse().ok()?, parse_stream(parts.next()?).ok()?);
+            let time_ms = parts.next()?.parse().ok()?;
+            let stream = parse_stream(parts.next()?).ok()?;
             let offset = parts.next()?.parse().ok()?;
             Some(Position { time_ms, stream, offset, run: parts.next()?.into() })
         };
@@ -310,7 +310,8 @@ mod tests {
         let filter = LogFilter::from_query(&filter.to_query()).unwrap();
         let mut matches = Matches::new(&filter);
         for time_ms in times {
-            let (run, text) = (format!("a.b.{}.9", time_ms % 2), format!("line {time_ms}"));
+            let run = format!("a.b.{}.9", time_ms % 2);
+            let text = format!("line {time_ms}");
             matches.add(LogLine { time_ms, run, stream: OutputStream::Stdout, offset: 0, text });
         }
         let page = matches.into_page();

@@ -10,7 +10,8 @@ pub struct Needle(Regex);
 /// Returns a pattern for the longest part of a literal pattern that JSON leaves as it is.
 fn literal_part(pattern: &str) -> Option<String> {
     let flags = if pattern.starts_with("(?i)") { "(?i)" } else { "" };
-    let (mut chars, mut literal) = (pattern[flags.len()..].chars(), String::new());
+    let mut chars = pattern[flags.len()..].chars();
+    let mut literal = String::new();
     while let Some(c) = chars.next() {
         literal.push(match c {
             // `\<` and `\>` are word boundaries.

@@ -31,7 +31,8 @@ fn is_secret_name(word: &str) -> bool {
 /// Returns a line's first words, with one wildcard for each run of data.
 pub(super) fn words(line: &str) -> Vec<&str> {
     let line = &line[..line.floor_char_boundary(LINE_BYTES_MAX)];
-    let (mut tokens, mut is_secret) = (Vec::new(), false);
+    let mut tokens = Vec::new();
+    let mut is_secret = false;
     for token in line.split(|c: char| c.is_whitespace() || ",;:=\"'{}[]()".contains(c)) {
         let word = token.trim_end_matches(['.', '!']);
         if word.is_empty() {
@@ -69,7 +70,8 @@ fn distance(template: &[String], words: &[&str]) -> Option<usize> {
     if template.len() != words.len() {
         return None;
     }
-    let (mut same, mut different) = (0, 0);
+    let mut same = 0;
+    let mut different = 0;
     for (known, word) in template.iter().map(String::as_str).zip(words.iter().copied()) {
         if known == word {
             same += usize::from(word != WILDCARD);

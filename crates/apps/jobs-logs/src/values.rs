@@ -81,7 +81,8 @@ fn without_quoted(message: &str) -> Cow<'_, str> {
     let starts = DETAILS.iter().flat_map(|detail| message.match_indices(detail));
     let end = starts.map(|(start, _)| start).filter(is_word_start).min();
     let message = &message[..end.unwrap_or(message.len())];
-    let (mut previous, mut start) = ("", 0);
+    let mut previous = "";
+    let mut start = 0;
     for word in message.split(' ') {
         let is_name = BEFORE_NAME.split(' ').any(|noun| noun.eq_ignore_ascii_case(previous));
         // A driver's tuple, such as `(1062, "Duplicate entry …")`, quotes the whole message.

@@ -34,7 +34,9 @@ pub fn access_segment(
             let mut checksum = flate2::Crc::new();
             checksum.update(text.as_bytes());
             let offset = ((us % 1_000) << 20) | u64::from(checksum.sum() >> 12);
-            let (run, stream, text) = (run.to_owned(), OutputStream::Stdout, text.to_owned());
+            let run = run.to_owned();
+            let stream = OutputStream::Stdout;
+            let text = text.to_owned();
             serde_json::to_writer(
                 &mut json,
                 &LogLine { time_ms: us / 1_000, run, stream, offset, text },

@@ -193,7 +193,8 @@ impl FollowedRun {
         for FollowedStream { stream, offset, parser } in &mut self.streams {
             let pending = length(&self.dir, *stream).unwrap_or(0).saturating_sub(*offset);
             let weight = pending.div_ceil(SAMPLE_BYTES_MAX).max(1);
-            let (from, wanted) = (*offset + pending - pending / weight, pending / weight);
+            let from = *offset + pending - pending / weight;
+            let wanted = pending / weight;
             let read = || Chunk::read(&self.dir, *stream, from, wanted as usize + 1, is_final).ok();
             let chunk = (pending > 0).then(read).flatten();
             let mut errors = Vec::new();

@@ -147,7 +147,8 @@ impl OutputWriter {
                     self.remove(*old)?;
                 }
                 let path = file_path(&self.dir, self.stream, self.written);
-                let (data, index) = (File::create(&path)?, File::create(index_path(&path))?);
+                let data = File::create(&path)?;
+                let index = File::create(index_path(&path))?;
                 self.file.insert(OpenFile { data, index, entries: 0 })
             }
         };
@@ -336,7 +337,8 @@ mod tests {
     #[test]
     fn all_output_is_evictable_except_the_active_file() {
         let node = tempfile::tempdir().unwrap();
-        let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
+        let ended = node.path().join("a.0.1");
+        let running = node.path().join("b.0.2");
         for task in [&ended, &running] {
             std::fs::create_dir(task).unwrap();
             OutputWriter::with_file_size(task, OutputStream::Stdout, 10)

@@ -80,8 +80,8 @@ impl Chunk {
         let run = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let mut times = WriteTimes::new(dir, stream);
         for (offset, text) in self.lines() {
-            let (time_ms, text) =
-                (times.timestamp_at(offset), String::from_utf8_lossy(text).into_owned());
+            let time_ms = times.timestamp_at(offset);
+            let text = String::from_utf8_lossy(text).into_owned();
             visit(LogLine { time_ms, run: run.clone(), stream, offset, text });
         }
     }
@@ -105,7 +105,8 @@ impl Decoder for StreamDecoder<'_> {
         let line = |from: usize| {
             let piece = &record[from..record.len().min(from + LINE_BYTES_MAX)];
             let offset = self.start + (at + from) as u64;
-            let (run, text) = (self.run.to_owned(), String::from_utf8_lossy(piece).into_owned());
+            let run = self.run.to_owned();
+            let text = String::from_utf8_lossy(piece).into_owned();
             LogLine {
                 time_ms: self.times.timestamp_at(offset),
                 run,
@@ -141,7 +142,8 @@ pub fn search_stream(
     filter: &LogFilter,
 ) -> io::Result<LogPage> {
     let is_final = !follows || !may_be_running(dir);
-    let (mut matches, needle) = (Matches::new(filter), Needle::of(filter));
+    let mut matches = Matches::new(filter);
+    let needle = Needle::of(filter);
     let run = dir.file_name().unwrap_or_default().to_string_lossy();
     // A reader that resumes has little left to skip.
     let skips = from == 0 && filter.earliest_ms() > 0;
@@ -156,7 +158,8 @@ pub fn search_stream(
         }
         block.drain(..kept);
         block.extend_from_slice(&chunk.bytes);
-        let (start, times) = (next - block.len() as u64, WriteTimes::new(dir, stream));
+        let start = next - block.len() as u64;
+        let times = WriteTimes::new(dir, stream);
         let mut decoder = StreamDecoder { run: &run, stream, start, times };
         scan(&block, &mut decoder, needle.as_ref(), &mut matches);
     }
@@ -171,7 +174,8 @@ mod tests {
     #[test]
     fn lines_have_the_time_of_their_first_byte_and_are_read_whole() {
         let node = tempfile::tempdir().unwrap();
-        let (dir, stream) = (node.path().join("web.0.7"), OutputStream::Stdout);
+        let dir = node.path().join("web.0.7");
+        let stream = OutputStream::Stdout;
         std::fs::create_dir(&dir).unwrap();
         std::fs::write(dir.join(crate::SOCKET), "").unwrap();
         let mut writer = OutputWriter::with_file_size(&dir, stream, 20_000);
@@ -194,11 +198,14 @@ mod tests {
     #[test]
     fn block_search_finds_what_a_look_at_every_line_finds() {
         let node = tempfile::tempdir().unwrap();
-        let (dir, stream) = (node.path().join("web.0.7"), OutputStream::Stdout);
+        let dir = node.path().join("web.0.7");
+        let stream = OutputStream::Stdout;
         std::fs::create_dir(&dir).unwrap();
         let trace =
             "Traceback (most recent call last):\n  File \"a.py\", line 1\n    a()\nKeyError: 7\n";
-        let (mut writer, mut written, mut text) = (OutputWriter::new(&dir, stream), 0, Vec::new());
+        let mut writer = OutputWriter::new(&dir, stream);
+        let mut written = 0;
+        let mut text = Vec::new();
         for n in 0..1_100 {
             let padding =
                 if written < BLOCK_BYTES { (BLOCK_BYTES - written).min(4_050) } else { 900 };
@@ -216,7 +223,8 @@ mod tests {
         });
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
         std::io::Write::write_all(&mut encoder, &text).unwrap();
-        let (segment, middle) = (encoder.finish().unwrap(), all[600].position());
+        let segment = encoder.finish().unwrap();
+        let middle = all[600].position();
         let parsed = synod_jobs_logs::entries_by_time(all);
         for query in [
             "grep=keyerror".into(),

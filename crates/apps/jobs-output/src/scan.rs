@@ -55,7 +55,9 @@ fn add_entries(
     (floor, at, hit): (usize, usize, &LogLine),
     matches: &mut Matches<'_>,
 ) -> usize {
-    let (mut start, mut covered, mut ordinary) = (at, at, 0);
+    let mut start = at;
+    let mut covered = at;
+    let mut ordinary = 0;
     for _ in 0..TRACE_LINES_MAX {
         if start <= floor || ordinary == LEAD_IN_LINES {
             break;
@@ -97,14 +99,15 @@ pub(crate) fn scan(
     matches: &mut Matches<'_>,
 ) {
     let filter = matches.filter();
-    let (mut candidates, is_forward) =
-        (Vec::from_iter(records(block, 0, needle)), filter.start.is_some());
+    let mut candidates = Vec::from_iter(records(block, 0, needle));
+    let is_forward = filter.start.is_some();
     if !is_forward {
         candidates.reverse();
     }
     let mut unread = 0..block.len();
     for record in candidates {
-        let (at, bytes) = (record.start, &block[record]);
+        let at = record.start;
+        let bytes = &block[record];
         if !unread.contains(&at)
             || decoder.time_ms(at, bytes).is_some_and(|time| !matches.could_include(time, time))
         {

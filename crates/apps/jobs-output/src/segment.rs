@@ -54,9 +54,11 @@ impl Decoder for SegmentDecoder {
 
 /// Returns a segment's matching lines. The page counts as truncated if the segment is damaged.
 pub fn search_segment(segment: &[u8], filter: &LogFilter) -> LogPage {
-    let (mut matches, needle) = (Matches::new(filter), Needle::of(filter));
+    let mut matches = Matches::new(filter);
+    let needle = Needle::of(filter);
     let mut text = MultiGzDecoder::new(segment).take(EXPANDED_BYTES_MAX);
-    let (mut block, mut decoder) = (Vec::with_capacity(BLOCK_BYTES), SegmentDecoder::default());
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut decoder = SegmentDecoder::default();
     loop {
         let read = text.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block);
         let whole_records = memchr::memrchr(b'\n', &block).map_or(0, |newline| newline + 1);
@@ -98,7 +100,8 @@ impl SegmentInfo {
     pub fn parse(key: &str, bytes: u64) -> Option<SegmentInfo> {
         let (job, name) = key.strip_suffix(SUFFIX)?.split_once('/')?;
         let mut parts = name.split('-');
-        let (first_ms, last_ms) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let first_ms = parts.next()?.parse().ok()?;
+        let last_ms = parts.next()?.parse().ok()?;
         let unique = u64::from_str_radix(parts.next()?, 16).ok()?;
         let info = SegmentInfo { job: job.into(), first_ms, last_ms, unique, bytes };
         (info.key() == key).then_some(info)
@@ -247,7 +250,8 @@ mod tests {
         let mut stored: Vec<_> = (0..8).map(|n| segment(&format!("a-{n}"), 9, 1 << 20)).collect();
         stored.extend([1, 2].map(|time| segment("b-web", time, 1 << 20)));
         let left = |bytes: u64, quota: Option<u64>| {
-            let (mut stored, budget) = (stored.clone(), ArchiveBudget { bytes, age_ms: 90 });
+            let mut stored = stored.clone();
+            let budget = ArchiveBudget { bytes, age_ms: 90 };
             budget.evict(
                 &mut stored,
                 10,

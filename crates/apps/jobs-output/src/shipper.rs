@@ -57,7 +57,8 @@ impl LogShipper {
 
     /// Returns the jobs whose next segment is due, or that have a run that ended.
     pub fn due_jobs(&mut self, now_ms: u64) -> Vec<String> {
-        let (mut runs, mut due_ms) = (std::mem::take(&mut self.runs), BTreeMap::new());
+        let mut runs = std::mem::take(&mut self.runs);
+        let mut due_ms = BTreeMap::new();
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let run = entry.file_name().to_string_lossy().into_owned();
             let Some((job, _)) = parse_run(&run) else { continue };
@@ -90,7 +91,8 @@ impl LogShipper {
         open_runs.sort_by_key(|(is_final, _, cursor)| {
             (!*is_final, cursor.offsets[0] + cursor.offsets[1])
         });
-        let (mut text, mut progress) = (Vec::<u8>::new(), Vec::new());
+        let mut text = Vec::<u8>::new();
+        let mut progress = Vec::new();
         for (is_final, run, mut cursor) in open_runs {
             let dir = self.dir.join(run);
             let mut is_read = true;
@@ -194,7 +196,8 @@ mod tests {
         let mut writer = OutputWriter::new(&dir, OutputStream::Stdout);
         writer.write(lines.join("\n").as_bytes(), 1).unwrap();
         let mut shipper = LogShipper::new(node.path());
-        let (first, second) = (ship(&mut shipper, 0), ship(&mut shipper, 0));
+        let first = ship(&mut shipper, 0);
+        let second = ship(&mut shipper, 0);
         assert!(!second.is_empty() && [first, second].concat() == lines);
     }
 

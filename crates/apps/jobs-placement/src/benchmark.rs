@@ -84,7 +84,8 @@ pub fn task(number: u64, rng: &mut Rng) -> PlacementRequest {
 pub fn tasks_for(state: &ClusterState, percent: u64, rng: &mut Rng) -> Vec<PlacementRequest> {
     let total_gpu_milli: u64 =
         state.offers.iter().map(|offer| offer.gpus.len() as u64 * 1_000).sum();
-    let (mut tasks, mut requested) = (Vec::new(), 0);
+    let mut tasks = Vec::new();
+    let mut requested = 0;
     while requested < total_gpu_milli * percent / 100 {
         let task = task(tasks.len() as u64, rng);
         requested += task.requirements.total().gpus;
@@ -156,8 +157,8 @@ pub fn fill(state: &ClusterState, policy: Policy, rng: &mut Rng) -> Utilization 
     }
     let capacity = pool.total_resources();
     let percent = |part: u64, total: u64| 100.0 * part as f64 / total.max(1) as f64;
-    let (gpus, cores) =
-        (percent(allocated.gpus, capacity.gpus), percent(allocated.cores, capacity.cores));
+    let gpus = percent(allocated.gpus, capacity.gpus);
+    let cores = percent(allocated.cores, capacity.cores);
     Utilization { placed, gpus, cores }
 }
 
@@ -178,8 +179,8 @@ fn choose(
     // The node's free fractions after placing the task.
     let free_fractions = |candidate_on: &Candidate| {
         let machine = pool.machine_of[candidate_on.node];
-        let (total, free) =
-            (&pool.total.machines[machine].amounts, &pool.free.machines[machine].amounts);
+        let total = &pool.total.machines[machine].amounts;
+        let free = &pool.free.machines[machine].amounts;
         let free = free.minus(&candidate_on.assignment.amounts);
         let fraction = |free: u64, total: u64| free as f64 / total.max(1) as f64;
         let cores = fraction(free.cores, total.cores);

@@ -295,7 +295,8 @@ fn missing_licences(pool: &ResourcePool<'_>, request: &PlacementRequest) -> Vec<
     let shortfall = |(name, count): (&String, &u64)| {
         let index = pool.licences.binary_search(&&**name).ok();
         let count_in = |counts: &[u64]| index.map_or(0, |index| counts[index]);
-        let (total, free) = (count_in(&pool.total.licences.0), count_in(&pool.free.licences.0));
+        let total = count_in(&pool.total.licences.0);
+        let free = count_in(&pool.free.licences.0);
         let needed = count.saturating_mul(tasks);
         let available = if total < needed { total } else { free };
         (available < needed).then(|| Shortfall {
@@ -475,8 +476,8 @@ impl fmt::Display for Shortfall {
         if let Resource::Port(port) = self.resource {
             return write!(f, "port {port} needed, but another task is using it");
         }
-        let (needs, available) =
-            (self.resource.format(self.needed), self.resource.format(self.available));
+        let needs = self.resource.format(self.needed);
+        let available = self.resource.format(self.available);
         write!(
             f,
             "{needs} needed, {available} available, {} missing",
@@ -556,7 +557,8 @@ impl fmt::Display for Explanation {
             writeln!(f, "in use by {}", self.format_holders(&nearest.holders))?;
         }
         if let Some(QueueFull { queue, usage, max }) = &self.queue {
-            let (usage, max) = (*usage as f64 / 1e7, f64::from(*max) / 10.0);
+            let usage = *usage as f64 / 1e7;
+            let max = f64::from(*max) / 10.0;
             writeln!(
                 f,
                 "queue {queue} uses {usage:.1} % of the cluster, and its limit is {max} %"

@@ -80,7 +80,8 @@ impl<'a> QueueUsage<'a> {
 
     /// Returns the sort key: queues below their guarantee come first, then by weighted share.
     pub fn sort_key(&self, queue: &str) -> (bool, u64) {
-        let (share, set) = (self.share(queue), self.settings_of(queue));
+        let share = self.share(queue);
+        let set = self.settings_of(queue);
         (share >= u64::from(set.min) * NANOS_PER_MILLI, share / u64::from(set.weight.max(1)))
     }
 

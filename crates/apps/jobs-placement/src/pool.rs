@@ -157,7 +157,9 @@ impl CachedRanking {
 impl<'a> ResourcePool<'a> {
     pub fn new(state: &'a ClusterState) -> ResourcePool<'a> {
         let mut machine_indexes: BTreeMap<&str, usize> = BTreeMap::new();
-        let (mut machine_of, mut machines, mut gpu_kinds) = (Vec::new(), Vec::new(), Vec::new());
+        let mut machine_of = Vec::new();
+        let mut machines = Vec::new();
+        let mut gpu_kinds = Vec::new();
         for offer in &state.offers {
             let next = machine_indexes.len();
             let number = *machine_indexes.entry(&offer.machine).or_insert(next);
@@ -171,7 +173,8 @@ impl<'a> ResourcePool<'a> {
             licences: FreeLicences(state.licences.values().copied().collect()),
         };
         let licences = state.licences.keys().map(|name| &**name).collect();
-        let (free, claims) = (total.clone(), Vec::with_capacity(state.running.len()));
+        let free = total.clone();
+        let claims = Vec::with_capacity(state.running.len());
         let claims_by_machine = vec![Vec::new(); machines.len()];
         let nodes = state.offers.iter().enumerate().map(|(n, offer)| (&*offer.node, n)).collect();
         let spread = Spread::new(state, &machine_of);
@@ -274,7 +277,8 @@ impl<'a> ResourcePool<'a> {
         });
         let licences =
             requirements.licences.iter().map(|(name, count)| (self.licence_index(name), *count));
-        let (licences, nodes) = (licences.collect(), self.ranked_nodes(request));
+        let licences = licences.collect();
+        let nodes = self.ranked_nodes(request);
         Demand { amounts: requirements.total(), gpus, ports: &requirements.ports, licences, nodes }
     }
 
@@ -353,7 +357,8 @@ impl<'a> ResourcePool<'a> {
                 let chosen = self.machines[machine].choose(left, spare, demand);
                 let Some(taken) = chosen else { break };
                 if candidates.len() + 1 < tasks {
-                    let (mut left, mut spare) = (left.clone(), spare.cloned());
+                    let mut left = left.clone();
+                    let mut spare = spare.cloned();
                     left.allocate(&taken);
                     spare.iter_mut().for_each(|spare| spare.allocate(&taken));
                     remaining.insert(machine, (left, spare));

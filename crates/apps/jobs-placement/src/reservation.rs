@@ -47,7 +47,8 @@ impl ReservationRequest {
 
     /// Compares two requests, ignoring owner and time.
     pub fn is_same(&self, other: &ReservationRequest) -> bool {
-        let (owner, asked_ms) = (self.owner.clone(), self.requested_ms);
+        let owner = self.owner.clone();
+        let asked_ms = self.requested_ms;
         *self == ReservationRequest { owner, requested_ms: asked_ms, ..other.clone() }
     }
 }

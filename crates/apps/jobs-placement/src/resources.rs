@@ -138,7 +138,8 @@ impl Resources {
     /// Returns the dominant share: the largest fraction of any `capacity`, in billionths.
     pub fn dominant_share(&self, capacity: &Resources) -> u64 {
         let share = |kind: &ResourceKind| {
-            let (part, total) = (u128::from(self.get(*kind)), u128::from(capacity.get(*kind)));
+            let part = u128::from(self.get(*kind));
+            let total = u128::from(capacity.get(*kind));
             (part * 1_000_000_000).checked_div(total).unwrap_or(0) as u64
         };
         RESOURCE_KINDS.iter().map(share).max().unwrap_or(0)

@@ -52,7 +52,9 @@ pub(crate) struct Spread {
 impl Spread {
     /// Creates empty counts. `machines` has the machine of each node.
     pub fn new(state: &ClusterState, machines: &[usize]) -> Spread {
-        let (mut zones, mut racks, mut nodes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+        let mut zones = BTreeMap::new();
+        let mut racks = BTreeMap::new();
+        let mut nodes = Vec::new();
         for (offer, machine) in state.offers.iter().zip(machines) {
             let next = nodes.len();
             let zone: usize = *zones.entry(offer.attributes.get(ZONE)).or_insert(next);
@@ -147,7 +149,8 @@ impl Spread {
 
         let mut order: Vec<usize> = (0..ranking.nodes.len()).collect();
         order.sort_by_cached_key(|position| {
-            let (index, rank) = (ranking.nodes[*position], ranking.ranks[*position]);
+            let index = ranking.nodes[*position];
+            let rank = ranking.ranks[*position];
             let Node { machine, zone, rack, tasks, starting, .. } = self.nodes[index];
             let fullness = self.fullness(request, index);
             let excess = fullness.saturating_sub(HIGH_WATER_PERCENT);

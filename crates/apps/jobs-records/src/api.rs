@@ -99,7 +99,9 @@ impl ReadResponse {
     pub fn complete(&self, cached: &Entries) -> Option<Entries> {
         let mut entries = Entries::new();
         for ReadEntry { key, value, created, modified, session } in &self.entries {
-            let (created, modified, session) = (*created, *modified, *session);
+            let created = *created;
+            let modified = *modified;
+            let session = *session;
             let entry = match value {
                 Some(value) => Entry { value: value.clone().into(), created, modified, session },
                 None => cached.get(key.as_bytes()).filter(|old| old.modified == modified)?.clone(),

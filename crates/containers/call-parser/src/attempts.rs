@@ -50,7 +50,8 @@ impl AttemptTable {
             targets.retain(|_, row| now_us.saturating_sub(row.used_us) < RETENTION_US);
             for (target, row) in &*targets {
                 for (&outcome, &(count, sum_us)) in &row.outcomes {
-                    let (target, outcome) = (target.clone(), outcome.to_owned());
+                    let target = target.clone();
+                    let outcome = outcome.to_owned();
                     rows.push(Attempts { kind, target, outcome, count, sum_us });
                 }
             }

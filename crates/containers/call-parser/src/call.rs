@@ -104,7 +104,8 @@ impl Context<'_> {
     }
 
     pub fn push(&mut self, statement: Text, outcome: Outcome, error: Option<Text>) {
-        let (protocol, statement) = (self.protocol, Some(statement));
+        let protocol = self.protocol;
+        let statement = Some(statement);
         self.calls.push(Call { protocol, outcome, statement, error });
     }
 }

@@ -36,7 +36,9 @@ impl Segment<'_> {
         let (side, client, server) =
             if *from.ip() == own { (Side::Client, from, to) } else { (Side::Server, to, from) };
         let payload = packet.get(20 + 4 * usize::from(head[32] >> 4)..)?;
-        let (sequence, acknowledged, flags) = (long(24), long(28), head[33]);
+        let sequence = long(24);
+        let acknowledged = long(28);
+        let flags = head[33];
         Some(Segment { side, port: client.port(), server, payload, sequence, acknowledged, flags })
     }
 

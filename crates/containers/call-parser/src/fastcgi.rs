@@ -68,7 +68,8 @@ impl Database for FastCgi {
         }
         let kept = if self.pending_since_us.is_some() { HEAD_BYTES } else { 0 };
         while self.server.advance(&mut bytes, |header| layout(header, kept))? {
-            let (kind, has_content) = (self.server.header[1], self.server.len > 0);
+            let kind = self.server.header[1];
+            let has_content = self.server.len > 0;
             self.has_stderr |= kind == STDERR && has_content;
             let status = match kind {
                 STDOUT if has_content => status(&self.server.body).unwrap_or(OK),
@@ -119,7 +120,8 @@ mod tests {
         let failure = [record(STDERR, b"oops"), record(STDOUT, b"Status: 500 No\r\n\r\n")].concat();
         let success = record(STDOUT, b"A: b\r\n\r\nStatus: 404");
         for size in [1, 7, 99] {
-            let (mut parser, mut calls) = (Parser::default(), Vec::new());
+            let mut parser = Parser::default();
+            let mut calls = Vec::new();
             for response in [failure.clone(), success.clone(), Vec::new()] {
                 for part in record(BEGIN_REQUEST, &[0; 8]).chunks(size) {
                     parser.feed(Side::Client, part, 1, &mut calls);

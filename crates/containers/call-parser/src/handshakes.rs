@@ -27,7 +27,8 @@ pub struct Handshakes {
 
 impl Handshakes {
     pub fn feed(&mut self, segment: &Segment<'_>, now_us: u64) {
-        let (key, sequence) = ((segment.server, segment.port), segment.sequence);
+        let key = (segment.server, segment.port);
+        let sequence = segment.sequence;
         if segment.side == Side::Client && segment.opens() {
             let is_new = self.open.get(&key).is_none_or(|known| known.sequence != sequence);
             if is_new && self.open.len() < ATTEMPTS_MAX {

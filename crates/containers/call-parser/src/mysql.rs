@@ -129,7 +129,8 @@ impl Fields<'_> {
 
     /// Skips the attributes that precede a query's text.
     fn skip_attributes(&mut self) -> Option<()> {
-        let (count, sets) = (self.length()?, self.length()?);
+        let count = self.length()?;
+        let sets = self.length()?;
         if count == 0 {
             return (sets == 1).then_some(());
         }
@@ -214,7 +215,8 @@ impl MySql {
     }
 
     fn command(&mut self, now_us: u64) -> Option<()> {
-        let (mut fields, is_cut) = (Fields(&self.client.body), self.client.is_cut());
+        let mut fields = Fields(&self.client.body);
+        let is_cut = self.client.is_cut();
         let (kind, statement) = match fields.int(1)? {
             // Quitting and sending a long parameter get no response.
             0x01 | 0x18 => return Some(()),
@@ -294,7 +296,8 @@ impl MySql {
 
     /// Returns the position after a packet that is no error, or `Some(None)` at the response's end.
     fn next_position(&mut self, kind: Kind) -> Option<Option<Position>> {
-        let (mut fields, has_eof) = (Fields(&self.server.body), !self.has(DEPRECATE_EOF));
+        let mut fields = Fields(&self.server.body);
+        let has_eof = !self.has(DEPRECATE_EOF);
         let first = *fields.0.first()?;
         // A row can begin with the same byte, but only if it fills a packet.
         let is_end = first == 0xfe && self.server.len < PACKET_BYTES_MAX;
@@ -307,7 +310,8 @@ impl MySql {
             (_, Position::Definitions(left)) => (left > 1).then(|| Position::Definitions(left - 1)),
             (Kind::Prepare, _) => {
                 fields.int(1).filter(|status| *status == 0)?;
-                let (id, lists) = (fields.int(4)?, [fields.int(2)?, fields.int(2)?]);
+                let id = fields.int(4)?;
+                let lists = [fields.int(2)?, fields.int(2)?];
                 self.prepared.insert(id, self.queue.front()?.statement.clone());
                 let packets = lists.iter().map(|len| len + u64::from(has_eof && *len > 0)).sum();
                 (packets > 0).then_some(Position::Definitions(packets))
@@ -405,7 +409,8 @@ impl Database for MySql {
         if matches!(self.phase, Phase::Greeting | Phase::Handshake) {
             return false;
         }
-        let (capabilities, prepared) = (self.capabilities, std::mem::take(&mut self.prepared));
+        let capabilities = self.capabilities;
+        let prepared = std::mem::take(&mut self.prepared);
         *self = MySql { phase: Phase::Commands, capabilities, prepared, ..MySql::default() };
         let header = bytes.first_chunk().filter(|header: &&[u8; 4]| header[3] == 0);
         header.is_some_and(|header| packet_len(*header) + header.len() == bytes.len())

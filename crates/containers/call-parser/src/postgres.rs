@@ -98,7 +98,8 @@ fn sqlstate(fields: &[u8]) -> Option<&str> {
 
 impl Postgres {
     fn client_message(&mut self, now_us: u64) -> Result<(), Stop> {
-        let (mut body, is_cut) = (&self.client.body[..], self.client.is_cut());
+        let mut body = &self.client.body[..];
+        let is_cut = self.client.is_cut();
         let read_shape = |body: &mut &[u8]| {
             let len = body.len();
             let text = string(body);
@@ -108,7 +109,8 @@ impl Postgres {
             b'Q' => self.queue.push(Kind::Query, read_shape(&mut body), now_us)?,
             b'F' => self.queue.push(Kind::Query, Text::Fixed("(function call)"), now_us)?,
             b'P' => {
-                let (id, shape) = (name_id(STATEMENT, &mut body), read_shape(&mut body));
+                let id = name_id(STATEMENT, &mut body);
+                let shape = read_shape(&mut body);
                 self.parsed = Some((shape.clone(), now_us));
                 self.prepared.insert(id, shape);
             }

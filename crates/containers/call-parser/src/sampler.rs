@@ -170,7 +170,8 @@ impl<T: Clone> Sampler<T> {
             let is_live = !flow.is_stale && flow.connection.has_ended == [false; 2];
             let (kind, shape, since_us) =
                 flow.connection.parser.held(now_us).filter(|_| is_live)?;
-            let (party, detail) = (job(flow.callee.as_ref()?), shape.to_string());
+            let party = job(flow.callee.as_ref()?);
+            let detail = shape.to_string();
             Some(Hold { kind, party, detail, since_ms: since_us / 1_000, count: 1 })
         };
         Hold::summarize(self.flows.values().filter_map(hold).collect())
@@ -219,7 +220,8 @@ impl<T: Clone> Sampler<T> {
         for server in self.servers.values().filter(|server| expected(server) > 0.0) {
             let share = missed as f64 * expected(server) / total;
             let calls = server.calls as f64 * share / server.requests as f64;
-            let (weight, mut due) = (calls / server.sample.len() as f64, 0.5);
+            let weight = calls / server.sample.len() as f64;
+            let mut due = 0.5;
             for (callee, call) in &server.sample {
                 due += weight;
                 if due >= 1.0 {

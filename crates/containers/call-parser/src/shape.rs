@@ -134,7 +134,8 @@ impl List {
     fn end_item(&mut self, out: &mut String) {
         self.end_branch(out);
         let item = out[self.item_start..].trim_start();
-        let (start, previous) = (out.len() - item.len(), &out[self.previous.0..self.previous.1]);
+        let start = out.len() - item.len();
+        let previous = &out[self.previous.0..self.previous.1];
         if self.count > 0 && (item == previous || previous == MORE) {
             return out.truncate(self.previous.1);
         }
@@ -355,7 +356,8 @@ pub(crate) fn verb(shape: &str) -> Text {
 
 /// Returns the shape of some statements. `is_cut` says that the text is only their start.
 pub fn shape(text: &[u8], dialect: Dialect, is_cut: bool) -> Text {
-    let (lexer, out) = (Lexer::new(text, dialect), String::with_capacity(SHAPE_BYTES_MAX));
+    let lexer = Lexer::new(text, dialect);
+    let out = String::with_capacity(SHAPE_BYTES_MAX);
     let mut writer = Writer { lexer, out, list: List::new(Role::None, 0), outer: Vec::new() };
     match writer.statements() {
         End::Complete if !is_cut && writer.out.is_empty() => return Text::Fixed("(empty)"),

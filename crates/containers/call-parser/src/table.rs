@@ -60,7 +60,8 @@ impl StatementTable {
             Outcome::Timed { latency_us, .. } => latency_us.saturating_mul(count),
             Outcome::Untimed => 0,
         };
-        let (error, added) = (call.error.as_deref(), sum_us.saturating_add(count * CALL_WEIGHT_US));
+        let error = call.error.as_deref();
+        let added = sum_us.saturating_add(count * CALL_WEIGHT_US);
         if let Some((counts, weight)) = self.rows.get_mut(shape) {
             counts.add(count, sum_us, error);
             *weight = weight.saturating_add(added);

@@ -65,7 +65,8 @@ impl RunningCheck {
         container: OwnedFd,
     ) -> io::Result<(RunningCheck, [pipe::Receiver; 2])> {
         let (ours, theirs) = BlockingStream::pair()?;
-        let (stdout, stderr) = (io::pipe()?, io::pipe()?);
+        let stdout = io::pipe()?;
+        let stderr = io::pipe()?;
         let files = [theirs.into(), container, stdout.1.into(), stderr.1.into()];
         SERVER.request(&files.each_ref().map(AsFd::as_fd), start_server)?;
         drop(files);

@@ -57,8 +57,8 @@ impl ContainerRuntime {
         exec.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = exec.spawn().map_err(not_run)?;
 
-        let (stdout, stderr) =
-            (read_truncated(child.stdout.take()), read_truncated(child.stderr.take()));
+        let stdout = read_truncated(child.stdout.take());
+        let stderr = read_truncated(child.stderr.take());
         let result = timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) }).await;
         let Ok((status, stdout, stderr)) = result else {
             // The check leads a process group, and would outlive the runtime.

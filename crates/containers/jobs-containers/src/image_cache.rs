@@ -53,7 +53,8 @@ impl ImageCache {
         // Mode 0700 keeps other host users away from the images' setuid programs.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         remove_partial(dir)?;
-        let (slots, layers) = (Lock::default(), LayerStore::open(dir)?);
+        let slots = Lock::default();
+        let layers = LayerStore::open(dir)?;
         let shares_layers = layers.supports_overlays();
         let unpacked = Arc::new(UnpackedImages { dir: dir.to_owned(), slots, layers });
         synod_disk::register(&unpacked);
@@ -66,7 +67,8 @@ impl ImageCache {
         digest: &Digest,
         registry: impl Future<Output = Result<Registry, String>> + Send + 'static,
     ) -> Result<Arc<Image>, String> {
-        let (images, digest) = (self.clone(), digest.clone());
+        let images = self.clone();
+        let digest = digest.clone();
         // The pull continues if the caller is cancelled, so the next task finds the image.
         let pulled = synod_task::spawn(async move {
             let mut slot = images.unpacked.slot(&digest).lock_owned().await;
@@ -117,7 +119,8 @@ impl ImageCache {
         if self.shares_layers && !layers.is_empty() {
             self.unpacked.layers.add(dir, &layers, |layer| registry.layer(layer))?;
         } else {
-            let (root, mut budget) = (dir.join(ROOT), BYTES_MAX);
+            let root = dir.join(ROOT);
+            let mut budget = BYTES_MAX;
             create_root(&root)?;
             for layer in &layers {
                 unpack::apply_layer(Target::dir(&root), layer, registry.layer(layer), &mut budget)?;

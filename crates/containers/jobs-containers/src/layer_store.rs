@@ -82,7 +82,8 @@ impl LayerStore {
     /// Returns whether the directory supports overlays, without which layers cannot be shared.
     pub fn supports_overlays(&self) -> bool {
         let name = format!("{PARTIAL_PREFIX}probe");
-        let (image, layer) = (self.images.join(&name), self.dir(&name));
+        let image = self.images.join(&name);
+        let layer = self.dir(&name);
         let probe = || {
             create_root(&image.join(LAYERS).join("0"))?;
             fs::create_dir_all(&layer)?;
@@ -90,7 +91,8 @@ impl LayerStore {
             stack.create_upper(&layer)?;
             let merged = stack.open(Some(&layer))?;
             // Opaque directories need extended attributes, which some file systems lack.
-            let (name, flags) = ("trusted.synod", rustix::fs::XattrFlags::empty());
+            let name = "trusted.synod";
+            let flags = rustix::fs::XattrFlags::empty();
             io::Result::Ok(rustix::fs::fsetxattr(&merged.0, name, b"", flags)?)
         };
         let result = probe();
@@ -181,7 +183,8 @@ impl LayerStore {
     pub fn remove_unused(&self) -> io::Result<()> {
         let trash = {
             let _links = lock(&self.links);
-            let (used, mut trash) = (self.linked_layers()?, Vec::new());
+            let used = self.linked_layers()?;
+            let mut trash = Vec::new();
             for layer in fs::read_dir(self.dir(""))?.collect::<io::Result<Vec<_>>>()? {
                 let name = layer.file_name();
                 if !used.contains(&name) && !name.to_string_lossy().starts_with(PARTIAL_PREFIX) {

@@ -110,7 +110,8 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
     let (Some(digest), Some(registry)) = (content.digest.clone(), &task.registry) else {
         return Err(io::Error::other("its content was not uploaded"));
     };
-    let (media_type, size) = (String::new(), content.size);
+    let media_type = String::new();
+    let size = content.size;
     let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
     fs::create_dir_all(dir)?;
     let mut budget = CONTENT_BYTES_MAX;
@@ -146,7 +147,8 @@ fn fill_if_empty(
     task: &ContainerTask,
     user: &User,
 ) -> io::Result<()> {
-    let (staging, complete) = (volume.with_extension(STAGING), volume.with_extension(SEED));
+    let staging = volume.with_extension(STAGING);
+    let complete = volume.with_extension(SEED);
     if !is_empty(volume)? && !complete.exists() {
         return Ok(());
     }
@@ -166,7 +168,8 @@ fn fill_if_empty(
             copy
         }
         _ => {
-            let (current, owner) = (fs::metadata(volume)?, initial_owner(in_image, user)?);
+            let current = fs::metadata(volume)?;
+            let owner = initial_owner(in_image, user)?;
             let is_new = current.uid() == 0 && current.mode() & 0o777 == 0o700;
             // Root and readers must not take a shared volume from the user who writes to it.
             let takes_over = is_new || !read_only && owner.0 != 0;

@@ -67,7 +67,8 @@ impl Stack {
 
     /// Creates an overlay's directories in `dir`.
     pub fn create_upper(&self, dir: &Path) -> io::Result<()> {
-        let (top, upper) = (fs::metadata(self.top())?, dir.join(UPPER));
+        let top = fs::metadata(self.top())?;
+        let upper = dir.join(UPPER);
         fs::create_dir(dir.join(WORK))?;
         fs::create_dir(&upper)?;
         // The overlay's root directory takes its owner and mode from the upper directory.
@@ -117,7 +118,8 @@ impl Stack {
 
     /// Copies the merged tree, as a fallback where a task cannot have an overlay.
     fn copy_to(&self, root: &Path) -> io::Result<()> {
-        let (merged, mut command) = (self.open(None)?, Command::new("cp"));
+        let merged = self.open(None)?;
+        let mut command = Command::new("cp");
         command.args(["--archive", "--reflink=auto"]).arg(merged.path()).arg(root);
         if command.status()?.success() {
             Ok(())

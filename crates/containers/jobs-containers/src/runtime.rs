@@ -221,8 +221,8 @@ impl ContainerRuntime {
 
     fn args(&self, name: &str, bundle: &Path, is_detached: bool) -> Vec<String> {
         let path_string = |path: PathBuf| path.display().to_string();
-        let (state, log) =
-            (path_string(self.state_dir.clone()), path_string(bundle.join(LOG_FILE)));
+        let state = path_string(self.state_dir.clone());
+        let log = path_string(bundle.join(LOG_FILE));
         let pid_file = path_string(ContainerRuntime::pid_file(bundle));
         let bundle = path_string(bundle.to_owned());
         let args = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
@@ -257,7 +257,9 @@ impl ContainerRuntime {
         image: &Image,
         task: &ContainerTask,
     ) -> Result<(Vec<String>, BTreeMap<String, String>), String> {
-        let (config, options, bundle) = (&image.config, &task.options, &task.bundle_dir);
+        let config = &image.config;
+        let options = &task.options;
+        let bundle = &task.bundle_dir;
         let unreadable = |e: io::Error| format!("cannot read the image's files: {e}");
         let stack = Stack::of_image(&image.dir).map_err(unreadable)?;
         let files = stack.open(None).map_err(unreadable)?;
@@ -361,7 +363,8 @@ fn resolve_user(image: &Image, root: &Path, task: &ContainerTask) -> Result<User
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         text => text.map_err(|e| format!("cannot read the image's /{path}: {e}")),
     };
-    let (passwd, groups) = (read_image_file("etc/passwd")?, read_image_file("etc/group")?);
+    let passwd = read_image_file("etc/passwd")?;
+    let groups = read_image_file("etc/group")?;
     let name = task.user.clone().unwrap_or_else(|| image.config.user());
     let resolve = |name: &str| User::resolve(name, &passwd, &groups).map_err(|e| e.to_string());
     let mut user = resolve(&name)?;

@@ -233,7 +233,8 @@ impl Layer<'_> {
     fn unpack(&mut self, source: impl Read) -> io::Result<()> {
         let mut archive = TarReader::new(source);
         // Adding an entry changes its directory's time, so those times are set last.
-        let (mut dir_times, mut count) = (BTreeMap::new(), 0);
+        let mut dir_times = BTreeMap::new();
+        let mut count = 0;
         while let Some(entry) = archive.next_entry()? {
             let path = normalize(&entry.path)?;
             count += 1;
@@ -393,7 +394,8 @@ impl Layer<'_> {
             names.extend((name != "." && name != "..").then_some(name));
         }
         for name in names {
-            let (path, dir) = (path.join(&name), dir.try_clone()?);
+            let path = path.join(&name);
+            let dir = dir.try_clone()?;
             self.remove_lower(&path, &EntryLocation { dir, name })?;
         }
         Ok(())

@@ -36,7 +36,8 @@ pub(crate) fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
 pub(crate) fn descriptor(file: &[u8]) -> Descriptor {
     let mut sum = Context::new(&SHA256);
     sum.update(file);
-    let (digest, size) = (Digest::from_sha256(sum.finish().as_ref()), file.len() as u64);
+    let digest = Digest::from_sha256(sum.finish().as_ref());
+    let size = file.len() as u64;
     Descriptor { media_type: String::new(), digest, size, platform: None, urls: Vec::new() }
 }
 
@@ -95,7 +96,8 @@ fn upper_layers_override_lower_layers() {
 fn unpacking_never_writes_outside_the_root() {
     require_root("give files to their owners");
     let temp_dir = tempfile::tempdir().unwrap();
-    let (root, outside) = (temp_dir.path().join("image"), temp_dir.path().join("outside"));
+    let root = temp_dir.path().join("image");
+    let outside = temp_dir.path().join("outside");
     std::fs::create_dir_all(&outside).unwrap();
     std::fs::write(outside.join("file"), "mine").unwrap();
     let to = outside.display().to_string();

@@ -127,7 +127,8 @@ impl Registry {
         let variable = |name: &str| std::env::var(name).ok();
         let has_endpoint =
             variable("AWS_ENDPOINT_URL").or(variable("AWS_ENDPOINT_URL_S3")).is_some();
-        let (pair, nodes) = (client.get(S3_ACCESS).await, client.list(NODES).await);
+        let pair = client.get(S3_ACCESS).await;
+        let nodes = client.list(NODES).await;
         let cluster_ca = client.ca_file().map(std::path::Path::to_path_buf);
         if has_endpoint && (pair.is_err() || nodes.is_err()) {
             let account = S3Account::from_env(variable).map_err(no_access)?;

@@ -31,7 +31,8 @@ pub fn assign_subnets(current: Option<&NetworkRecord>, machines: &Machines<'_>) 
         let routes = reports().flat_map(|(_, network)| network.routes.iter().copied());
         NetworkRecord::new(Range::avoiding(&Vec::from_iter(routes)))
     });
-    let (range, count) = (record.range, record.range.subnet_count());
+    let range = record.range;
+    let count = record.range.subnet_count();
     record.subnets.retain(|name, index| machines.contains_key(&**name) && *index < count);
     // A node that was revoked or downgraded may return with another key, or on another machine.
     let has_report = |name: &str| machines[name].network.is_some();
@@ -86,7 +87,8 @@ pub fn assign_names(
     let mut taken = BTreeSet::from_iter((0..RESERVED_NAMES).chain(used));
     let gone = stored.keys().filter(|network| !wanted.contains_key(**network));
     let mut changes = Vec::from_iter(gone.map(|network| ((*network).to_owned(), None)));
-    let (empty, mut is_full) = (NameRecord::default(), false);
+    let empty = NameRecord::default();
+    let mut is_full = false;
     for (network, names) in wanted {
         let before = stored.get(&**network).copied().unwrap_or(&empty);
         let mut after = before.clone();
@@ -126,7 +128,8 @@ pub(crate) mod tests {
 
     #[test]
     fn cluster_switches_only_after_all_have_reached_each_other() {
-        let (to_all, to_a) = (report(&["a", "b", "c"]), report(&["a"]));
+        let to_all = report(&["a", "b", "c"]);
+        let to_a = report(&["a"]);
         let step = |record: Option<&NetworkRecord>, c| {
             assign_subnets(record, &live(&[("a", Some(&to_all)), ("b", Some(&to_all)), ("c", c)]))
         };
@@ -141,7 +144,8 @@ pub(crate) mod tests {
 
     #[test]
     fn later_node_joins_once_it_has_reached_the_running_ones() {
-        let (alone, to_a) = (report(&[]), report(&["a"]));
+        let alone = report(&[]);
+        let to_a = report(&["a"]);
         let first = assign_subnets(None, &live(&[("a", Some(&alone))]));
         let mut machines = live(&[("a", Some(&alone)), ("b", Some(&to_a)), ("c", Some(&to_a))]);
         let second = assign_subnets(Some(&first), &machines);

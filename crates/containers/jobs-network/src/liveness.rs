@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn node_is_silent_after_ten_seconds_of_probes_but_not_after_a_stall() {
-        let (mut liveness, peer) = (Liveness::default(), Subnet::of([10, 72, 2, 1].into()));
+        let mut liveness = Liveness::default();
+        let peer = Subnet::of([10, 72, 2, 1].into());
         liveness.record(&[peer], &[peer], 0);
         liveness.record(&[peer], &[], 60_000);
         assert!(liveness.is_reached(peer));

@@ -90,7 +90,8 @@ impl Policy {
 
     /// Returns what to do about a flow that these rules would no longer create.
     pub fn review(&self, flow: &Flow) -> Option<FlowAction> {
-        let (client, server) = (flow.client.ip(), flow.server.ip());
+        let client = flow.client.ip();
+        let server = flow.server.ip();
         let is_silent = |address: &Ipv4Addr| self.silent.contains(&Subnet::of(*address));
         let is_container = |address: &Ipv4Addr| {
             let own = [Subnet::of(*address).gateway(), Subnet::relay_of(*address).0];
@@ -184,8 +185,10 @@ mod tests {
 
     #[test]
     fn connections_end_with_their_container_or_its_machine() {
-        let (mut policy, ended) = (policy(&[OLD], false), "[Some(Reset), Some(Forget)]");
-        let (outside, relay) = (Ipv4Addr::new(203, 0, 113, 9), Subnet::relay_of(WEB).0);
+        let mut policy = policy(&[OLD], false);
+        let ended = "[Some(Reset), Some(Forget)]";
+        let outside = Ipv4Addr::new(203, 0, 113, 9);
+        let relay = Subnet::relay_of(WEB).0;
         policy.silent.insert(Subnet::of(OLD));
         policy.networks[0].remove(&NEW);
         assert_eq!([OLD, NEW].map(|server| actions(&policy, NAME, server)), [ended, ended]);

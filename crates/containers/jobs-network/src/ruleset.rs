@@ -95,11 +95,14 @@ impl Policy {
 
     /// Returns the script that replaces the router's rules in one step.
     pub fn ruleset(&self) -> String {
-        let (gateway, names) = (self.subnet.gateway(), self.range.virtual_net());
+        let gateway = self.subnet.gateway();
+        let names = self.range.virtual_net();
         let ([machine, uplink], [_, uplink_ipv6]) = (self.uplink.ipv4(), self.uplink.ipv6());
         let is_gateway = format!("& {} == 0.0.0.1", self.subnet.net().hostmask());
         let relay = Subnet::relay_of(gateway).0;
-        let (mut sets, mut shared, mut relays) = (String::new(), String::new(), String::new());
+        let mut sets = String::new();
+        let mut shared = String::new();
+        let mut relays = String::new();
         for (i, members) in self.networks.iter().enumerate().filter(|(_, m)| !m.is_empty()) {
             sets += &rule(&format!("set network{i} {{ type ipv4_addr; elements ="), members, "}");
             shared += &format!("ip saddr @network{i} ip daddr @network{i} accept\n");
@@ -108,7 +111,8 @@ impl Policy {
             let (_, port) = Subnet::relay_of(*address);
             relays += &format!("ip saddr {address} meta l4proto tcp dnat ip to {relay}:{port}\n");
         }
-        let (translations, outbound) = (self.translations(), self.outbound());
+        let translations = self.translations();
+        let outbound = self.outbound();
         let (forwards, forwarded_names) = self.forwarding();
         let closed = rule("ip daddr", self.locals(|one| one.is_closed), "goto refuse");
         let to_itself = self.containers.keys().map(|address| format!("{address} . {address}"));

@@ -65,7 +65,8 @@ fn endpoint(machine: &Machine<'_>) -> Option<String> {
 }
 
 fn problems(record: &NetworkRecord, machines: &Machines<'_>, name: &str) -> Vec<Problem> {
-    let (mut found, range) = (Vec::new(), record.range);
+    let mut found = Vec::new();
+    let range = record.range;
     let mut add =
         |summary: String, remedy: &str| found.push(Problem { summary, remedy: remedy.into() });
     let Some(network) = machines[name].network else {
@@ -156,7 +157,8 @@ mod tests {
 
     #[test]
     fn status_names_what_keeps_the_cluster_on_the_relay() {
-        let (a, b) = (NodeNetwork { unreachable: ["b".into()].into(), ..report(&[]) }, report(&[]));
+        let a = NodeNetwork { unreachable: ["b".into()].into(), ..report(&[]) };
+        let b = report(&[]);
         let machines = live(&[("a", Some(&a)), ("b", Some(&b)), ("c", None)]);
         let status = NetworkStatus::new(&assign_subnets(None, &machines), &machines);
         assert!(status.nodes.iter().all(|node| node.path == Path::Relay));

@@ -71,8 +71,8 @@ impl Announcement {
     /// router here leads there, and otherwise on the relay's machine.
     pub fn nearest_address(&self) -> String {
         let inside = || {
-            let (gateway, port) =
-                (Subnet::of(self.container?).gateway(), self.address.rsplit(':').next()?);
+            let gateway = Subnet::of(self.container?).gateway();
+            let port = self.address.rsplit(':').next()?;
             // Connecting a UDP socket looks up the route, and sends nothing.
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
             socket.connect((gateway, port.parse().ok()?)).ok()?;

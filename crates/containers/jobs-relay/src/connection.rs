@@ -153,7 +153,8 @@ pub struct Acceptor {
 impl Acceptor {
     pub fn new(keys: &RelayKeys) -> io::Result<Acceptor> {
         let config = |key| server_config(key).map_err(io::Error::other);
-        let (containers, mut balancers) = (config(&keys.containers)?, config(&keys.balancers)?);
+        let containers = config(&keys.containers)?;
+        let mut balancers = config(&keys.balancers)?;
         balancers.alpn_protocols = vec![PROTOCOL.into()];
 
         Ok(Acceptor { containers: containers.into(), balancers: balancers.into() })
@@ -187,7 +188,8 @@ mod tests {
     /// Starts a relay that answers the end of its input with the request, and with that input.
     async fn relay(keys: &RelayKeys) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, acceptor) = (listener.local_addr().unwrap(), Acceptor::new(keys).unwrap());
+        let address = listener.local_addr().unwrap();
+        let acceptor = Acceptor::new(keys).unwrap();
         synod_task::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let answer = async {
@@ -216,8 +218,8 @@ mod tests {
     #[tokio::test]
     async fn container_reaches_any_port_and_resumes_its_session() {
         let keys = RelayKeys::derive("secret", "id");
-        let (address, dialer) =
-            (relay(&keys).await, ContainerDialer::new(&keys.containers).unwrap());
+        let address = relay(&keys).await;
+        let dialer = ContainerDialer::new(&keys.containers).unwrap();
         for (port, kind) in [(5_432, HandshakeKind::Full), (80, HandshakeKind::Resumed)] {
             let stream = dialer.connect(&address, port).await.unwrap();
             assert_eq!(exchange(stream, "a").await, (format!("Port({port}) a"), Some(kind)));

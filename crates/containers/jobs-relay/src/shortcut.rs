@@ -64,7 +64,8 @@ impl Order {
 
         match Shortcut::from_code(code) {
             Some(Shortcut::Handover) => {
-                let (mut mailbox, mut token) = ([0; 16], [0; 16]);
+                let mut mailbox = [0; 16];
+                let mut token = [0; 16];
                 line.read_exact(&mut mailbox).await?;
                 line.read_exact(&mut token).await?;
                 Ok(Order::Handover { mailbox, token })

@@ -46,7 +46,8 @@ impl Attachment {
 
     /// Links a new namespace to the router.
     pub fn attach(&self, container: &Namespace, router: &Namespace) -> io::Result<()> {
-        let (outer, inner) = (router.enter(Links::open)?, container.enter(Links::open)?);
+        let outer = router.enter(Links::open)?;
+        let inner = container.enter(Links::open)?;
         let (link, [a, b, c, d]) = (link_name(self.address), self.address.octets());
         // The namespace of the last container with this address may not have ended yet.
         outer.delete(&link)?;
@@ -69,7 +70,8 @@ impl Attachment {
                 link: Some(&link),
                 ..Route::default()
             })?;
-            let (link, via) = (Some(CONTAINER_LINK), Some(gateway));
+            let link = Some(CONTAINER_LINK);
+            let via = Some(gateway);
             inner.add_route(Route { to: everywhere, link, via, ..Route::default() })
         };
         // With the range's prefix, settings such as PostgreSQL's `samenet` cover the other containers.

@@ -80,7 +80,8 @@ fn key_of(flow: &Flow) -> Attribute {
 
 /// Returns the source and the destination of one direction, and whether it is UDP or else TCP.
 fn ends(tuple: &[Tuple]) -> Option<([SocketAddrV4; 2], bool)> {
-    let (mut ends, mut protocol) = ([SocketAddrV4::new(0.into(), 0); 2], None);
+    let mut ends = [SocketAddrV4::new(0.into(), 0); 2];
+    let mut protocol = None;
     for part in tuple {
         match part {
             Tuple::Ip(fields) => fields.iter().for_each(|field| match field {
@@ -110,7 +111,9 @@ fn flow(message: NetfilterMessage) -> Option<Flow> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;
     };
-    let (mut original, mut reply, mut tcp) = (None, None, None);
+    let mut original = None;
+    let mut reply = None;
+    let mut tcp = None;
     for attribute in &attributes {
         match attribute {
             Attribute::CtaTupleOrig(tuple) => original = ends(tuple),
@@ -148,8 +151,8 @@ impl Conntrack {
 
     /// Returns the TCP connection that has packets from `from` to `to`.
     pub fn find(&self, from: SocketAddrV4, to: SocketAddrV4) -> Option<Flow> {
-        let (request, mut found) =
-            (ConntrackMessage::Get(vec![key(Protocol::Tcp, from, to)]), None);
+        let request = ConntrackMessage::Get(vec![key(Protocol::Tcp, from, to)]);
+        let mut found = None;
         self.send(request, 0, |flow| found = Some(flow)).ok().and(found)
     }
 

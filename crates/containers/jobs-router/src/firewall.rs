@@ -29,7 +29,8 @@ pub(crate) struct Unrouted(pub [Vec<String>; 2]);
 pub(crate) fn generation() -> Option<u32> {
     let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
     let body = NfTablesMessage::GetGen(GenMessage { attributes: Vec::new() });
-    let (socket, mut found) = (Netlink::open(Some(rustix::net::netlink::NETFILTER)).ok()?, None);
+    let socket = Netlink::open(Some(rustix::net::netlink::NETFILTER)).ok()?;
+    let mut found = None;
     let visit = |answer: NetfilterMessage| {
         if let NetfilterMessageInner::NfTables(NfTablesMessage::NewGen(answer)) = answer.inner
             && let [GenAttribute::Id(id), ..] = answer.attributes[..]
@@ -101,8 +102,12 @@ struct ClosedChain {
 /// Finds them in a listing of the ruleset. Those of iptables and firewalld are left to these programs.
 fn closed_chains(listing: &str, uplink: Uplink) -> Vec<ClosedChain> {
     let marker = format!("comment \"{}\" # handle ", uplink.name());
-    let (mut table, mut name, mut found) = (String::new(), String::new(), Vec::new());
-    let (mut is_on_path, mut drops, mut own_rules) = (false, false, Vec::new());
+    let mut table = String::new();
+    let mut name = String::new();
+    let mut found = Vec::new();
+    let mut is_on_path = false;
+    let mut drops = false;
+    let mut own_rules = Vec::new();
     for line in listing.lines() {
         own_rules.extend(line.split_once(&marker).map(|(_, handle)| handle.to_owned()));
         let words = Vec::from_iter(line.split_whitespace().take_while(|word| *word != "#"));
@@ -140,7 +145,8 @@ fn guard_table(is_ipv6: bool) -> &'static str {
 
 /// Keeps the machine from routing between these interfaces. All nodes of a machine share the table.
 pub(crate) fn guard(is_ipv6: bool, links: &[String]) -> io::Result<()> {
-    let (table, set) = (guard_table(is_ipv6), links.join("\", \""));
+    let table = guard_table(is_ipv6);
+    let set = links.join("\", \"");
     let rule = format!("iifname {{ \"{set}\" }} oifname {{ \"{set}\" }} drop");
     let chain = format!("chain forward {{ type filter hook forward priority -1; {rule}; }}");
     nft(&format!("table {table}\ndelete table {table}\ntable {table} {{ {chain}; }}\n")).map(drop)
@@ -173,7 +179,8 @@ fn firewalld(option: &str, uplink: Uplink) -> io::Result<()> {
 
 /// Adds the rules that are missing.
 pub(crate) fn repair(uplink: Uplink, unrouted: &Unrouted) -> io::Result<()> {
-    let (name, listing) = (uplink.name(), ruleset()?);
+    let name = uplink.name();
+    let listing = ruleset()?;
     for (links, is_ipv6) in unrouted.0.iter().zip([false, true]) {
         if !links.is_empty() && !listing.contains(guard_table(is_ipv6)) {
             guard(is_ipv6, links)?;

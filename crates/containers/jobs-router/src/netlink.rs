@@ -26,7 +26,8 @@ pub(crate) struct Netlink {
 impl Netlink {
     /// `None` is the protocol of links, addresses and routes.
     pub fn open(protocol: Option<Protocol>) -> io::Result<Netlink> {
-        let (family, flags) = (AddressFamily::NETLINK, SocketFlags::CLOEXEC);
+        let family = AddressFamily::NETLINK;
+        let flags = SocketFlags::CLOEXEC;
         let socket = socket_with(family, SocketType::RAW, flags, protocol)?;
         Ok(Netlink { socket, sequence: Cell::new(0) })
     }

@@ -71,7 +71,8 @@ impl Probes {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let open =
                 |protocol| socket_with(AddressFamily::INET, SocketType::RAW, flags, protocol);
-            let (icmp, raw) = (open(Some(ipproto::ICMP))?, open(Some(ipproto::RAW))?);
+            let icmp = open(Some(ipproto::ICMP))?;
+            let raw = open(Some(ipproto::RAW))?;
             bind(&icmp, &SocketAddrV4::new(subnet.gateway(), 0))?;
             // A container's pings must not displace the replies.
             set_option(&icmp, ICMP_FILTER, !(1 << ECHO_REPLY))?;

@@ -43,7 +43,8 @@ pub fn nft(script: &str) -> io::Result<String> {
 /// Replaces a file in one step. Only its owner can read it.
 pub fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     let write = || {
-        let (new, mut options) = (path.with_added_extension("new"), fs::File::options());
+        let new = path.with_added_extension("new");
+        let mut options = fs::File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
         options.open(&new)?.write_all(contents)?;
         fs::rename(new, path)

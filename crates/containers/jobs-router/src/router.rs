@@ -205,7 +205,8 @@ impl Router {
     /// Creates a router in `dir`. A tunnel in user space listens at the address `listen`.
     pub fn create(dir: &Path, range: Range, subnet: Subnet, listen: IpAddr) -> io::Result<Router> {
         std::fs::create_dir_all(dir)?;
-        let (last, machine) = (State::load(dir), Links::open()?);
+        let last = State::load(dir);
+        let machine = Links::open()?;
         // A machine that is itself a container can keep its interfaces across a boot.
         if let Some(State { uplink, uplink_mac: Some(mac), .. }) = &last {
             remove_uplink(&machine, *uplink, *mac)?;
@@ -217,7 +218,8 @@ impl Router {
             firewall::remove(last.uplink);
         }
         let namespace = create_namespace(range, subnet, Uplink(0))?;
-        let (links, key) = (namespace.enter(Links::open)?, wireguard::private_key(dir)?);
+        let links = namespace.enter(Links::open)?;
+        let key = wireguard::private_key(dir)?;
         let is_userspace = machine.add_wireguard(MESH_LINK, &namespace).is_err();
         if is_userspace {
             tunnel::open_device(&namespace)?;
@@ -293,13 +295,15 @@ impl Router {
     /// Describes this end of WireGuard, on a machine that others reach at `host`.
     pub fn tunnel(&self, host: &str) -> synod_jobs_network::Tunnel {
         let State { port, is_userspace, .. } = self.state;
-        let (public_key, endpoint) = (self.public_key, format!("{host}:{port}"));
+        let public_key = self.public_key;
+        let endpoint = format!("{host}:{port}");
         synod_jobs_network::Tunnel { public_key, endpoint, is_userspace }
     }
 
     /// Returns what a keeper needs to connect a container with this address.
     pub fn attachment(&self, address: Ipv4Addr) -> Attachment {
-        let (dir, range) = (self.dir.clone(), self.state.range);
+        let dir = self.dir.clone();
+        let range = self.state.range;
         let has_ipv6 = self.mtu >= IPV6_MTU_MIN && machine::has_ipv6_route();
         Attachment { dir, range, address, has_ipv6, mtu: Some(self.mtu) }
     }
@@ -387,7 +391,8 @@ impl Router {
         subnet: Subnet,
         change: fn(&Links, Route<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (to, uplink) = (IpAddr::from(subnet.gateway()).into(), self.state.uplink);
+        let to = IpAddr::from(subnet.gateway()).into();
+        let uplink = self.state.uplink;
         let [source, via] = uplink.ipv4().map(|address| Some(address.into()));
         let route = Route { to, link: Some(&uplink.name()), via, source, metric: uplink.0.into() };
         change(&self.machine, route)
@@ -453,7 +458,8 @@ impl Router {
     }
 
     fn connect_uplink(&mut self) -> io::Result<()> {
-        let (uplink, name) = (self.state.uplink, self.state.uplink.name());
+        let uplink = self.state.uplink;
+        let name = self.state.uplink.name();
         self.machine.set_up(&name)?;
         self.links.set_up(UPLINK)?;
         self.forward(uplink.ipv4().map(IpAddr::from), 31, IpNet::default())?;

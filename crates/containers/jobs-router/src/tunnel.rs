@@ -89,7 +89,8 @@ impl Tunnel {
         for peer in peers {
             if self.sessions.values().all(|session| session.peer != *peer) {
                 self.next_index = (self.next_index + 1) % (u32::MAX >> SESSION_BITS);
-                let (key, index) = (self.key.clone(), self.next_index);
+                let key = self.key.clone();
+                let index = self.next_index;
                 let limiter = Some(self.limiter.clone());
                 let noise = Tunn::new(key, peer.public_key.into(), None, None, index, limiter);
                 self.sessions
@@ -168,12 +169,16 @@ pub(crate) async fn run(
     socket.set_nonblocking(true)?;
     let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES);
     let _ = rustix::net::sockopt::set_socket_send_buffer_size_force(&socket, SOCKET_BYTES);
-    let (socket, device) = (watch_reads(socket)?, watch_reads(open_device(router)?)?);
+    let socket = watch_reads(socket)?;
+    let device = watch_reads(open_device(router)?)?;
     let public_key = PublicKey::from(&key);
     let limiter = Arc::new(RateLimiter::new(&public_key, HANDSHAKES_MAX));
-    let (sessions, indices, output) = (BTreeMap::new(), BTreeMap::new(), [0; 2 * PACKET_MAX]);
+    let sessions = BTreeMap::new();
+    let indices = BTreeMap::new();
+    let output = [0; 2 * PACKET_MAX];
     let mut tunnel = Tunnel { key, public_key, limiter, sessions, indices, next_index: 0, output };
-    let (mut input, mut timer) = ([0; PACKET_MAX], tokio::time::interval(TIMER_INTERVAL));
+    let mut input = [0; PACKET_MAX];
+    let mut timer = tokio::time::interval(TIMER_INTERVAL);
     peers.mark_changed();
     loop {
         tokio::select! {

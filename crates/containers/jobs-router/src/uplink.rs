@@ -76,7 +76,8 @@ mod tests {
     fn dead_router_gives_up_its_name_and_a_later_owner_keeps_it() {
         synod_testkit::require_root("create network namespaces");
         let machine = Namespace::create().unwrap().enter(Links::open).unwrap();
-        let (dead, next) = (Namespace::create().unwrap(), Namespace::create().unwrap());
+        let dead = Namespace::create().unwrap();
+        let next = Namespace::create().unwrap();
         let (uplink, mac) = add_uplink(&machine, &dead).unwrap();
         for _ in 0..2 {
             remove_uplink(&machine, uplink, mac).unwrap();

@@ -177,7 +177,8 @@ impl Runner {
         let latest = records.iter().map(|(_, revision)| *revision).max().unwrap_or(0);
         let seen = self.seen_revision.fetch_max(latest, Ordering::Relaxed);
         for (one, _) in records.iter().filter(|(one, at)| *at > seen && one.is_unreadable()) {
-            let (id, error) = (&one.request.id, &one.status.error);
+            let id = &one.request.id;
+            let error = &one.status.error;
             tracing::warn!(operation = id, error, "cannot read an operation");
         }
     }

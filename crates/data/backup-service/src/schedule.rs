@@ -448,13 +448,15 @@ mod tests {
 
     #[test]
     fn steps_run_at_once_and_then_follow_their_schedules() {
-        let (config, mut runs) = (config(), Runs::new());
+        let config = config();
+        let mut runs = Runs::new();
         let mut after = |step: Step, hour: u64, node: &str, failed: bool| {
             let run = Run { node: node.into(), ended_ms: hour * HOUR_MS, failed, ..Run::default() };
             runs.insert(step.name().into(), run);
             [Step::Create, Step::Prune, Step::Verify].map(|step| due_ms(step, &runs, &config))
         };
-        let (hours, retry) = (|hours: u64| Some(hours * HOUR_MS), HOUR_MS + RETRY_DELAY_MS);
+        let hours = |hours: u64| Some(hours * HOUR_MS);
+        let retry = HOUR_MS + RETRY_DELAY_MS;
         assert_eq!(after(Step::Create, 1, "b", true), [Some(retry), Some(0), None]);
         assert_eq!(after(Step::Create, 1, "a", true)[0], Some(retry + HEAD_START_MS));
         assert_eq!(after(Step::Create, 1, "a", false), [hours(3), Some(0), Some(0)]);

@@ -23,7 +23,8 @@ pub(super) fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>,
 /// Returns why an older version, which reports no disk, prevents trials. As a member, it would take a
 /// trial's service for one that fails. As a worker, it only gets no trial itself.
 pub(super) fn obstacle(handle: &MemberHandle) -> Result<Option<String>, String> {
-    let (offers, published) = (list(handle, OFFERS)?, handle.published());
+    let offers = list(handle, OFFERS)?;
+    let published = handle.published();
     let is_older = |kv: &KeyValue| {
         decode::<NodeOffer>(&kv.value).is_none_or(|offer| offer.disk_space.is_none())
     };

@@ -102,7 +102,8 @@ impl Gateway {
         let record = lag::database(self.keyspace.handle(), service).map_err(unavailable)?;
         let application = record.ok_or_else(denied)?.job.application_name().to_owned();
         let keys = prefix_range(etcd_prefix(&application).as_bytes());
-        let (users, from) = (self.keyspace.users(), Some(caller.address.ip()));
+        let users = self.keyspace.users();
+        let from = Some(caller.address.ip());
         for permission in [KeyPermission::Read, KeyPermission::Write] {
             let action = AuthAction::Keys(&keys, permission);
             authorize_caller(&users, &caller.identity, from, Some(PATH), action)
@@ -202,8 +203,8 @@ impl Gateway {
         let call = call.ok_or_else(|| invalid("an archive does not support this request"))?;
         // This also brings the node's replica up to date.
         let cluster = identity::cluster_id(&self.keyspace).await.map_err(unavailable)?;
-        let (service, application) =
-            (call.service.clone(), self.authorize(&call.service, &caller)?);
+        let service = call.service.clone();
+        let application = self.authorize(&call.service, &caller)?;
         let rehearsal = read_key(self.keyspace.handle(), REHEARSAL_KEY).map_err(unavailable)?;
         if rehearsal.is_some() && !call.operation.is_read() {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "a rehearsal archives nothing".into()));

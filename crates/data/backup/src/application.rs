@@ -85,7 +85,9 @@ mod tests {
 
     #[test]
     fn backup_ends_only_after_its_cluster_has_replaced_it() {
-        let (own, newer, later) = (backup("a/shop", 5, true), backup("a", 6, true), AGE_MIN_MS + 1);
+        let own = backup("a/shop", 5, true);
+        let newer = backup("a", 6, true);
+        let later = AGE_MIN_MS + 1;
         assert!(own.is_outlived(&[&own, &newer], later));
         assert!(!own.is_outlived(&[&newer], AGE_MIN_MS));
         assert!(!own.is_outlived(&[&backup("a", 4, true), &newer], later));

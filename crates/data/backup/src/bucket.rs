@@ -206,7 +206,8 @@ impl Bucket {
             return past.get(self, name);
         }
 
-        let (files, path) = (self.files.clone(), Path::parse(name));
+        let files = self.files.clone();
+        let path = Path::parse(name);
         let bytes = self.wait(async move { files.get(&path?).await?.bytes().await });
         self.with_name(name, bytes).map(Vec::from)
     }
@@ -216,7 +217,8 @@ impl Bucket {
             return past.length(name);
         }
 
-        let (files, path) = (self.files.clone(), Path::parse(name));
+        let files = self.files.clone();
+        let path = Path::parse(name);
         self.with_name(name, self.wait(async move { Ok(files.head(&path?).await?.size) }))
     }
 
@@ -265,8 +267,8 @@ impl Bucket {
 
         // The library's only way to add a header is a client of its own.
         let options = ClientOptions::new().with_default_headers(headers);
-        let (files, path) =
-            (self.builder.clone().with_client_options(options).build(), Path::parse(name));
+        let files = self.builder.clone().with_client_options(options).build();
+        let path = Path::parse(name);
         self.with_name(
             name,
             self.wait(async move { files?.put(&path?, bytes.into()).await.map(drop) }),
@@ -279,9 +281,11 @@ impl Bucket {
             return Ok(past.list(dir));
         }
 
-        let (root, prefix) = (self.root.clone(), self.url.join(dir).join("").key);
+        let root = self.root.clone();
+        let prefix = self.url.join(dir).join("").key;
         let listed = self.wait(async move {
-            let (mut files, mut page_token) = (Vec::new(), None);
+            let mut files = Vec::new();
+            let mut page_token = None;
             loop {
                 let delimiter = Some("/".into());
                 let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
@@ -305,7 +309,8 @@ impl Bucket {
         self.check_present()?;
 
         let deletes = names.iter().map(|name| {
-            let (files, path) = (self.files.clone(), Path::parse(name));
+            let files = self.files.clone();
+            let path = Path::parse(name);
             async move { files.delete(&path?).await }
         });
         let deletes = stream::iter(deletes.collect::<Vec<_>>()).buffered(CONCURRENT_DELETES);

@@ -43,7 +43,8 @@ impl Checker<'_> {
     }
 
     fn check_cell(&mut self, cell: &CellManifest) -> Result<()> {
-        let (repository, progress) = (self.repository, self.progress);
+        let repository = self.repository;
+        let progress = self.progress;
         let report = |done: u64| progress("checking keys", done, Some(cell.state.bytes));
         if self.collect(read_cell(repository, cell, &report, |_| Ok(())))?.is_none() {
             // `read_cell` stopped at the first damaged chunk, so check each chunk separately.
@@ -57,7 +58,9 @@ impl Checker<'_> {
     fn check_objects(&mut self, manifest: &Manifest) -> Result<()> {
         let repository = self.repository;
         let mut reader = ExtentReader::new(repository);
-        let (mut count, mut done, mut has_gaps) = (0_u64, 0_u64, false);
+        let mut count = 0_u64;
+        let mut done = 0_u64;
+        let mut has_gaps = false;
         for entry in read_catalog(repository, &manifest.catalog) {
             let Some(entry) = self.collect(entry)? else {
                 has_gaps = true;

@@ -114,10 +114,12 @@ pub fn compare(
     for cell in &manifest.cells {
         compare_cell(repository, manifest, cell, page, &blobs, progress)?;
     }
-    let (mut reader, mut done) = (ExtentReader::new(repository), 0);
+    let mut reader = ExtentReader::new(repository);
+    let mut done = 0;
     for entry in read_catalog(repository, &manifest.catalog) {
         let entry = entry?;
-        let (mut saved, mut restored) = (Context::new(&SHA256), Context::new(&SHA256));
+        let mut saved = Context::new(&SHA256);
+        let mut restored = Context::new(&SHA256);
         for extent in &entry.extents {
             saved.update(&reader.read(extent)?);
         }

@@ -101,7 +101,8 @@ fn copy_cell(
     inventory: &mut Inventory,
     progress: ProgressFn<'_>,
 ) -> Result<CellManifest> {
-    let (mut reader, mut writer) = (SnapshotReader::new(), RecordWriter::new(repository));
+    let mut reader = SnapshotReader::new();
+    let mut writer = RecordWriter::new(repository);
     let mut keys = 0;
     loop {
         let piece = read_frame(stream).map_err(cluster_error)?;

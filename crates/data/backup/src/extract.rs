@@ -66,8 +66,10 @@ impl<'a> BucketReader<'a> {
         bucket: &str,
     ) -> Result<(BucketReader<'a>, Vec<ObjectRecord>)> {
         let (main, _) = split_cells(manifest)?;
-        let (record, prefix) = (bucket_key(bucket), object_prefix(bucket));
-        let (mut exists, mut objects) = (false, Vec::new());
+        let record = bucket_key(bucket);
+        let prefix = object_prefix(bucket);
+        let mut exists = false;
+        let mut objects = Vec::new();
         read_keys(repository, main, b"", |pairs| {
             for pair in pairs {
                 exists |= pair.key == record;

@@ -194,7 +194,8 @@ impl History {
 
     /// Compares each part of each backup with its previous copy.
     pub fn shrinkages(&self) -> Vec<Shrinkage<'_>> {
-        let (mut last, mut found) = (BTreeMap::<Part, (&Manifest, u64)>::new(), Vec::new());
+        let mut last = BTreeMap::<Part, (&Manifest, u64)>::new();
+        let mut found = Vec::new();
         for backup in &self.backups {
             let mut sizes = sizes(backup);
             let is_whole = backup.application().is_none();

@@ -23,7 +23,8 @@ struct Mount<'a> {
 fn parse_mounts(table: &str) -> impl Iterator<Item = Mount<'_>> {
     table.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (source, point) = (fields.next()?, fields.next().filter(|p| p.starts_with('/'))?);
+        let source = fields.next()?;
+        let point = fields.next().filter(|p| p.starts_with('/'))?;
         let is_partial = fields.any(|field| field.contains("bind") || field.contains("subvol"));
         Some(Mount { source, point: point.replace("\\040", " ").into(), is_partial })
     })

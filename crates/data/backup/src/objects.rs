@@ -130,7 +130,8 @@ impl Copier<'_> {
 
     fn add(&mut self, mut entry: CatalogEntry, previous: Option<CatalogEntry>) -> Result<()> {
         self.source.keep_alive();
-        let (mut ends_pack, mut parts) = (false, Vec::new());
+        let mut ends_pack = false;
+        let mut parts = Vec::new();
         if let Some(previous) = previous
             && previous.size == entry.size
             && self.target_has(&previous.extents)?
@@ -207,7 +208,8 @@ impl Copier<'_> {
         self.pack_bytes = 0;
         let data = self.read_pack(&mut pending)?;
         if !data.is_empty() {
-            let (upload, mut offset) = (self.uploader.submit(data)?, 0);
+            let upload = self.uploader.submit(data)?;
+            let mut offset = 0;
             for queued in pending.iter_mut().filter(|queued| queued.lacks_data()) {
                 let length = queued.entry.size as u32;
                 queued.parts.push((upload.clone(), offset, length));

@@ -183,11 +183,13 @@ impl PackedWriter {
         let kept = kept.iter().map(|at| packs.uploads.get(*at)?.stored());
         let kept: Vec<_> =
             kept.collect::<Option<_>>().ok_or_else(|| damaged("a pack is missing"))?;
-        let (mut writer, mut bytes) = (DumpWriter::new(&packs.repository), Vec::new());
+        let mut writer = DumpWriter::new(&packs.repository);
+        let mut bytes = Vec::new();
         catalog.write(&mut bytes).map_err(BackupError::local)?;
         writer.write(&bytes)?;
         let Dump { bytes, mut chunks, .. } = writer.finish()?;
-        let (catalog_chunks, stored_bytes) = (chunks.len(), kept.iter().map(|pack| pack.1).sum());
+        let catalog_chunks = chunks.len();
+        let stored_bytes = kept.iter().map(|pack| pack.1).sum();
         chunks.extend(kept.iter().map(|pack| pack.0));
         let content_bytes = bytes + catalog.index.data_bytes();
         let packed =
@@ -205,7 +207,8 @@ mod tests {
         let mut rng = synod_base::Rng::new(1);
         let random = |_| ChunkId(std::array::from_fn(|_| rng.below(256) as u8));
         let packs = Vec::from_iter((0..900).map(random));
-        let (mut unchecked, mut start) = (packs.clone(), u32::MAX / 3);
+        let mut unchecked = packs.clone();
+        let mut start = u32::MAX / 3;
         for left in (0..CHECK_ROUNDS).rev() {
             let reach = check_reach(start, &packs, CHECK_ROUNDS);
             unchecked.retain(|id| distance(start, *id) > reach);

@@ -109,7 +109,9 @@ pub fn prune(
     if cluster.is_some_and(|cluster| !histories.contains_key(cluster)) {
         return Err(BackupError::no_backup(cluster));
     }
-    let (mut kept, mut removed, mut protected) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut kept = Vec::new();
+    let mut removed = Vec::new();
+    let mut protected = BTreeMap::new();
     // A cluster's series sorts before those of its applications.
     for (id, history) in &histories {
         if cluster.is_some_and(|only| only != id && id.split('/').next() != Some(only)) {

@@ -27,7 +27,8 @@ impl<'a> ExtentReader<'a> {
         };
         self.cache.insert(0, (extent.chunk, content.clone()));
         self.cache.truncate(CACHED_CHUNKS);
-        let (from, length) = (extent.offset as usize, extent.length as usize);
+        let from = extent.offset as usize;
+        let length = extent.length as usize;
         if from + length <= content.len() {
             Ok(content.slice(from..from + length))
         } else {
@@ -47,7 +48,8 @@ pub(crate) fn read_cell(
     mut on_batch: impl FnMut(StagedPairs) -> Result<()>,
 ) -> Result<()> {
     let damaged = |reason: &str| BackupError::damaged(&cell.label(), reason);
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for batch in read_batches(repository, &cell.state) {
         let to_pair = |(kind, key, value): Record| Some((Space::from_u8(kind)?, key, value));
         let pairs: Option<StagedPairs> = batch?.into_iter().map(to_pair).collect();

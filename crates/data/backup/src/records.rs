@@ -30,7 +30,8 @@ pub(crate) struct RecordWriter {
 
 impl RecordWriter {
     pub fn new(repository: &Repository) -> RecordWriter {
-        let (uploader, list) = (Uploader::new(repository), RecordList::default());
+        let uploader = Uploader::new(repository);
+        let list = RecordList::default();
         RecordWriter { uploader, uploads: Vec::new(), buffer: Vec::new(), list }
     }
 
@@ -59,7 +60,8 @@ impl RecordWriter {
 }
 
 fn decode(content: Bytes) -> Result<Vec<Record>, DecodeError> {
-    let (mut reader, mut records) = (Reader::new(content), Vec::new());
+    let mut reader = Reader::new(content);
+    let mut records = Vec::new();
     while !reader.is_empty() {
         records.push((reader.u8("kind")?, reader.bytes("key")?, reader.bytes("value")?));
     }

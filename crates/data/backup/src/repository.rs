@@ -218,7 +218,8 @@ impl Repository {
             Selection::LatestOf(cluster) => Some(cluster),
             Selection::Latest => None,
         };
-        let (mut backups, mut unreadable) = (Vec::<Manifest>::new(), Unreadable::new());
+        let mut backups = Vec::<Manifest>::new();
+        let mut unreadable = Unreadable::new();
         for id in self.list()?.iter().rev() {
             let is_later = |b: &Manifest| Some(&*b.cluster) == cluster && b.created_ms() <= now_ms;
             match self.read_candidate(id) {
@@ -261,7 +262,8 @@ impl Repository {
 
     /// Returns the manifests of all clusters, oldest first, and the backups that cannot be read.
     pub fn manifests(&self) -> Result<(Vec<Manifest>, Unreadable)> {
-        let (mut manifests, mut unreadable) = (Vec::new(), Unreadable::new());
+        let mut manifests = Vec::new();
+        let mut unreadable = Unreadable::new();
         for id in self.list()? {
             match self.manifest(&id) {
                 Ok(manifest) => manifests.extend(self.shows(&manifest).then_some(manifest)),

@@ -59,7 +59,8 @@ fn restore_objects(
     let restorer =
         BlobRestorer::open(&dir, &member.name, member.members.clone()).map_err(failed)?;
     let mut reader = ExtentReader::new(repository);
-    let (mut records, mut done) = (restorer.node_records(), 0);
+    let mut records = restorer.node_records();
+    let mut done = 0;
     for entry in read_catalog(repository, &manifest.catalog) {
         let entry = entry?;
         if let Some(mut file) =

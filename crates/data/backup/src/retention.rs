@@ -144,7 +144,8 @@ impl Retention {
         }
         let mut held = BTreeSet::new();
         for shrinkage in history.shrinkages().iter().filter(|_| self.before_shrink_ms > 0) {
-            let (larger, smaller) = (shrinkage.larger, shrinkage.smaller);
+            let larger = shrinkage.larger;
+            let smaller = shrinkage.smaller;
             let is_latest = all.last().is_some_and(|latest| latest.id == smaller.id);
             if (is_latest || history.age_ms(larger) < self.before_shrink_ms)
                 && held.insert(&larger.id)
@@ -206,7 +207,9 @@ mod tests {
     }
 
     fn with_volume(time: &str, data: VolumeData) -> Manifest {
-        let (service, names, created_ms) = ("db".into(), vec!["data".into()], BTreeMap::new());
+        let service = "db".into();
+        let names = vec!["data".into()];
+        let created_ms = BTreeMap::new();
         let volumes = vec![InstanceVolumes {
             service,
             instance: 0,
@@ -228,7 +231,8 @@ mod tests {
     }
 
     fn with_revision(time: &str, revision: i64) -> Manifest {
-        let (name, state) = ("main".into(), RecordList::default());
+        let name = "main".into();
+        let state = RecordList::default();
         let cells = vec![CellManifest { name, number: 1, revision, keys: 0, state }];
         Manifest { cells, ..backup(time) }
     }

@@ -62,8 +62,10 @@ impl ClusterSource for Cluster {
         }
         let mut writer = DumpWriter::new(repository);
         writer.write(&self.dump)?;
-        let (names, data) = (vec!["data".into()], VolumeData::Dump(writer.finish()?));
-        let (service, created_ms) = ("db".into(), BTreeMap::new());
+        let names = vec!["data".into()];
+        let data = VolumeData::Dump(writer.finish()?);
+        let service = "db".into();
+        let created_ms = BTreeMap::new();
         Ok(vec![InstanceVolumes {
             service,
             instance: 0,
@@ -206,7 +208,8 @@ fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
 
 #[test]
 fn second_backup_reads_and_sends_only_what_changed() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::populated_cluster();
     let repository = open(dir.path(), 1).unwrap();
     let first = cluster.back_up(&repository).unwrap();
     assert_eq!((first.catalog.count, first.blob_bytes), (301, cluster.read_bytes));
@@ -230,7 +233,8 @@ fn second_backup_reads_and_sends_only_what_changed() {
 
 #[test]
 fn failed_backup_is_resumed() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::populated_cluster();
     let repository = open(dir.path(), 1).unwrap();
     cluster.broken_streams = 5;
     assert!(matches!(cluster.back_up(&repository), Err(BackupError::Cluster(_))));
@@ -248,7 +252,8 @@ fn failed_backup_is_resumed() {
 #[test]
 fn lost_object_is_named_and_the_rest_is_saved() {
     for lost in [42, 300] {
-        let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::populated_cluster();
         let repository = open(dir.path(), 1).unwrap();
         cluster.lost = Some(cluster.objects[&lost].0);
         let backup = cluster.back_up(&repository).unwrap();
@@ -269,12 +274,14 @@ fn lost_object_is_named_and_the_rest_is_saved() {
 
 #[test]
 fn damage_or_a_wrong_key_is_refused_before_anything_is_written() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::default();
     (0..3).for_each(|name| cluster.put(name, 100));
     let repository = open(dir.path(), 1).unwrap();
     cluster.back_up(&repository).unwrap();
     assert!(matches!(open(dir.path(), 2), Err(BackupError::WrongKey)));
-    let (data_dir, chunks) = (dir.path().join("a"), files(&dir.path().join("target/chunks")));
+    let data_dir = dir.path().join("a");
+    let chunks = files(&dir.path().join("target/chunks"));
     assert!(chunks.len() >= 3, "keys, data and the catalog");
     for path in &chunks {
         let mut bytes = std::fs::read(path).unwrap();
@@ -313,7 +320,8 @@ fn flip_bit(path: &Path) {
 
 #[test]
 fn chunk_of_the_wrong_length_is_replaced_by_the_next_backup() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::default();
     cluster.put(0, 100);
     cluster.put(1, 1 << 20);
     let repository = open(dir.path(), 1).unwrap();
@@ -336,7 +344,8 @@ fn chunk_of_the_wrong_length_is_replaced_by_the_next_backup() {
 
 #[test]
 fn check_names_every_damaged_chunk_and_deleting_them_recovers() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::populated_cluster();
     let repository = open(dir.path(), 1).unwrap();
     let first = cluster.back_up(&repository).unwrap();
     assert!(damaged_files(&repository, &first, dir.path()).is_empty());
@@ -362,7 +371,8 @@ fn check_names_every_damaged_chunk_and_deleting_them_recovers() {
 
 #[test]
 fn target_of_several_clusters_needs_a_choice_and_stays_incremental() {
-    let (dir, mut old) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut old = Cluster::default();
     old.put(0, 100);
     let repository = open(dir.path(), 1).unwrap();
     assert!(matches!(repository.select(Selection::Latest), Err(BackupError::NotFound(_))));
@@ -394,7 +404,8 @@ fn target_of_several_clusters_needs_a_choice_and_stays_incremental() {
 
 #[test]
 fn damaged_manifest_is_never_skipped_in_silence() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::default();
     cluster.put(0, 100);
     let repository = open(dir.path(), 1).unwrap();
     let [first, second] = [(); 2].map(|()| cluster.back_up(&repository).unwrap());

@@ -63,7 +63,8 @@ impl Uploader {
     /// Starts storing a chunk. Fails if an earlier one could not be stored.
     pub fn submit(&mut self, content: Vec<u8>) -> Result<Upload> {
         self.wait_until_at_most(UPLOADS_MAX - 1)?;
-        let (repository, upload) = (self.repository.clone(), Upload::default());
+        let repository = self.repository.clone();
+        let upload = Upload::default();
         let slot = upload.0.clone();
         let store = move || -> Result<()> {
             // Elsewhere, each call would slow the whole process down.

@@ -34,9 +34,11 @@ fn little_endian(bytes: &[u8]) -> u64 {
 /// Returns the position after a page's last whole record. In a recycled segment, old bytes follow it.
 fn end_of_page(page: &[u8; PAGE_BYTES]) -> u64 {
     let is_long = little_endian(&page[2..4]) & LONG_HEADER_FLAG != 0;
-    let (address, continued) = (little_endian(&page[8..16]), little_endian(&page[16..20]) as usize);
+    let address = little_endian(&page[8..16]);
+    let continued = little_endian(&page[16..20]) as usize;
     let header = if is_long { LONG_HEADER_BYTES } else { PAGE_HEADER_BYTES };
-    let (mut at, mut previous) = ((header + continued).next_multiple_of(8).min(PAGE_BYTES), None);
+    let mut at = (header + continued).next_multiple_of(8).min(PAGE_BYTES);
+    let mut previous = None;
     while let Some(head) = page.get(at..at + RECORD_HEADER_BYTES)
         && let end = at + little_endian(&head[..4]) as usize
         && let Some(body) = page.get(at + RECORD_HEADER_BYTES..end)
@@ -54,10 +56,14 @@ fn end_of_segment(path: &Path) -> io::Result<Option<WalPosition>> {
     let Some(name) = name.and_then(|name| u128::from_str_radix(name, 16).ok()) else {
         return Ok(None);
     };
-    let (timeline, high, low) = ((name >> 64) as u32, (name >> 32) as u32, name as u32);
+    let timeline = (name >> 64) as u32;
+    let high = (name >> 32) as u32;
+    let low = name as u32;
     let file = File::open(path)?;
     let mut address = u64::from(high) << 32 | u64::from(low).wrapping_mul(file.metadata()?.len());
-    let (mut file, mut page, mut last) = (BufReader::new(file), [0; PAGE_BYTES], None);
+    let mut file = BufReader::new(file);
+    let mut page = [0; PAGE_BYTES];
+    let mut last = None;
     loop {
         match file.read_exact(&mut page) {
             Ok(()) if little_endian(&page[8..16]) == address => last = Some(page),

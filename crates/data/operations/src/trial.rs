@@ -234,7 +234,8 @@ impl Request<'_> {
                 known.problems().any(|one| one.kind == kind && plan.labels.contains(&one.volume))
             });
         }
-        let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
+        let records = recorded.is_some();
+        let mut trials = recorded.unwrap_or_default();
         let store =
             |trials: &Trials| if records { self.store(loader, &claim, trials) } else { Ok(()) };
         stage::clear(loader)?;

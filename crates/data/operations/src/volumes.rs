@@ -152,7 +152,8 @@ impl RemoteCommand {
     /// Sends one frame of input, and discards the output meanwhile. Returns false if the command has
     /// ended.
     pub fn send(&mut self, data: &[u8]) -> OpResult<bool> {
-        let (input, stdout) = (&self.input, &mut self.stdout);
+        let input = &self.input;
+        let stdout = &mut self.stdout;
         let sent = async {
             let ended = async { while stdout.recv().await.is_some() {} };
             tokio::select! {
@@ -247,7 +248,9 @@ pub(super) fn dump_all(
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InstanceVolumes>, BackupError> {
     let first = read_view(runtime, context)?;
-    let (view, read_at, budgets) = (first.clone(), Instant::now(), BTreeMap::new());
+    let view = first.clone();
+    let read_at = Instant::now();
+    let budgets = BTreeMap::new();
     let earlier = EarlierCopies::default();
     let mut saver =
         VolumeSaver { runtime, context, repository, progress, view, read_at, budgets, earlier };
@@ -255,7 +258,9 @@ pub(super) fn dump_all(
         let job = database_with(&first.jobs, target.volumes.keys().next()?)?;
         (job.name == target.service && !matches!(target.action, DumpAction::Skip(_))).then_some(job)
     };
-    let (mut targets, mut volumes, mut saved) = (dump_targets(&first), Vec::new(), BTreeSet::new());
+    let mut targets = dump_targets(&first);
+    let mut volumes = Vec::new();
+    let mut saved = BTreeSet::new();
     targets.retain(|target| application.is_none_or(|name| target.application == name));
 
     // An application's volumes belong together, and copying those that no service uses pauses nothing.
@@ -428,7 +433,9 @@ impl VolumeSaver<'_> {
         target: &DumpTarget,
         action: &DumpAction,
     ) -> Result<VolumeData, BackupError> {
-        let (context, view, service) = (self.context, &self.view, &target.service);
+        let context = self.context;
+        let view = &self.view;
+        let service = &target.service;
         let (stored, what) = match action {
             DumpAction::Skip(reason) => return Ok(VolumeData::Skipped(reason.clone())),
             DumpAction::Fail(reason) => return Ok(VolumeData::Failed(reason.clone())),

@@ -21,7 +21,8 @@ static THREADS: LazyLock<usize> =
 pub(crate) fn equal_blocks(file: &File, blocks: &[(u64, u128)], seed: u64) -> Vec<(u64, u128)> {
     let next = AtomicUsize::new(0);
     let work = || {
-        let (mut buffer, mut equal) = (vec![0; BLOCK_BYTES], Vec::new());
+        let mut buffer = vec![0; BLOCK_BYTES];
+        let mut equal = Vec::new();
         while let Some(run) = blocks.chunks(RUN_BLOCKS).nth(next.fetch_add(1, Ordering::Relaxed)) {
             for &(offset, hash) in run {
                 if file.read_exact_at(&mut buffer, offset).is_ok()

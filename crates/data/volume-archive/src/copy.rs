@@ -85,7 +85,8 @@ impl Packer {
         (path, name): (&Path, &Path),
         on_skip: &mut dyn FnMut(&Path),
     ) -> io::Result<()> {
-        let (metadata, mut header) = (handle.metadata()?, Header::new_gnu());
+        let metadata = handle.metadata()?;
+        let mut header = Header::new_gnu();
         header.set_metadata(&metadata);
         let open = || os::reopen(&self.descriptors.0, handle).map_err(|e| at(path, e));
         if metadata.is_file() {
@@ -107,7 +108,8 @@ impl Packer {
         for entry in Dir::new(open()?)? {
             let entry = entry?;
             let child = OsStr::from_bytes(entry.file_name().to_bytes());
-            let (path, name) = (path.join(child), name.join(child));
+            let path = path.join(child);
+            let name = name.join(child);
             match os::open_entry(handle, child.as_bytes()) {
                 _ if child == "." || child == ".." => {}
                 Ok(None) => on_skip(&path),
@@ -183,7 +185,8 @@ impl Destination {
 
     fn set_owner(&self, dir: &File, name: &OsStr) -> io::Result<()> {
         let Some((uid, gid)) = self.owner else { return Ok(()) };
-        let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+        let uid = Some(Uid::from_raw(uid));
+        let gid = Some(Gid::from_raw(gid));
         Ok(fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
@@ -312,7 +315,8 @@ mod tests {
                 Err(io::Error::other(format!("{} files", self.0.read_dir()?.count())))
             }
         }
-        let (dir, mut header) = (tempfile::tempdir().unwrap(), Header::new_gnu());
+        let dir = tempfile::tempdir().unwrap();
+        let mut header = Header::new_gnu();
         header.set_path(CONTENT_ENTRY).unwrap();
         header.set_mode(0o644);
         header.set_size(9);
@@ -327,9 +331,11 @@ mod tests {
     fn no_archive_writes_outside_the_destination() {
         use EntryType::{Char, Directory, Link, Regular, Symlink};
         let dir = tempfile::tempdir().unwrap();
-        let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
+        let inside = dir.path().join("in");
+        let outside = dir.path().join("out");
         std::fs::create_dir(&outside).unwrap();
-        let (out, absolute) = (outside.to_str().unwrap(), format!("{}/x", outside.display()));
+        let out = outside.to_str().unwrap();
+        let absolute = format!("{}/x", outside.display());
         let top = (Directory, "content", "");
         for entries in [
             &[top, (Regular, "content/../../out/x", "")][..],

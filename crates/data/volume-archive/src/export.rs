@@ -119,7 +119,8 @@ impl Volume {
     /// Keeps the times in an earlier copy's index only if they are of this very directory. A crash can
     /// lose a write and keep its time, or the reverse, so they do not outlast a boot either.
     fn check_origin(&mut self, root: &File) -> io::Result<()> {
-        let (metadata, dir) = (root.metadata()?, self.dir.display());
+        let metadata = root.metadata()?;
+        let dir = self.dir.display();
         let boot = kernel::boot_id().filter(|_| kernel::has_reliable_times(root));
         let origin = boot.map(|boot| format!("{boot} {} {} {dir}", metadata.dev(), metadata.ino()));
         if origin.as_ref().is_none_or(|origin| origin.as_bytes() != self.tree.origin) {

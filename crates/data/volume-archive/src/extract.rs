@@ -34,7 +34,8 @@ pub fn extract(
     let sync = |trees: &BTreeMap<_, Tree>| {
         trees.values().try_for_each(|tree| os::sync_file_system(&tree.root))
     };
-    let (mut decoder, mut current) = (Decoder::new(input)?, Vec::new());
+    let mut decoder = Decoder::new(input)?;
+    let mut current = Vec::new();
     loop {
         match decoder.read()? {
             Record::End => break,
@@ -151,7 +152,8 @@ impl Tree {
                 set_attributes(&file, &attributes)
             }
             Record::Link(path, target) => {
-                let (from, to) = (self.place(&target)?, self.clear(&path)?);
+                let from = self.place(&target)?;
+                let to = self.clear(&path)?;
                 Ok(fs::linkat(&from.dir, from.name, &to.dir, to.name, AtFlags::empty())?)
             }
             Record::Remove(path) => match self.clear(&path) {

@@ -137,8 +137,8 @@ impl<R: Read> Decoder<R> {
     }
 
     pub fn with_magic(input: R, expected: &[u8]) -> io::Result<Decoder<R>> {
-        let (mut decoder, mut magic) =
-            (Decoder { input, checksum: Xxh3Default::new() }, vec![0; expected.len()]);
+        let mut decoder = Decoder { input, checksum: Xxh3Default::new() };
+        let mut magic = vec![0; expected.len()];
         decoder.fill(&mut magic)?;
         if magic == expected { Ok(decoder) } else { Err(damaged("unknown format")) }
     }
@@ -193,9 +193,13 @@ impl<R: Read> Decoder<R> {
     pub fn attributes(&mut self) -> io::Result<Attributes> {
         // The highest ID means "unchanged" to the kernel.
         let mut id = || self.at_most(u64::from(u32::MAX) - 1).map(|number| number as u32);
-        let (mode, uid, gid) = (id()?, id()?, id()?);
+        let mode = id()?;
+        let uid = id()?;
+        let gid = id()?;
         let modified = (self.number()? as i64, self.number()? as i64);
-        let (device, target, count) = (self.number()?, self.bytes()?, self.at_most(XATTRS_MAX)?);
+        let device = self.number()?;
+        let target = self.bytes()?;
+        let count = self.at_most(XATTRS_MAX)?;
         let xattrs = (0..count).map(|_| Ok((self.bytes()?, self.bytes()?)));
         let xattrs = xattrs.collect::<io::Result<_>>()?;
         Ok(Attributes { mode, uid, gid, modified, device, target, xattrs })

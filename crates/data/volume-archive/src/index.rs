@@ -65,7 +65,8 @@ impl Tree {
     /// Returns a path and all below it, parents first, each with the pass that last met it.
     pub fn subtree(&self, path: &[u8]) -> impl Iterator<Item = (&EntryPath, u32)> {
         // `0` is the byte after `/`.
-        let (first, end) = ([path, b"/"].concat(), [path, b"0"].concat());
+        let first = [path, b"/"].concat();
+        let end = [path, b"0"].concat();
         let below = match path {
             [] => (Excluded(path), Unbounded),
             _ => (Included(&first[..]), Excluded(&end[..])),
@@ -85,7 +86,8 @@ impl Tree {
 
     /// Adds a path that is not in use.
     pub fn attach(&mut self, path: &[u8], id: FileId, pass: u32) -> &mut Inode {
-        let (path, inode) = (EntryPath::from(path), self.inodes.entry(id).or_default());
+        let path = EntryPath::from(path);
+        let inode = self.inodes.entry(id).or_default();
         self.paths.insert(path.clone(), (id, pass));
         inode.paths.reserve_exact(1);
         inode.paths.push(path);
@@ -115,7 +117,8 @@ impl Tree {
     }
 
     fn read(decoder: &mut Decoder<impl Read>) -> io::Result<Tree> {
-        let (origin, clock_offset_ns) = (decoder.bytes()?, decoder.number()? as i64);
+        let origin = decoder.bytes()?;
+        let clock_offset_ns = decoder.number()? as i64;
         let inodes = decoder.list(|decoder| {
             let id = (decoder.number()?, decoder.number()?);
             let inode = Inode {

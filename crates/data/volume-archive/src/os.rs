@@ -31,7 +31,8 @@ pub fn mode_of(kind: FileType, permissions: u32) -> u32 {
 
 /// Encodes a device's numbers as Linux does, because a stream is for Linux wherever it is made.
 pub fn makedev(major: u32, minor: u32) -> u64 {
-    let (major, minor) = (u64::from(major), u64::from(minor));
+    let major = u64::from(major);
+    let minor = u64::from(minor);
     (major & !0xfff) << 32 | (major & 0xfff) << 8 | (minor & !0xff) << 12 | minor & 0xff
 }
 
@@ -65,7 +66,8 @@ mod linux {
 
     /// Opens a handle's file for reading. `descriptors` is the directory [`DESCRIPTORS`].
     pub fn reopen(descriptors: &File, handle: &File) -> Result<File> {
-        let (number, flags) = (handle.as_raw_fd().to_string(), OFlags::RDONLY | OFlags::CLOEXEC);
+        let number = handle.as_raw_fd().to_string();
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         Ok(fs::openat(descriptors, number, flags, Mode::empty())?.into())
     }
 

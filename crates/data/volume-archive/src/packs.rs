@@ -104,7 +104,8 @@ impl Packer<'_> {
         }));
         let dissolved = choose_dissolved(&sizes);
         for at in (0..sizes.len()).filter(|at| dissolved[*at] && sizes[*at].0 > 0) {
-            let (bytes, mut offset) = (self.store.get(at)?, 0);
+            let bytes = self.store.get(at)?;
+            let mut offset = 0;
             for block in std::mem::take(&mut self.packs[at]) {
                 if used.contains(&block.0) {
                     self.push(block.0, block_at(&bytes, offset, block, seed)?)?;

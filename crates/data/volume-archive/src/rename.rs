@@ -10,7 +10,8 @@ pub fn rename(
     names: &BTreeMap<String, String>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let (mut decoder, mut encoder) = (Decoder::new(input)?, Encoder::default());
+    let mut decoder = Decoder::new(input)?;
+    let mut encoder = Encoder::default();
     let mut unseen = names.clone();
     loop {
         let record = match decoder.read()? {

@@ -112,7 +112,8 @@ impl Extensions {
             let record = text.get(space + 1..length).and_then(|record| record.strip_suffix(b"\n"));
             let record = record.ok_or_else(broken)?;
             let equals = find(record, b'=').ok_or_else(broken)?;
-            let (key, value) = (String::from_utf8_lossy(&record[..equals]), &record[equals + 1..]);
+            let key = String::from_utf8_lossy(&record[..equals]);
+            let value = &record[equals + 1..];
             match &*key {
                 "GNU.sparse.offset" | "GNU.sparse.numbytes" | "GNU.sparse.map" => {
                     for part in value.split(|byte| *byte == b',').filter(|part| !part.is_empty()) {
@@ -273,7 +274,8 @@ impl<R: Read> TarReader<R> {
         };
         (self.position, self.size) = (0, size);
         self.extents.clear();
-        let (mut end, mut total) = (0, 0);
+        let mut end = 0;
+        let mut total = 0;
         for pair in map.chunks(2) {
             let &[offset, length] = pair else { return Err(malformed("sparse map")) };
             let next_end = offset.checked_add(length).filter(|next| offset >= end && *next <= size);
@@ -289,7 +291,8 @@ impl<R: Read> TarReader<R> {
 
     /// Reads GNU tar's old sparse map, which starts in the header and continues in extra blocks.
     fn read_gnu_map(&mut self, header: &Block) -> io::Result<Vec<u64>> {
-        let (mut map, mut part) = (Vec::new(), header[386..483].to_vec());
+        let mut map = Vec::new();
+        let mut part = header[386..483].to_vec();
         while let Some((&continues, pairs)) = part.split_last() {
             for pair in pairs.chunks(24).take_while(|pair| pair[0] != 0) {
                 map.extend([number::<u64>(&pair[..12])?, number(&pair[12..])?]);
@@ -303,7 +306,8 @@ impl<R: Read> TarReader<R> {
     /// Reads a sparse map of format 1.0: the number of extents and their pairs, a number on each
     /// line, in whole blocks before the contents.
     fn read_leading_map(&mut self) -> io::Result<Vec<u64>> {
-        let (mut numbers, mut line) = (Vec::<u64>::new(), Vec::new());
+        let mut numbers = Vec::<u64>::new();
+        let mut line = Vec::new();
         loop {
             self.unread = self.unread.checked_sub(BLOCK).ok_or_else(|| malformed("sparse map"))?;
             for byte in self.read_metadata(BLOCK)? {
@@ -350,7 +354,8 @@ mod tests {
     use std::process::Command;
 
     fn read_all(archive: &[u8]) -> io::Result<Vec<(Entry, Vec<u8>)>> {
-        let (mut reader, mut files) = (TarReader::new(archive), Vec::new());
+        let mut reader = TarReader::new(archive);
+        let mut files = Vec::new();
         while let Some(entry) = reader.next_entry()? {
             let mut contents = Vec::new();
             (&mut reader).take(8 << 20).read_to_end(&mut contents)?;

@@ -138,7 +138,8 @@ impl Importer<'_> {
             return Ok(());
         }
         loop {
-            let (offset, mut block) = (contents.skip_hole(BLOCK_BYTES as u64), Vec::new());
+            let offset = contents.skip_hole(BLOCK_BYTES as u64);
+            let mut block = Vec::new();
             let count = contents.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
             if count == 0 {
                 return self.send(&Record::Close(offset));
@@ -218,7 +219,9 @@ impl Spooled {
     /// Reads the stream of one volume. `spool` must be empty.
     pub fn read(input: impl Read, spool: File) -> io::Result<Spooled> {
         let mut this = Spooled { spool, paths: BTreeMap::new(), inodes: Vec::new() };
-        let (mut decoder, mut current, mut position) = (Decoder::new(input)?, 0, 0);
+        let mut decoder = Decoder::new(input)?;
+        let mut current = 0;
+        let mut position = 0;
         let unknown = || damaged("it changes a file that it has not created");
         loop {
             match decoder.read()? {
@@ -275,7 +278,8 @@ impl Spooled {
         let mut paths = Vec::from_iter(&self.paths);
         paths.sort_by(|a, b| a.0.split(|byte| *byte == b'/').cmp(b.0.split(|byte| *byte == b'/')));
         for (path, number) in paths {
-            let (inode, mut header) = (&self.inodes[*number], Header::new_gnu());
+            let inode = &self.inodes[*number];
+            let mut header = Header::new_gnu();
             let Attributes { mode, uid, gid, modified, device, target, .. } = &inode.attributes;
             let kind = KINDS.iter().find(|kinds| kinds.1 == file_type(*mode));
             let kind = kind.ok_or_else(|| damaged("unknown kind of file"))?.0;

@@ -19,7 +19,8 @@ use tempfile::{TempDir, tempdir};
 
 /// Describes everything that a copy must preserve.
 fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut found, mut first_paths) = (BTreeMap::new(), BTreeMap::new());
+    let mut found = BTreeMap::new();
+    let mut first_paths = BTreeMap::new();
     let mut waiting = std::collections::BTreeSet::from([PathBuf::new()]);
     while let Some(path) = waiting.pop_first() {
         let real = root.join(&path);
@@ -31,7 +32,8 @@ fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
             let first = first_paths.entry(file.ino()).or_insert(path.clone()).clone();
             (first, xxhash_rust::xxh3::xxh3_64(&fs::read(&real).unwrap()))
         });
-        let (time, target) = (file.modified().unwrap(), fs::read_link(&real).ok());
+        let time = file.modified().unwrap();
+        let target = fs::read_link(&real).ok();
         found.insert(
             path,
             format!("{:o} {} {time:?} {target:?} {content:?}", file.mode(), file.uid()),
@@ -138,9 +140,11 @@ fn copy_equals_the_directory_at_the_last_pass() {
     synod_testkit::require_program("rsync", "apt-get install rsync");
     let seeds = if std::env::var_os("TEST_SHORT").is_some() { 15 } else { 60 };
     for seed in 0..seeds {
-        let (source, rng, mut stream) = (tempdir().unwrap(), &mut Rng::new(seed), Vec::new());
-        let (root, mut exporter) =
-            (source.path(), Exporter::new([("data".into(), source.path().into())]));
+        let source = tempdir().unwrap();
+        let rng = &mut Rng::new(seed);
+        let mut stream = Vec::new();
+        let root = source.path();
+        let mut exporter = Exporter::new([("data".into(), source.path().into())]);
         if seed % 2 == 0 {
             exporter.watch();
         }
@@ -171,8 +175,8 @@ fn acls_and_attributes_pass_through_gnu_tar() {
     for (name, value) in [("user.type", b"a\nb".to_vec()), ("system.posix_acl_access", acl(10))] {
         lsetxattr(&file, name, &value, XattrFlags::empty()).unwrap();
     }
-    let (mut exporter, mut stream) =
-        (Exporter::new([("data".into(), source.path().into())]), Vec::new());
+    let mut exporter = Exporter::new([("data".into(), source.path().into())]);
+    let mut stream = Vec::new();
     exporter.pass(&mut stream, &Pass::default()).unwrap();
     exporter.finish(&mut stream).unwrap();
     let archive = scratch.path().join("data.tar");
@@ -239,7 +243,8 @@ fn later_pass_sends_only_changed_blocks_and_rereads_mapped_files() {
 }
 
 fn stream_of(records: impl IntoIterator<Item = Record>) -> Vec<u8> {
-    let (mut encoder, mut stream) = (Encoder::default(), Vec::new());
+    let mut encoder = Encoder::default();
+    let mut stream = Vec::new();
     let head = [Record::Volume("data".into()), Record::Entry(Vec::new(), with_mode(0o040_700))];
     for record in head.into_iter().chain(records).chain([Record::End]) {
         encoder.write(&mut stream, &record).unwrap();
@@ -266,7 +271,8 @@ fn damaged_stream_is_refused() {
 
 #[test]
 fn links_lead_neither_side_out_of_the_volume() {
-    let (outside, source) = (tempdir().unwrap(), tempdir().unwrap());
+    let outside = tempdir().unwrap();
+    let source = tempdir().unwrap();
     fs::write(outside.path().join("secret"), "private").unwrap();
     let before = listing(outside.path());
     let link = |name: &str, target: PathBuf| {

@@ -57,7 +57,9 @@ impl Unpacker {
                 start += length;
             }
         }
-        let (mut volumes, mut files, mut steps) = (Vec::new(), Vec::new(), Vec::new());
+        let mut volumes = Vec::new();
+        let mut files = Vec::new();
+        let mut steps = Vec::new();
         for (name, tree) in index.trees {
             for inode in tree.inodes.into_values() {
                 let mut add = |step| steps.push((step, files.len()));
@@ -95,7 +97,8 @@ impl Unpacker {
         let Some(mut encoder) = self.encoder.take() else { return Ok(None) };
         let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES {
-            let (next, mut send) = (self.steps.next(), |record| encoder.write(&mut piece, &record));
+            let next = self.steps.next();
+            let mut send = |record| encoder.write(&mut piece, &record);
             let goes_on =
                 |open: usize| matches!(next, Some((Step::Write { .. }, at)) if at == open);
             if let Some(closed) = self.open_file.take_if(|open| !goes_on(*open)) {

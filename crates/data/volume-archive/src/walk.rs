@@ -139,8 +139,10 @@ impl Sender<'_> {
         }
         let length_at = |offset: u64| (length - offset).min(BLOCK_BYTES as u64) as usize;
         let mut old = BTreeMap::from_iter(std::mem::take(&mut inode.blocks));
-        let (mut buffer, mut offset) = (vec![0; length_at(0)], 0);
-        let (mut equal, mut compared_to) = (BTreeMap::<u64, u128>::new(), 0);
+        let mut buffer = vec![0; length_at(0)];
+        let mut offset = 0;
+        let mut equal = BTreeMap::<u64, u128>::new();
+        let mut compared_to = 0;
         *self.has_changes |= inode.length != length;
         while offset < length {
             self.tick()?;
@@ -352,7 +354,8 @@ impl<'a, 'b> Walk<'a, 'b> {
         path: &[u8],
         is_known: bool,
     ) -> io::Result<()> {
-        let (id, kind) = (id_of(metadata), os::file_type(metadata.mode()));
+        let id = id_of(metadata);
+        let kind = os::file_type(metadata.mode());
         let is_placed =
             is_known && self.volume.tree.inodes.get(&id).is_some_and(|old| old.kind() == kind);
         let is_new = !is_placed && self.place(path, id, kind)?;
@@ -400,7 +403,8 @@ impl<'a, 'b> Walk<'a, 'b> {
 
     /// Arranges for a changed file to be read later if that saves work, and returns whether it has.
     fn defer(&mut self, file: &File, metadata: &Metadata, is_settled: bool) -> bool {
-        let (id, length) = (id_of(metadata), metadata.len());
+        let id = id_of(metadata);
+        let length = metadata.len();
         let Some(dir) = self.clone_dir.filter(|_| length >= LARGE_BYTES) else { return false };
         let Volume { clones, postponed, awaited, read_at, .. } = &mut *self.volume;
         if self.pass.is_last {

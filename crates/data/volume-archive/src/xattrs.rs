@@ -29,7 +29,8 @@ fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
 }
 
 pub(crate) fn read(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let (path, mut found) = (path_of(file)?, Vec::new());
+    let path = path_of(file)?;
+    let mut found = Vec::new();
     let names = names(&path)?;
     if names.len() as u64 > XATTRS_MAX {
         return Err(io::Error::other(format!("it has more than {XATTRS_MAX} extended attributes")));

@@ -84,7 +84,8 @@ impl Conn {
         body.send_data(message, true).map_err(to_message)?;
         let response = response.await.map_err(to_message)?;
         check_status(response.headers())?;
-        let (mut body, mut bytes) = (response.into_body(), BytesMut::new());
+        let mut body = response.into_body();
+        let mut bytes = BytesMut::new();
         while let Some(piece) = body.data().await.transpose().map_err(to_message)? {
             bytes.extend_from_slice(&piece);
             body.flow_control().release_capacity(piece.len()).map_err(to_message)?;

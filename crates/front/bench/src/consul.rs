@@ -100,7 +100,8 @@ async fn client(load: Rc<Load>, number: usize, mut connection: Connection) -> Cl
     // Servers skip a write of an equal value, so the values differ between runs too.
     let mut rng = Rng::new((u64::from(std::process::id()) << 32) + number as u64);
     loop {
-        let (begun, key) = (Instant::now(), rng.below(load.args.keys.max(1)));
+        let begun = Instant::now();
+        let key = rng.below(load.args.keys.max(1));
         if begun >= load.end {
             return Ok(());
         }
@@ -160,7 +161,8 @@ async fn measure(kind: ConsulOperation, waiting: usize, args: CommonArgs) -> Cli
     };
     results.extend(std::iter::from_fn(|| queries.try_join_next()).flatten());
     let mut errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
-    let (failed, args) = (errors.len() as u64, &load.args);
+    let failed = errors.len() as u64;
+    let args = &load.args;
     let latencies = load.latencies.borrow();
     let report =
         BenchReport::new(name, args.clients, &latencies, failed, args.seconds, errors.pop());

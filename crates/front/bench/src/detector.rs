@@ -86,7 +86,9 @@ fn detectors(interval_ms: u64) -> Vec<(String, Detector)> {
 
 /// Returns the number of false suspicions and the mean detection time in milliseconds.
 fn evaluate(detector: &Detector, arrivals: &[u64]) -> (u64, f64) {
-    let (mut wrong, mut sum, mut count) = (0, 0, 0u64);
+    let mut wrong = 0;
+    let mut sum = 0;
+    let mut count = 0u64;
     let mut phi = match detector {
         Detector::Phi(options) => Some(PhiDetector::new(*options)),
         Detector::Fixed(_) => None,
@@ -158,7 +160,8 @@ async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> CliResult
     let busy = Busy::spawn(if condition == Condition::Busy { 2 } else { 0 });
     let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32));
     let pauses = synod_task::spawn(pause(pid.filter(|_| condition == Condition::Paused)));
-    let (begun, mut arrivals) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut arrivals = Vec::new();
     let end = tokio::time::Instant::now() + Duration::from_secs_f64(args.seconds);
     loop {
         match tokio::time::timeout_at(end, reports.next()).await {

@@ -288,7 +288,8 @@ async fn send_one(
             conn.unary::<v3lockpb::UnlockResponse>(UNLOCK, frame(&unlock)).await.map(drop)
         }
         KvOperation::FencedLock => {
-            let (name, session) = (key(key_index), holder);
+            let name = key(key_index);
+            let session = holder;
             let acquire = v1::LockAcquireRequest { name, session, ..Default::default() };
             let acquired = conn.unary::<v1::LockAcquireResponse>(ACQUIRE, frame(&acquire)).await?;
             let release = v1::LockReleaseRequest { sequencer: acquired.sequencer };

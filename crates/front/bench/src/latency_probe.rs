@@ -37,7 +37,8 @@ impl LatencyProbes {
     /// Starts the clients.
     pub fn start(endpoints: &[String]) -> LatencyProbes {
         let stop_flag = Arc::new(AtomicBool::new(false));
-        let (endpoints, stopping) = (endpoints.to_vec(), stop_flag.clone());
+        let endpoints = endpoints.to_vec();
+        let stopping = stop_flag.clone();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.map_err(|e| e.to_string())?.block_on(run_probes(endpoints, stopping))
@@ -56,7 +57,9 @@ async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> CliRes
     let key = || "others/key".into();
     let read = pb::RangeRequest { key: key(), serializable: true, ..Default::default() };
     let write = pb::PutRequest { key: key(), value: "value".into(), ..Default::default() };
-    let (mut reads, mut writes, mut renewals) = (Vec::new(), Vec::new(), Vec::new());
+    let mut reads = Vec::new();
+    let mut writes = Vec::new();
+    let mut renewals = Vec::new();
     for endpoint in &endpoints {
         let conn = Conn::open(endpoint).await?;
         let grant = frame(&pb::LeaseGrantRequest { ttl: TTL_S, id: 0 });

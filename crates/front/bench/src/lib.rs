@@ -331,7 +331,8 @@ pub(crate) async fn show_progress(label: &'static str, total: Duration, count: i
     let mut previous_count = 0;
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (now, done) = (count(), started_at.elapsed().as_secs_f64());
+        let now = count();
+        let done = started_at.elapsed().as_secs_f64();
         let total = total.as_secs_f64();
         eprint!(
             "\r{label}: {done:.0} of {total:.0} s, {now} done, {}/s  ",

@@ -113,7 +113,9 @@ impl S3Connection {
         let request = Request::builder().method(method).uri(&path).header("host", &self.host);
         let request = request.body(Body::full(body.clone())).map_err(|e| e.to_string())?;
         let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
-        let (status, mut body, mut length) = (response.status(), response.into_body(), 0);
+        let status = response.status();
+        let mut body = response.into_body();
+        let mut length = 0;
         let mut error_body = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| e.to_string())?;
@@ -149,7 +151,8 @@ fn key(number: u64) -> String {
 
 async fn client(shared: Rc<LoadState>, number: usize) {
     let args = &shared.args;
-    let (mut caller, mut rng) = (S3Connection::new(args, number), Rng::new(number as u64 + 1));
+    let mut caller = S3Connection::new(args, number);
+    let mut rng = Rng::new(number as u64 + 1);
     loop {
         let started_at = Instant::now();
         let key_index = match shared.end {
@@ -158,8 +161,10 @@ async fn client(shared: Rc<LoadState>, number: usize) {
             Some(end) if started_at > end => return,
             Some(_) => rng.below(args.keys),
         };
-        let (key, none) = (key(key_index), Bytes::new());
-        let (bucket, object) = (format!("/{}", args.bucket), format!("/{}/{key}", args.bucket));
+        let key = key(key_index);
+        let none = Bytes::new();
+        let bucket = format!("/{}", args.bucket);
+        let object = format!("/{}/{key}", args.bucket);
         let page = [("list-type", "2"), ("start-after", &*key)];
         let dirs = [page[0], page[1], ("delimiter", "/")];
         let operation = if shared.end.is_none() { ObjectOperation::Put } else { args.what };

@@ -44,7 +44,8 @@ impl ServerProcesses {
                 self.0.iter().zip(&before).map(|(pid, before)| anon_memory_mib(*pid) - before);
             deltas.fold(0.0, f64::max)
         };
-        let (mut work, mut peak) = (std::pin::pin!(work), 0f64);
+        let mut work = std::pin::pin!(work);
+        let mut peak = 0f64;
         loop {
             let done = tokio::time::timeout(MEMORY_SAMPLE_INTERVAL, &mut work).await;
             peak = peak.max(growth());

@@ -25,7 +25,8 @@ pub struct RankerArgs {
 
 fn signal(name: &'static str, kind: Kind) -> Signal {
     let instance_label = (kind == Kind::Other).then_some("task");
-    let (unit, thresholds) = (Unit::Number(""), Thresholds::NONE);
+    let unit = Unit::Number("");
+    let thresholds = Thresholds::NONE;
     Signal {
         name,
         query: String::new(),
@@ -46,15 +47,18 @@ pub fn run(args: &RankerArgs) -> CliResult {
     }
     let services = args.series / SERIES_PER_SERVICE;
     let signals = vec![signal("the latency", Kind::Latency), signal("a resource", Kind::Other)];
-    let (mut tracker, mut rng) = (Tracker::new(signals), Rng::new(1));
+    let mut tracker = Tracker::new(signals);
+    let mut rng = Rng::new(1);
     let name = |service: usize| format!("service-{service}");
     let calls: Vec<_> = (2..=services).map(|callee| (name(callee / 2), name(callee))).collect();
     let slow: Vec<usize> = (0..usize::BITS).map(|level| services >> level).collect();
-    let (mut slowest, mut origin) = (0.0_f64, None);
+    let mut slowest = 0.0_f64;
+    let mut origin = None;
     for round in 0..PAST_ROUNDS + ROUNDS {
         let is_measured = round >= PAST_ROUNDS;
         let observation = |i: usize| {
-            let (service, task) = (1 + i / SERIES_PER_SERVICE, i % SERIES_PER_SERVICE);
+            let service = 1 + i / SERIES_PER_SERVICE;
+            let task = i % SERIES_PER_SERVICE;
             let is_slow = is_measured && task == 0 && slow.contains(&service);
             let value = rng.between(90, 110) as f64 / if is_slow { 100.0 } else { 1_000.0 };
             let instance = (task > 0).then(|| task.to_string());

@@ -139,7 +139,8 @@ impl SeriesArgs {
             }
         }
         progress.finish();
-        let (samples, seconds) = (done.load(Ordering::Relaxed), begun.elapsed().as_secs_f64());
+        let samples = done.load(Ordering::Relaxed);
+        let seconds = begun.elapsed().as_secs_f64();
         let rate = samples as f64 / seconds;
         println!("{{\"samples\":{samples},\"seconds\":{seconds:.2},\"per_second\":{rate:.0}}}");
         Ok(())
@@ -253,7 +254,8 @@ impl PageArgs {
         let scrapes = Arc::new(AtomicUsize::new(0));
         loop {
             let (stream, _) = listener.accept().await.map_err(|e| e.to_string())?;
-            let (pages, scrapes) = (pages.clone(), scrapes.clone());
+            let pages = pages.clone();
+            let scrapes = scrapes.clone();
             let service = hyper::service::service_fn(move |_| {
                 let page = pages[scrapes.fetch_add(1, Ordering::Relaxed) % PAGES].clone();
                 async move {

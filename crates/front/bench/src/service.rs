@@ -221,7 +221,8 @@ pub async fn run(args: ServiceArgs) -> CliResult {
     let dir = std::env::temp_dir().join(format!("synod-bench-{id}"));
     std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let endpoints = args.cluster.endpoints.join(",");
-    let (service, children) = (format!("bench-{id}"), Vec::new());
+    let service = format!("bench-{id}");
+    let children = Vec::new();
     let mut agents = Agents { service, endpoints, dir, children, listeners: Vec::new() };
     for _ in (0..args.instances).filter(|_| args.kill == FailureMode::Check) {
         agents.listeners.push(HealthListener::bind(0).await?);
@@ -249,8 +250,8 @@ pub async fn run(args: ServiceArgs) -> CliResult {
 /// Fails the active instance, and returns the microseconds until another is active.
 async fn fail_over(agents: &mut Agents) -> CliResult<u64> {
     let log = read_log(&agents.log());
-    let (active, activations) =
-        (log.last().map(|b| b.instance).ok_or("no instance is active")?, log.len());
+    let active = log.last().map(|b| b.instance).ok_or("no instance is active")?;
+    let activations = log.len();
     let killed_at_ms = monotonic_ms();
     match agents.listeners.get_mut(active) {
         Some(listening) => listening.stop().await,

@@ -108,7 +108,8 @@ async fn connect(endpoints: &[String]) -> CliResult<Vec<Client>> {
 }
 
 async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> CliResult<Vec<Session>> {
-    let (mut opening, mut sessions) = (JoinSet::new(), Vec::with_capacity(count));
+    let mut opening = JoinSet::new();
+    let mut sessions = Vec::with_capacity(count);
     for number in 0..count {
         if opening.len() >= CONCURRENT_OPENS {
             sessions.extend(into_session(opening.join_next().await)?);
@@ -137,7 +138,8 @@ fn into_session(joined: Opened) -> CliResult<Option<Session>> {
 
 /// Returns CPU usage over `seconds` in percent of one core, and memory at the end.
 async fn measure_usage(servers: &ServerProcesses, seconds: f64) -> (f64, f64) {
-    let (begun, before) = (Instant::now(), servers.cpu_s());
+    let begun = Instant::now();
+    let before = servers.cpu_s();
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
     let cpu = servers.cpu_s() - before;
     (cpu * 100.0 / begun.elapsed().as_secs_f64(), servers.memory_mib())

@@ -142,10 +142,12 @@ pub async fn run(args: SizeArgs) -> CliResult {
         tokio::time::sleep(SETTLE_DURATION).await;
     }
     tokio::time::sleep(BASELINE_DURATION).await;
-    let (cpu, memory) = (servers.cpu_s(), servers.memory_mib());
+    let cpu = servers.cpu_s();
+    let memory = servers.memory_mib();
     tokio::time::sleep(BASELINE_DURATION).await;
     let idle_cpu_rate = (servers.cpu_s() - cpu) / BASELINE_DURATION.as_secs_f64();
-    let (cpu, begun) = (servers.cpu_s(), Instant::now());
+    let cpu = servers.cpu_s();
+    let begun = Instant::now();
     let work = async {
         let (done, lost) = load.run(args.what).await?;
         let seconds = begun.elapsed().as_secs_f64();
@@ -292,7 +294,8 @@ impl SizeLoad {
             }
             SizeWorkload::Read => self.repeat_range(key_range, 1).await,
             SizeWorkload::Delete => {
-                let (key, range_end) = (key_range.key, key_range.range_end);
+                let key = key_range.key;
+                let range_end = key_range.range_end;
                 let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
                 let path = "/etcdserverpb.KV/DeleteRange";
                 let response = self.conns[0].unary(path, frame(&delete)).await;
@@ -329,7 +332,8 @@ impl SizeLoad {
 
     /// Watches the keys, and returns the number of watchers once all are confirmed.
     async fn watch(&self) -> CliResult<u64> {
-        let (mut streams, mut next) = (Vec::new(), 0);
+        let mut streams = Vec::new();
+        let mut next = 0;
         while next < self.size {
             let end = self.size.min(next + WATCHERS_PER_STREAM);
             let (to, requests) = tokio::sync::mpsc::channel(64);
@@ -383,7 +387,8 @@ impl SizeLoad {
             // etcd sends headers only at the first renewal, so grants must run concurrently.
             let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await;
             let mut responses = responses.map_err(|e| e.to_string())?.into_inner();
-            let (mut renewed, mut lost) = (0, BTreeSet::new());
+            let mut renewed = 0;
+            let mut lost = BTreeSet::new();
             loop {
                 let response = tokio::select! {
                     response = responses.message() => response,
@@ -399,7 +404,9 @@ impl SizeLoad {
         });
         let grant = frame(&pb::LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64, id: 0 });
         let granted = for_each_concurrent(self.size, 64, |number| {
-            let (conn, grant, leases) = (self.conn(number), grant.clone(), leases.clone());
+            let conn = self.conn(number);
+            let grant = grant.clone();
+            let leases = leases.clone();
             async move {
                 let lease: pb::LeaseGrantResponse = conn.unary(GRANT, grant).await?;
                 leases.lock().unwrap_or_else(PoisonError::into_inner).push(lease.id);
@@ -425,7 +432,8 @@ impl SizeLoad {
         let (to, mut held) = tokio::sync::mpsc::channel(1);
         let mut waiters = JoinSet::new();
         for number in 0..self.size {
-            let (conn, to) = (self.conn(number), to.clone());
+            let conn = self.conn(number);
+            let to = to.clone();
             waiters.spawn(synod_task::boxed(async move {
                 let grant = frame(&pb::LeaseGrantRequest { ttl: HOLDER_TTL_S, id: 0 });
                 let lease = conn.unary::<pb::LeaseGrantResponse>(GRANT, grant).await?.id;

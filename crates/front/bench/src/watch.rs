@@ -64,7 +64,8 @@ pub async fn run(args: WatchArgs) -> CliResult {
     let local = tokio::task::LocalSet::new();
     let report = local.run_until(drive(args.clone(), stats.clone())).await?;
     report.print(args.output);
-    let (want, received) = (stats.writes.get() * args.watchers as u64, stats.events.get());
+    let want = stats.writes.get() * args.watchers as u64;
+    let received = stats.events.get();
     if want != received {
         return Err(format!("{want} events were expected, but {received} arrived"));
     }

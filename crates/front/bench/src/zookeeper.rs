@@ -70,7 +70,8 @@ pub async fn run(kind: ZkOperation, args: CommonArgs) -> CliResult {
     let sessions = prepare(kind, &args, &value).await?;
     let warmup = Duration::from_secs_f64(args.warmup);
     let count_from = Instant::now() + warmup;
-    let (clients, output) = (args.clients, args.output);
+    let clients = args.clients;
+    let output = args.output;
     let shared = Rc::new(LoadState {
         kind,
         value,
@@ -92,7 +93,8 @@ pub async fn run(kind: ZkOperation, args: CommonArgs) -> CliResult {
             }
         });
     }
-    let (total, progress) = (shared.end - Instant::now(), shared.clone());
+    let total = shared.end - Instant::now();
+    let progress = shared.clone();
     tokio::select! {
         () = local => {}
         () = show_progress(name, total, move || progress.done.get()) => {}
@@ -143,7 +145,8 @@ async fn client(
     own_path: &str,
 ) -> CliResult {
     let mut rng = Rng::new(number as u64 + 1);
-    let (value, child) = (&shared.value[..], format!("{own_path}/"));
+    let value = &shared.value[..];
+    let child = format!("{own_path}/");
     loop {
         let started_at = Instant::now();
         if started_at >= shared.end {

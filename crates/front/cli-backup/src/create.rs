@@ -25,7 +25,8 @@ pub(super) struct CreateArgs {
 
 impl CreateArgs {
     pub fn run(&self) -> CliResult {
-        let (key_file, application) = (self.key.key_file.as_deref(), self.application.as_deref());
+        let key_file = self.key.key_file.as_deref();
+        let application = self.application.as_deref();
         if application == Some(synod_jobs_records::DEFAULT_APPLICATION) {
             return Err(
                 "the services without an application are only backed up with the cluster".into()

@@ -350,7 +350,8 @@ fn prune(
 
 fn list(source: &SourceArgs) -> CliResult {
     let location = source.location.locate()?;
-    let (name, repository) = (location.name.clone(), location.open()?);
+    let name = location.name.clone();
+    let repository = location.open()?;
     let ids = repository.list().map_err(|e| e.to_string())?;
     if ids.is_empty() {
         note(&format!("{name} holds no complete backup"));
@@ -366,7 +367,8 @@ fn list(source: &SourceArgs) -> CliResult {
         Some((backup.id, found))
     });
 
-    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut errors = Vec::new();
     let mut trials = trial_report::Listing::default();
     for id in &ids {
         match repository.manifest(id).map(|one| (trials.add(&repository, &one), one)) {
@@ -416,7 +418,8 @@ fn count_saved(manifest: &Manifest) -> String {
 fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     let repository = source.location.open()?;
     let context = &host::without_cluster(source.output);
-    let (with_archives, mut in_archives) = (!matches!(selection, Selection::Backup(_)), Vec::new());
+    let with_archives = !matches!(selection, Selection::Backup(_));
+    let mut in_archives = Vec::new();
     let (backup, mut damage) = match repository.select_whole(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));

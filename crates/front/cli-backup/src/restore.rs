@@ -63,7 +63,8 @@ fn warn_of_lower_revision(
 pub(super) fn run(
     RestoreArgs { source, selection, node, bump_revision, no_advice, rehearse, take_over }: &RestoreArgs,
 ) -> CliResult {
-    let (selection, revision_bump) = (selection.get(), *bump_revision);
+    let selection = selection.get();
+    let revision_bump = *bump_revision;
     let settings = node.settings();
     let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
     let member = NewMember {

@@ -222,7 +222,8 @@ pub(super) fn unseals(
     backup: &Manifest,
     cluster_file: PathBuf,
 ) -> CliResult<bool> {
-    let (main, mut keyring) = (backup.cells.first().ok_or("the backup has no cells")?, Vec::new());
+    let main = backup.cells.first().ok_or("the backup has no cells")?;
+    let mut keyring = Vec::new();
     let read = read_keys(repository, main, KEYRING.as_bytes(), |pairs| {
         keyring.extend(pairs.into_iter().filter(|pair| pair.key == KEYRING));
         Ok(())

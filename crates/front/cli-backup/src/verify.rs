@@ -67,7 +67,9 @@ pub(super) fn run(
     restore_and_compare(context, &repository, &manifest, dir.path())?;
     dir.close().map_err(failed)?;
     report_left_out(context, &manifest);
-    let (repository, backup, is_latest) = (&repository, &manifest, selection.backup.is_none());
+    let repository = &repository;
+    let backup = &manifest;
+    let is_latest = selection.backup.is_none();
     let request = trial::Request {
         repository,
         backup,
@@ -184,7 +186,8 @@ fn restore_and_compare(
     manifest: &Manifest,
     dir: &Path,
 ) -> CliResult {
-    let (config, progress) = (member_config(dir)?, context.progress());
+    let config = member_config(dir)?;
+    let progress = context.progress();
     let name = MEMBER_NAME.to_owned();
     let member = NewMember {
         data_dir: dir.to_owned(),

@@ -164,13 +164,15 @@ impl ConnectArgs {
     /// an endpoint is slow or stalled, the next is tried in parallel.
     pub async fn open(&self) -> CliResult<Connection> {
         let mut failed = Vec::new();
-        let (mut attempts, mut fallback) = (JoinSet::new(), None);
+        let mut attempts = JoinSet::new();
+        let mut fallback = None;
         let mut remaining = self.endpoints.iter();
         let is_only_endpoint = self.endpoints.len() == 1;
         loop {
             let next = remaining.next();
             if let Some(address) = next {
-                let (timeout, channel) = (self.time_limit(), endpoint(address)?);
+                let timeout = self.time_limit();
+                let channel = endpoint(address)?;
                 attempts.spawn(synod_task::boxed(probe_endpoint(
                     address.clone(),
                     channel,

@@ -9,7 +9,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> CliResult<T> {
     toml::from_str(text).map_err(|e| {
         let start = e.span().map_or(0, |span| span.start);
         let (before, rest) = text.split_at_checked(start).unwrap_or_default();
-        let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
+        let number = before.matches('\n').count();
+        let line = before.rsplit('\n').next();
         let line = line.unwrap_or_default();
         let mistake_hint =
             text.lines().nth(number).and_then(synod_base::hidden_mistake).map(str::to_owned);

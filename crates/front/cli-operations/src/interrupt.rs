@@ -13,7 +13,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a thread that releases the locks at the first termination signal, and then raises it again.
 pub(super) fn release_locks_on_signal(repository: &Repository) -> CliResult {
-    let (runtime, repository) = (synod_operations::new_runtime()?, repository.clone());
+    let runtime = synod_operations::new_runtime()?;
+    let repository = repository.clone();
     let mut signals = runtime.block_on(async { Signals::listen() })?;
     let watch = async move {
         let signal = signals.termination().await;

@@ -74,7 +74,8 @@ fn parse_meta(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
         && u32_at(meta, 4).ok()? == VERSION
         && u64_at(bytes, PAGE_HEADER_BYTES + META_BYTES).ok()? == fnv1a(meta);
     let page_bytes = u64::from(u32_at(meta, 8).ok()?);
-    let (root, pages) = (u64_at(meta, 16).ok()?, u64_at(meta, 40).ok()?);
+    let root = u64_at(meta, 16).ok()?;
+    let pages = u64_at(meta, 40).ok()?;
     let is_valid = is_header_valid && PAGE_SIZES.contains(&page_bytes);
     is_valid.then_some((u64_at(meta, 48).ok()?, page_bytes, pages, root))
 }
@@ -171,7 +172,8 @@ fn visit_page(
     page: &[u8],
     visit: &mut impl FnMut(&[u8], &[u8]) -> CliResult,
 ) -> CliResult<Vec<u64>> {
-    let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
+    let kind = u16_at(page, 8)?;
+    let count = usize::from(u16_at(page, 10)?);
     let remaining = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);
     let mut remaining =
         remaining.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
@@ -182,7 +184,9 @@ fn visit_page(
             LEAF => {
                 let [offset, key, value] =
                     [4, 8, 12].map(|field| u32_at(page, entry + field).map(|n| n as usize));
-                let (from, key, value) = (entry + offset?, key?, value?);
+                let from = entry + offset?;
+                let key = key?;
+                let value = value?;
                 let pair_bytes = page.get(from..from + key + value);
                 let pair_bytes = pair_bytes
                     .ok_or_else(|| corrupt_error("a key-value pair extends beyond its page"))?;

@@ -172,7 +172,8 @@ pub fn read_users(file: &Bbolt) -> CliResult<AuthStore> {
     for_each_pair("authUsers", &mut |_, value| {
         let user = authpb::User::decode(value).map_err(decode_error("a user"))?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(decode_error("a user"));
-        let (name, hash) = (text(&user.name)?, text(&user.password)?);
+        let name = text(&user.name)?;
+        let hash = text(&user.password)?;
         let number = auth.users.len() as u64 + 1;
         auth.users.insert(name, User { number, hash, roles: user.roles.into_iter().collect() });
         Ok(())

@@ -45,7 +45,9 @@ fn scan_journal(data_dir: &Path, dump: bool) -> CliResult {
         .filter(|p| p.extension().is_some_and(|e| e == "seg"))
         .collect();
     files.sort();
-    let (mut batches, mut records, mut bad) = (0, 0, Vec::new());
+    let mut batches = 0;
+    let mut records = 0;
+    let mut bad = Vec::new();
     let segment_number = |file: &PathBuf| u64::from_str_radix(file.file_stem()?.to_str()?, 16).ok();
     let mark = read_mark(&dir).unwrap_or_else(|reason| {
         bad.push(reason);

@@ -265,7 +265,8 @@ pub(crate) async fn download(
 }
 
 async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> CliResult {
-    let (temp, channel) = (TempFile::next_to(path)?, connect.open().await?);
+    let temp = TempFile::next_to(path)?;
+    let channel = connect.open().await?;
     let request = cell.wrap_request(connect, &channel, pb::SnapshotRequest {}).await?;
     let size = download(&channel, request, &temp, path).await?;
     let io_error = |e: std::io::Error| format!("{}: {e}", path.display());
@@ -327,7 +328,8 @@ fn read(path: &Path, mut on_batch: impl FnMut(Pairs) -> CliResult) -> CliResult<
     }
     let (mut left, sha256) = verify_checksum(path, bytes)?;
     let mut file = File::open(path).map_err(io_error)?;
-    let (mut reader, mut keys) = (SnapshotReader::new(), 0);
+    let mut reader = SnapshotReader::new();
+    let mut keys = 0;
     let mut buffer = vec![0; 1 << 20];
     while left > 0 {
         let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io_error)?;
@@ -365,7 +367,8 @@ fn is_etcd_snapshot(path: &Path) -> std::io::Result<bool> {
 fn verify_checksum(path: &Path, bytes: u64) -> CliResult<(u64, String)> {
     let io_error = |e: std::io::Error| e.to_string();
     let mut file = File::open(path).map_err(io_error)?;
-    let (mut hash, mut left) = (Sha256::new(), bytes - 32);
+    let mut hash = Sha256::new();
+    let mut left = bytes - 32;
     let mut buffer = vec![0; 1 << 20];
     let mut tail = [0u8; 8];
     while left > 0 {

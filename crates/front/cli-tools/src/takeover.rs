@@ -155,7 +155,8 @@ struct EtcdFollower<'c> {
 }
 
 async fn follow(node: &NewNodeArgs, connect: &ConnectArgs, mut etcd: Connection) -> CliResult {
-    let (target, users_mark) = (node.create_target()?, auth_fingerprint(connect, &etcd).await?);
+    let target = node.create_target()?;
+    let users_mark = auth_fingerprint(connect, &etcd).await?;
     let (import, users) = Default::default();
     let mut copy = EtcdFollower {
         connect,
@@ -216,7 +217,8 @@ impl EtcdFollower<'_> {
         etcd: &Connection,
     ) -> Result<Vec<(i64, i64)>, ReplicationError> {
         let transient_error = |e: tonic::Status| ReplicationError::Transient(words(&e));
-        let (key, range_end) = ("\0".into(), "\0".into());
+        let key = "\0".into();
+        let range_end = "\0".into();
         let start_revision = self.revision + 1;
         let watch_all =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
@@ -314,7 +316,8 @@ impl EtcdFollower<'_> {
 
     /// Returns etcd's revision and key count.
     async fn revision_and_count(&self, etcd: &Connection) -> Result<(i64, u64), ReplicationError> {
-        let (key, range_end) = ("\0".into(), "\0".into());
+        let key = "\0".into();
+        let range_end = "\0".into();
         let count_all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         let response = self.connect.call(KvClient::new(etcd.clone()).range(count_all)).await;
         let response = response.map_err(ReplicationError::Transient)?;
@@ -330,7 +333,8 @@ async fn leases(connect: &ConnectArgs, etcd: &Connection) -> CliResult<Vec<(i64,
     for batch in listed.chunks(CONCURRENT_LEASES) {
         let mut requests = JoinSet::new();
         for lease in batch {
-            let (mut client, id) = (client.clone(), lease.id);
+            let mut client = client.clone();
+            let id = lease.id;
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };
             requests
                 .spawn(synod_task::boxed(async move { client.lease_time_to_live(request).await }));

@@ -187,7 +187,8 @@ fn keep_free_ports<'a>(
         ports.for_each(|port| *port = None);
         return "the configured address".into();
     }
-    let (mut free, mut taken) = (Vec::new(), Vec::new());
+    let mut free = Vec::new();
+    let mut taken = Vec::new();
     for slot in ports {
         let Some(port) = *slot else { continue };
         match TcpListener::bind(("127.0.0.1", port)) {
@@ -226,7 +227,8 @@ fn node_dir(i: usize, data_dir: &Path) -> PathBuf {
 fn node(i: usize, data_dir: &Path, offset: u16) -> Node {
     let name = format!("n{}", i + 1);
     // Ports in groups of three: 2379, 22379, 32379, then 2479, 22479, 32479, ...
-    let (row, column) = ((i / 3) as u16 * 100 + offset, (i % 3) as u16);
+    let row = (i / 3) as u16 * 100 + offset;
+    let column = (i % 3) as u16;
     let step = if column == 0 { 0 } else { PORT_STEP + (column - 1) * 10_000 };
     Node {
         client_port: CLIENT_PORT + row + step,
@@ -383,7 +385,8 @@ fn start(node: &Node, nodes: &[Node], args: &UpArgs) -> CliResult<Child> {
 fn proxy_args(args: &UpArgs, ports: &ProxyPorts, nodes: &[Node]) -> Vec<String> {
     let members: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client_port)).collect();
     let registered = args.data_dir.join("registered").display().to_string();
-    let (listen, members) = (&ports.listen, members.join(","));
+    let listen = &ports.listen;
+    let members = members.join(",");
     let mut arguments =
         vec!["proxy", "--listen", listen, "--endpoints", &members, "--register", &registered];
     for (option, address) in [("--pages", &ports.pages), ("--dns", &ports.dns)] {

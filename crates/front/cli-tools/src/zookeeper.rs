@@ -80,7 +80,9 @@ fn read_stat(r: &mut JuteReader) -> Result<ZnodeStat, Malformed> {
 
 fn read_acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
     let entry = |r: &mut JuteReader| {
-        let (perms, scheme, id) = (r.int()?, r.string()?, r.string()?);
+        let perms = r.int()?;
+        let scheme = r.string()?;
+        let id = r.string()?;
         Ok(AclEntry { perms, grantee: AuthId { scheme, id } })
     };
     let entries = r.list(entry)?;
@@ -102,10 +104,8 @@ impl SourceSession {
         hello.put_u8(0);
         source.send(&hello)?;
         let mut welcome = JuteReader(source.receive()?);
-        let (_version, timeout) = (
-            welcome.int().map_err(malformed_response)?,
-            welcome.int().map_err(malformed_response)?,
-        );
+        let _version = welcome.int().map_err(malformed_response)?;
+        let timeout = welcome.int().map_err(malformed_response)?;
         if timeout <= 0 {
             return Err(format!("{address} refused to open a session"));
         }
@@ -174,7 +174,8 @@ impl SourceSession {
         };
         let mut decode = || {
             let (data, stat) = (data.buffer()?, read_stat(&mut data)?);
-            let (acl, names) = (read_acl(&mut about)?, names.list(JuteReader::string)?);
+            let acl = read_acl(&mut about)?;
+            let names = names.list(JuteReader::string)?;
             Ok((SourceZnode { path: path.clone(), data, stat, acl }, names))
         };
         let (found, names) = decode().map_err(malformed_response)?;
@@ -190,7 +191,8 @@ impl SourceSession {
     }
 
     fn read_tree(&mut self) -> CliResult<Vec<SourceZnode>> {
-        let (mut znodes, mut left) = (Vec::new(), VecDeque::from([Bytes::from_static(b"/")]));
+        let mut znodes = Vec::new();
+        let mut left = VecDeque::from([Bytes::from_static(b"/")]);
         let bar = Progress::new("reading");
         while !left.is_empty() {
             let batch: Vec<Bytes> = left.drain(..left.len().min(BATCH_SIZE)).collect();
@@ -264,7 +266,8 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> CliResult<Imp
         node.stat.owner == 0
     });
     let store_error = |e: synod_kv_state::StoreError| e.to_string();
-    let (mut import, mut kept) = (StateImporter::default(), MemStore::new());
+    let mut import = StateImporter::default();
+    let mut kept = MemStore::new();
     // Sub-revision counters, to distinguish writes within one revision.
     let mut sub_revisions: HashMap<i64, u32> = HashMap::new();
     kept.stage_begin().map_err(store_error)?;

@@ -219,7 +219,8 @@ fn row(node: &NodeStatus) -> [String; 6] {
         }
     };
     let replicas = column(|status| status.copies.to_string());
-    let (bytes, free) = (column(|s| format_bytes(s.bytes)), column(|s| format_bytes(s.free)));
+    let bytes = column(|s| format_bytes(s.bytes));
+    let free = column(|s| format_bytes(s.free));
     [node.name.clone(), state, replicas, bytes, free, node.url.clone()]
 }
 

@@ -69,7 +69,9 @@ async fn list(
 ) -> CliResult<(Vec<QuarantinedBlob>, CliResult)> {
     let prefix = prefix.unwrap_or_default();
     let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
-    let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
+    let mut blobs = Vec::new();
+    let mut silent = BTreeMap::new();
+    let mut next = Some(0);
     while let Some(from) = next {
         let page: QuarantinePage = store.post(OPERATION, &QuarantineRequest::List { from }).await?;
         blobs.extend(page.blobs.into_iter().filter(|blob| object_name(blob).starts_with(prefix)));
@@ -149,8 +151,10 @@ async fn recover(
         Some(first) => vec![(first.to_string(), Ok(selection.blobs))],
         None => complete.map(|()| plan(&listed))?,
     };
-    let (mut recovered, mut failed) = (Vec::<RecoveredObject>::new(), Vec::new());
-    let (progress, count) = (Progress::new("objects"), plans.len() as u64);
+    let mut recovered = Vec::<RecoveredObject>::new();
+    let mut failed = Vec::new();
+    let progress = Progress::new("objects");
+    let count = plans.len() as u64;
     for (done, (object, blobs)) in (0..).zip(plans) {
         progress.show_count(done, count);
         match async { store.post(OPERATION, &request(blobs?)).await }.await {
@@ -239,7 +243,8 @@ mod tests {
 
     #[test]
     fn recovery_picks_the_newest_version_and_never_guesses() {
-        let (key, part) = (("b", "k"), |id, number| (PART_MIN, Some((id, number))));
+        let key = ("b", "k");
+        let part = |id, number| (PART_MIN, Some((id, number)));
         assert_eq!(plan_positions(key, &[(1, None), (2, None)]), [Some(vec![1])]);
         assert_eq!(plan_positions(key, &[(PART_MIN, None)]), [Some(vec![0])]);
         assert_eq!(plan_positions(key, &[(PART_MIN, None), (2, None)]), [None]);

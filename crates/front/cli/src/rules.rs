@@ -31,7 +31,8 @@ fn load_rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
 
 /// Runs `synod rules check`.
 pub fn check(paths: &[PathBuf], lint_fatal: bool) -> CliResult {
-    let (mut invalid, mut lint_warnings) = (0, 0);
+    let mut invalid = 0;
+    let mut lint_warnings = 0;
     for path in paths {
         println!("Checking {}", path.display());
         let file = match load_rule_file(path) {
@@ -92,7 +93,8 @@ fn test_file(path: &Path) -> Vec<String> {
         Ok(file) => file,
         Err(error) => return vec![error],
     };
-    let (mut rules, mut failures) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut failures = Vec::new();
     for pattern in &file.rule_files {
         let base = path.parent().unwrap_or(Path::new(""));
         let pattern = base.join(pattern).display().to_string();
@@ -113,7 +115,8 @@ fn test_file(path: &Path) -> Vec<String> {
     if !failures.is_empty() {
         return failures;
     }
-    let (progress, total) = (Progress::new("tests"), file.tests.len() as u64);
+    let progress = Progress::new("tests");
+    let total = file.tests.len() as u64;
     for (i, test) in file.tests.iter().enumerate() {
         progress.show_count(i as u64, total);
         let name = match test.name.as_str() {

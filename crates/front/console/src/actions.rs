@@ -149,13 +149,15 @@ impl ConsoleActions {
 
     async fn execute(&self, request: Request, caller: Caller) -> Outcome {
         let (head, body) = request.into_parts();
-        let (action, query) = (find(head.uri.path())?, head.uri.query().unwrap_or_default());
+        let action = find(head.uri.path())?;
+        let query = head.uri.query().unwrap_or_default();
         let mut query: BTreeMap<String, String> =
             form_urlencoded::parse(query.as_bytes()).into_owned().collect();
         let name = query.remove("name").unwrap_or_default();
         let body = read_body(body, BODY_BYTES_MAX).await;
         if !rights::permits(&self.viewers, &caller.identity, action, &name).await {
-            let (address, path) = (Some(caller.address.ip()), head.uri.path());
+            let address = Some(caller.address.ip());
+            let path = head.uri.path();
             log_rejected(&caller.identity, address, path, name.as_bytes(), "PermissionDenied");
             return Err(Refusal::denied(action.right.requirement()));
         }

@@ -51,7 +51,8 @@ fn to_json(instance: &Instance) -> Value {
 async fn list(viewers: Viewers, service: String, caller: Caller) -> Response<Body> {
     let audience = viewers.of(&caller.identity).await.audience;
     let list = move || {
-        let (handle, state) = (viewers.handle(), viewers.handle().published());
+        let handle = viewers.handle();
+        let state = viewers.handle().published();
         let may = |action: AuthAction<'_>| allows(state.users(), &caller.identity, action);
         let ranges = [keys_of_service(""), prefix_range(APPLICATIONS.as_bytes())];
         if !ranges.iter().any(|range| may(AuthAction::AnyKey(range, KeyPermission::Read))) {

@@ -55,8 +55,8 @@ pub fn add_routes(
     let members = recording.members().clone();
     let shared_members = members.clone();
     let log = move |request: Request, _: Caller| {
-        let (shared_members, name) =
-            (shared_members.clone(), query_param(&request, "name").unwrap_or_default());
+        let shared_members = shared_members.clone();
+        let name = query_param(&request, "name").unwrap_or_default();
         async move {
             shared_members
                 .fetch_page(&name, LOG_PATH)
@@ -66,7 +66,8 @@ pub fn add_routes(
     };
     router.route("/synod/node/log", |_| RequiredAccess::Root, log);
     router.route("/synod/node/events", node_permission, move |request: Request, _: Caller| {
-        let (members, name) = (members.clone(), query_param(&request, "name").unwrap_or_default());
+        let members = members.clone();
+        let name = query_param(&request, "name").unwrap_or_default();
         async move {
             members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
         }
@@ -119,10 +120,12 @@ impl ViewRoutes<'_> {
         permission: fn(&Request) -> RequiredAccess,
         handler: fn(View) -> F,
     ) {
-        let (recording, viewers) = (self.recording.clone(), self.viewers.clone());
+        let recording = self.recording.clone();
+        let viewers = self.viewers.clone();
         let secrets = self.secrets.clone();
         self.router.route(path, permission, move |request: Request, caller: Caller| {
-            let (recording, viewers) = (recording.clone(), viewers.clone());
+            let recording = recording.clone();
+            let viewers = viewers.clone();
             let secrets = secrets.clone();
             async move {
                 let audience = viewers.of(&caller.identity).await.audience;

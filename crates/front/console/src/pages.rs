@@ -86,7 +86,8 @@ mod tests {
             names.extend(code.split(comparison).skip(1).filter_map(|rest| rest.split('"').next()));
         }
         for (pos, call) in code.match_indices(".includes(") {
-            let (before, after) = (&code[..pos], &code[pos + call.len()..]);
+            let before = &code[..pos];
+            let after = &code[pos + call.len()..];
             if !after.split(')').next().is_some_and(|argument| argument.ends_with("cause")) {
                 continue;
             }

@@ -197,7 +197,8 @@ impl JoinService {
             record.host = choose_host(host.as_deref(), from, &token.info)?;
         }
         let peer_url = peer_url_of(&record.host)?;
-        let (scope, is_founder) = (token.info.scope, request.is_founder);
+        let scope = token.info.scope;
+        let is_founder = request.is_founder;
         let candidate = Candidate { name, peer_url: &peer_url, scope, is_founder, is_repeated };
         let seat = match request.returning {
             Some(returning) => choose_seat_again(&self.members(), candidate, &old_url, returning)?,
@@ -394,7 +395,9 @@ mod tests {
             let candidate = Candidate { name, peer_url, scope, is_repeated: true, ..NEWCOMER };
             choose_seat_again(&members(names), candidate, old_url, Returning { has_node }).ok()
         };
-        let (two, full, limited) = (&["a", "b"], TokenScope::Member, TokenScope::Machine);
+        let two = &["a", "b"];
+        let full = TokenScope::Member;
+        let limited = TokenScope::Machine;
         for urls in [("2", "2"), ("2", "9"), ("9", "2")] {
             assert_eq!(seat(two, "b", urls, true, limited), Some(Seat::Kept(0)));
         }

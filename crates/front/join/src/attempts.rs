@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn rate_limit_is_per_address_and_resets_with_the_window() {
-        let (mut attempts, address) = (Attempts::default(), |n: u32| IpAddr::from(n.to_be_bytes()));
+        let mut attempts = Attempts::default();
+        let address = |n: u32| IpAddr::from(n.to_be_bytes());
         for _ in 0..FAILURES_MAX {
             assert!(!attempts.is_rate_limited(address(0), 1));
             attempts.record_failure(address(0), 1);

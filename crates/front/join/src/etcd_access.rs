@@ -48,7 +48,8 @@ impl JoinService {
         }
         })?;
         let application = record.job.application_name();
-        let (user, role) = (format!("etcd:{application}"), format!("synod:etcd:{application}"));
+        let user = format!("etcd:{application}");
+        let role = format!("synod:etcd:{application}");
         let range = prefix_range(etcd_prefix(application).as_bytes());
         self.ensure_role(&role, vec![RangeGrant { range, read: true, write: true }]).await?;
         self.ensure_user(user.clone(), &[&role]).await?;

@@ -255,7 +255,8 @@ pub struct Identity {
 impl Identity {
     /// Returns the identity that is stored in a data directory, if there is one.
     pub fn stored(data_dir: &Path, holder: Holder) -> CliResult<Option<Identity>> {
-        let (dir, file) = (data_dir.join(DIR), holder.record_file());
+        let dir = data_dir.join(DIR);
+        let file = holder.record_file();
         let Some(text) = load(&dir, file)? else { return Ok(None) };
         let stored = serde_json::from_str::<Identity>(&text);
         let stored = stored.map_err(|e| format!("{}: {e}", dir.join(file).display()))?;

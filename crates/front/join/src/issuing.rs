@@ -83,7 +83,9 @@ impl JoinService {
             ),
             other => other,
         })?;
-        let (known, users, now_ms) = (self.credentials().await?, self.keyspace.users(), now_ms());
+        let known = self.credentials().await?;
+        let users = self.keyspace.users();
+        let now_ms = now_ms();
         let (expired, live) = known.split_at(known.partition_point(|one| one.expires_ms <= now_ms));
         let user = user.unwrap_or_else(|| caller.to_owned());
         let invalid = |reason: String| Err(Refusal::Invalid(reason));
@@ -102,13 +104,15 @@ impl JoinService {
         let deleted_ms = UserDeletion::last(&users, &user).map_or(0, |deletion| deletion.at_ms);
         let issued_ms = now_ms.max(deleted_ms + 1);
         let issued = UNIX_EPOCH + Duration::from_millis(issued_ms);
-        let (lifetime, key) = (Duration::from_secs(ttl_s), parse_key(&public_key)?);
+        let lifetime = Duration::from_secs(ttl_s);
+        let key = parse_key(&public_key)?;
         let certificate = authority.certify(&user, Vec::new(), lifetime, issued, &key);
         let certificate = certificate.map_err(Refusal::Invalid)?;
         let serial = serial_of(&certificate)
             .ok_or_else(|| Refusal::Unavailable("cannot read the new certificate".into()))?;
         let id = serial[serial.len().saturating_sub(ID_DIGITS)..].to_owned();
-        let (key, expires_ms) = (credential_key(&id), now_ms + ttl_s * 1_000);
+        let key = credential_key(&id);
+        let expires_ms = now_ms + ttl_s * 1_000;
         let info = CredentialInfo {
             id,
             name,

@@ -106,7 +106,8 @@ pub fn revocation(
 ) -> Option<RevocationFuture> {
     let name = certificate.name()?;
     name.strip_prefix(&worker_user("")).or(name.strip_prefix(&balancer_user("")))?;
-    let (keyspace, certificate) = (keyspace.clone(), certificate.clone());
+    let keyspace = keyspace.clone();
+    let certificate = certificate.clone();
     Some(Box::pin(async move {
         let mut changes = keyspace.changes();
         while !is_revoked(&keyspace, &certificate) {
@@ -162,7 +163,8 @@ async fn parse<T: DeserializeOwned>(request: Request) -> Result<T, Refusal> {
 
 fn audit<T>(caller: &Caller, method: &str, key: &str, result: &Result<T, Refusal>) {
     let truncate = |text: &str| text.escape_debug().take(AUDITED_CHARS_MAX).collect::<String>();
-    let (user, address) = (caller.identity.user().map(|user| &**user), Some(caller.address.ip()));
+    let user = caller.identity.user().map(|user| &**user);
+    let address = Some(caller.address.ip());
     let key = truncate(key);
     let entry = Entry { user, address, method, key: Some(&key), code: "OK" };
     match result.as_ref().map_err(describe) {
@@ -175,7 +177,8 @@ fn audit<T>(caller: &Caller, method: &str, key: &str, result: &Result<T, Refusal
 
 impl Routes {
     async fn handle(&self, request: Request, caller: &Caller) -> Result<Value, Refusal> {
-        let (path, method) = (request.uri().path().to_owned(), request.method().clone());
+        let path = request.uri().path().to_owned();
+        let method = request.method().clone();
         let user = caller.identity.user().map_or("", |user| &**user);
         match (path.as_str(), method) {
             (CLUSTER_PATH, Method::GET) => Ok(json!(self.cluster(caller).await?)),

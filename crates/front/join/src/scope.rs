@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn holder_only_initializes_a_volume_or_ends_its_removal() {
-        let (node, application) = ("w1".into(), "shop".into());
+        let node = "w1".into();
+        let application = "shop".into();
         let old = VolumeRecord { node, application, origin_ms: 3, ..VolumeRecord::default() };
         let new = VolumeRecord { initialized: true, ..old.clone() };
         let write = |new: &VolumeRecord, lease| put("k", serde_json::to_vec(new).unwrap(), lease);

@@ -190,7 +190,9 @@ impl JoinService {
         user: &str,
     ) -> Result<NewToken, Refusal> {
         check_token_request(&request)?;
-        let (known, ca, now_ms) = (self.tokens().await?, self.ca()?, now_ms());
+        let known = self.tokens().await?;
+        let ca = self.ca()?;
+        let now_ms = now_ms();
         let (expired, live) =
             known.split_at(known.partition_point(|existing| existing.expires_ms <= now_ms));
         if live.iter().filter(|existing| existing.problem(now_ms).is_none()).count() >= TOKENS_MAX {
@@ -271,7 +273,8 @@ impl JoinService {
     /// happens to the balancer of a whole machine.
     pub async fn revoke_worker(&self, name: &str) -> Result<(), Refusal> {
         self.keyspace.barrier().await?;
-        let (key, user) = (worker_key(name), worker_user(name));
+        let key = worker_key(name);
+        let user = worker_user(name);
         let stored = self.page(&single_key(key.clone()))?.pop();
         let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
         let balancer = stored
@@ -466,7 +469,8 @@ impl JoinService {
         hosts: Vec<String>,
         record: &WorkerRecord,
     ) -> Result<Enrollment, Refusal> {
-        let (authority, key) = (self.authority()?, parse_key(public_key)?);
+        let authority = self.authority()?;
+        let key = parse_key(public_key)?;
         let issued = UNIX_EPOCH + Duration::from_millis(record.joined_ms);
         let certificate = authority
             .certify(user, hosts, CERTIFICATE_LIFETIME, issued, &key)

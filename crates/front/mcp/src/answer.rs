@@ -66,7 +66,8 @@ impl Answer {
     }
 
     pub fn render(&self, is_newest_last: bool) -> String {
-        let (mut data, mut remarks) = (String::new(), String::new());
+        let mut data = String::new();
+        let mut remarks = String::new();
         for (name, values, max, keeps_end) in [
             ("result", &self.records, RECORDS_BYTES_MAX, is_newest_last),
             ("notes", &self.notes, NOTES_BYTES_MAX, true),

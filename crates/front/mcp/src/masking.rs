@@ -69,7 +69,8 @@ async fn collect(
     found: &mut BTreeMap<String, Application>,
 ) -> CliResult<Option<String>> {
     let client = access::connect(endpoints).await?;
-    let (jobs, mut next) = (JobClient::new(client.clone()), Some(String::new()));
+    let jobs = JobClient::new(client.clone());
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let (view, last) = jobs.page(after, None, false).await.map_err(|e| e.to_string())?;
         for record in view.jobs.values().map(|stored| &stored.record) {
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn nested_and_escaped_secrets_are_masked() {
-        let (mut job, mut application) = (Job::default(), Application::default());
+        let mut job = Job::default();
+        let mut application = Application::default();
         job.env.insert("API_TOKEN".into(), "open\"sesame".into());
         application.add(&job);
         let mut value = json!({ "lines": ["got open\"sesame", { "text": "password=x" }, 1] });

@@ -86,7 +86,8 @@ pub(crate) fn start_schedule(
 ) -> CliResult {
     let endpoint = listening.first().map(|listener| own_address(settings, listener));
     if let Some(endpoint) = &endpoint {
-        let (config, inside) = (config(settings), in_process.clone());
+        let config = config(settings);
+        let inside = in_process.clone();
         synod_backup_service::operations::start(
             config,
             abilities(settings),

@@ -19,7 +19,8 @@ pub fn start(
     shared: &mut Router,
     listens: bool,
 ) -> Option<Router> {
-    let (keyspace, connections) = (etcd.keyspace(), etcd.connections());
+    let keyspace = etcd.keyspace();
+    let connections = etcd.connections();
     let api = ConsulApi::new(keyspace.clone(), settings.name.clone(), connections.clone());
     let permission = |request: &Request| {
         if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }

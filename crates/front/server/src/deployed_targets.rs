@@ -21,7 +21,8 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
         let job = synod_facts::if_readable::<JobRecord>(&stored.value)?.job;
         Some((metrics_path(&job)?, job.application_name().to_owned()))
     };
-    let (mut paths, mut targets) = (BTreeMap::new(), Vec::new());
+    let mut paths = BTreeMap::new();
+    let mut targets = Vec::new();
     let instances = registry::list_local(handle, "").unwrap_or_default();
     for instance in instances.into_iter().filter(|one| !one.record.is_starting_replica()) {
         let Some((path, application)) =

@@ -65,15 +65,17 @@ where
         mut out: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (metadata, mut fields) = (event.metadata(), Fields::default());
+        let metadata = event.metadata();
+        let mut fields = Fields::default();
         event.record(&mut fields);
         let level = metadata.level().min(&tracing::Level::DEBUG).as_str().to_lowercase();
         write!(out, r#"{{"level":"{level}","ts":""#)?;
         SystemTime.format_time(&mut out)?;
-        let (file, line) =
-            (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
+        let file = metadata.file().unwrap_or_default();
+        let line = metadata.line().unwrap_or_default();
         let caller = Value::from(format!("{}:{line}", file.trim_start_matches("crates/")));
-        let (logger, message) = (Value::from(metadata.target()), Value::from(fields.message));
+        let logger = Value::from(metadata.target());
+        let message = Value::from(fields.message);
         writeln!(
             out,
             r#"","logger":{logger},"caller":{caller},"msg":{message}{}}}"#,

@@ -121,7 +121,8 @@ pub fn start(
         ..overrides
     };
     let session_ttl = synod_jobs_agent::session_ttl(settings.job_session_ttl_s)?;
-    let (name, advertised) = (settings.name.clone(), vec![advertised]);
+    let name = settings.name.clone();
+    let advertised = vec![advertised];
     spawn_agent(
         AgentConfig {
             name,
@@ -155,7 +156,8 @@ pub fn start_scheduler(
         session_ttl: Duration::from_secs(synod_jobs_agent::DEFAULT_SESSION_TTL_S),
         ..NodeSettings::default()
     };
-    let (keyspace, has_agent) = (keyspace.clone(), settings.jobs);
+    let keyspace = keyspace.clone();
+    let has_agent = settings.jobs;
     let (stop, mut stopped) = oneshot::channel::<()>();
     let task = synod_task::spawn(async move {
         let mut changes = keyspace.changes();
@@ -229,7 +231,8 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
         shim_args: vec!["job".into(), "keep".into()],
     };
     let reporter = Reporter::new(&settings.endpoints, &settings.access);
-    let (usage, dir) = (settings.usage.clone(), settings.dir.clone());
+    let usage = settings.usage.clone();
+    let dir = settings.dir.clone();
     let reporting = synod_task::spawn(reporter.report_tasks(usage, settings.name.clone(), dir));
     let (stop, stopped) = oneshot::channel();
     let task = synod_task::spawn(async move {

@@ -314,7 +314,8 @@ impl Settings {
     pub(crate) fn peer_tls(&self) -> CliResult<Option<Arc<Tls>>> {
         let secure =
             split_list(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
-        let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);
+        let cert = &self.peer_client_cert_file;
+        let key = &self.peer_client_key_file;
         let outgoing = match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
             (true, true) => None,
             (false, false) => Some((cert.clone(), key.clone())),

@@ -142,11 +142,16 @@ pub fn start(settings: &Settings, keyspace: &Keyspace) -> CliResult<Option<Monit
     if !settings.monitor {
         return Ok(None);
     }
-    let (options, handle, keyspace) =
-        (monitor_settings(settings)?, keyspace.handle(), keyspace.clone());
+    let options = monitor_settings(settings)?;
+    let handle = keyspace.handle();
+    let keyspace = keyspace.clone();
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
-    let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
-    let (data, deployed, quotas) = (settings.data_dir.clone(), handle.clone(), handle.clone());
+    let looks = handle.clone();
+    let registered = handle.clone();
+    let others = handle.clone();
+    let data = settings.data_dir.clone();
+    let deployed = handle.clone();
+    let quotas = handle.clone();
     let cluster_context = ClusterContext {
         node: settings.name.clone(),
         job: members_job(settings, interval),

@@ -226,7 +226,8 @@ async fn serve(
     let etcd = start_etcd(settings, &handle)?;
     let monitor = monitor::start(settings, etcd.keyspace())?;
     let offered = job_agent::add_readiness_check(settings, &etcd);
-    let (keyspace, clients) = (etcd.keyspace().clone(), etcd.connections().clone());
+    let keyspace = etcd.keyspace().clone();
+    let clients = etcd.connections().clone();
     start_keyspace_tasks(settings, &keyspace);
     let context = ApiContext {
         settings,
@@ -243,7 +244,8 @@ async fn serve(
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
     crate::public_dns::start(settings, &keyspace, serving.in_process());
     crate::backup::start_schedule(settings, &keyspace, &listening, serving.in_process())?;
-    let (mut ready, mut stop) = (false, synod_jobs_agent::AgentStop::Shutdown);
+    let mut ready = false;
+    let mut stop = synod_jobs_agent::AgentStop::Shutdown;
     let member_exit = loop {
         tokio::select! {
             () = wait_until_ready(&handle), if !ready => {
@@ -458,7 +460,8 @@ fn signing_file(settings: &Settings) -> Option<std::path::PathBuf> {
 fn job_api_config(
     ApiContext { settings, objects, monitor, .. }: ApiContext<'_>,
 ) -> synod_api_jobs::Config {
-    let (objects, monitor) = (objects.clone(), monitor.cloned());
+    let objects = objects.clone();
+    let monitor = monitor.cloned();
     synod_api_jobs::Config {
         authorities: [settings.trusted_ca_file.clone(), settings.peer_trusted_ca_file.clone()],
         schemas: crate::schemas::all(),
@@ -530,7 +533,8 @@ fn collector_config(
         },
         sites: crate::sites::watch(handle.clone()),
         open_addresses: {
-            let (settings, handle) = (settings.clone(), handle.clone());
+            let settings = settings.clone();
+            let handle = handle.clone();
             Arc::new(move || {
                 let auth_enabled = handle.published().users().enabled;
                 listeners::exposed_addresses(&settings, &ports, auth_enabled)
@@ -583,7 +587,8 @@ fn fallback_permission(request: &Request) -> RequiredAccess {
 /// Returns the disk space check for new cells. A new journal takes two segments at once, and a
 /// third lets the other cells keep writing.
 fn disk_space_check(settings: &Settings, recording: &Recording) -> DiskSpaceProbe {
-    let (needed, recording) = (3 * settings.segment_bytes, recording.clone());
+    let needed = 3 * settings.segment_bytes;
+    let recording = recording.clone();
     Arc::new(move || {
         let recording = recording.clone();
         Box::pin(async move { NodeDiskSpace { needed, free: recording.free_disks().await } })

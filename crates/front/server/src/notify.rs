@@ -46,7 +46,8 @@ pub(crate) fn start(
     let query_url = monitor.is_some().then(|| format!("{own_url}/api/v1/query"));
 
     let recording = recording.clone();
-    let (own_console, shared) = (is_open.then(|| format!("{own_url}/console")), keyspace.clone());
+    let own_console = is_open.then(|| format!("{own_url}/console"));
+    let shared = keyspace.clone();
     let config = Config {
         console_url: Arc::new(move || public_url(&shared).or_else(|| own_console.clone())),
         jobs: synod_api_jobs::status::read_production,

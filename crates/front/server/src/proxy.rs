@@ -154,7 +154,8 @@ fn parse_dns_label(text: &str) -> Result<String, String> {
 
 /// Runs `synod proxy`.
 pub fn run(args: ProxyArgs) -> ServerResult {
-    let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
+    let log_level = args.log_level.clone();
+    let log_format = args.log_format.clone();
     node::start_logging(&NodeSettings { log_level, log_format, ..NodeSettings::default() })?;
     if args.with_parent {
         node::die_with_parent();
@@ -256,10 +257,11 @@ impl ClusterWork<'_> {
         mut endpoints: Vec<String>,
         mut identity: Option<Identity>,
     ) -> ServerResult {
-        let (catalog, address) = (self.catalog, self.address);
+        let catalog = self.catalog;
+        let address = self.address;
         loop {
-            let (client, reporter) =
-                (connect(&endpoints).await?, Reporter::new(&endpoints, access()));
+            let client = connect(&endpoints).await?;
+            let reporter = Reporter::new(&endpoints, access());
             let maintain = async {
                 let Some(identity) = &mut identity else { return std::future::pending().await };
                 match identity.maintain(access().clone(), endpoints.clone()).await {

@@ -110,7 +110,8 @@ impl Samples {
                 cumulative * 100 >= responses * 95
             })?;
         let seconds = window().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
-        let (p95_ms, per_s) = (*us as f64 / 1e3, responses as f64 / seconds);
+        let p95_ms = *us as f64 / 1e3;
+        let per_s = responses as f64 / seconds;
         Some(Latency { p95_ms: round_to_hundredths(p95_ms), per_s: round_to_hundredths(per_s) })
     }
 }
@@ -225,7 +226,8 @@ async fn report_samples(
 ) -> Error {
     // Discard traffic counted without a session, since its time span is unknown.
     catalog.traffic();
-    let (mut reported, mut counted) = (None, Instant::now());
+    let mut reported = None;
+    let mut counted = Instant::now();
     loop {
         for number in 1..=REPORT_EVERY_SAMPLES {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
@@ -259,7 +261,8 @@ mod tests {
 
     #[test]
     fn means_cover_the_last_thirty_seconds() {
-        let (mut all, open) = (Samples::default(), |open| Traffic { open, ..Traffic::default() });
+        let mut all = Samples::default();
+        let open = |open| Traffic { open, ..Traffic::default() };
         counts(SAMPLES_MAX, &mut all, &open(9));
         counts(SAMPLES_MAX / 2, &mut all, &open(3));
         let load = all.load();
@@ -291,7 +294,8 @@ mod tests {
     fn instance_fails_when_most_responses_are_errors() {
         let instances = [("some", (9, 1)), ("most", (2, 2)), ("few", (0, 0))];
         let instances = instances.map(|(name, samples)| (name.to_owned(), samples)).into();
-        let (mut all, traffic) = (Samples::default(), Traffic { instances, ..Traffic::default() });
+        let mut all = Samples::default();
+        let traffic = Traffic { instances, ..Traffic::default() };
         counts(2, &mut all, &traffic);
         assert_eq!(all.load().failing, [].into());
         counts(8, &mut all, &traffic);

@@ -18,7 +18,8 @@ pub(crate) async fn report(
     own: &PortReport,
     session: i64,
 ) -> Error {
-    let (mut reported, mut open) = (None, catalog.open_ports.subscribe());
+    let mut reported = None;
+    let mut open = catalog.open_ports.subscribe();
     loop {
         let listed = synod_task::spawn_blocking(|| synod_process::listeners("self").ok()).await;
         let mut found = listed.ok().flatten().unwrap_or_default();

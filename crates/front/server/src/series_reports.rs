@@ -250,8 +250,10 @@ impl Reporter {
     /// Reports and archives the tasks of `node`, which are in `dir`, for as long as the future is
     /// polled.
     pub(crate) async fn report_tasks(self, usage: Arc<TaskUsage>, node: String, dir: PathBuf) {
-        let (counted, shipper) = (usage.clone(), LogShipper::new(&dir));
-        let (callers, watched) = (usage.clone(), usage.clone());
+        let counted = usage.clone();
+        let shipper = LogShipper::new(&dir);
+        let callers = usage.clone();
+        let watched = usage.clone();
         let surveyed = usage.clone();
         let request_surveys = |answer: Vec<u8>| {
             let answer = String::from_utf8_lossy(&answer);
@@ -290,7 +292,8 @@ impl Reporter {
 
     /// Sends each job's new lines to the archive. The shipper moves to a blocking thread for each step.
     async fn archive_logs(mut self, mut shipper: LogShipper) -> Option<()> {
-        let (mut has_archive, mut jobs) = (false, Vec::new());
+        let mut has_archive = false;
+        let mut jobs = Vec::new();
         loop {
             let Some(job) = jobs.pop() else {
                 tokio::time::sleep(INTERVAL).await;
@@ -339,8 +342,10 @@ impl Reporter {
         let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
         let mut ticker = tokio::time::interval(INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut sequence, mut failures) = (0_u64, 0_u64);
-        let (mut was_empty, mut has_warned) = (true, false);
+        let mut sequence = 0_u64;
+        let mut failures = 0_u64;
+        let mut was_empty = true;
+        let mut has_warned = false;
         loop {
             ticker.tick().await;
             let Ok(page) = synod_task::spawn_blocking(render.clone()).await else { continue };
@@ -411,7 +416,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 /// Adds as many of the tasks' attempts and holds to their report as a monitor accepts.
 fn with_wire_series(page: String, usage: &TaskUsage) -> String {
-    let (room, at_ms) = (REPORT_SAMPLES_MAX.saturating_sub(page.lines().count()), now_ms());
+    let room = REPORT_SAMPLES_MAX.saturating_sub(page.lines().count());
+    let at_ms = now_ms();
     page + &wire_series::render_tasks(
         &usage.attempts(at_ms),
         &usage.local_holds(at_ms),

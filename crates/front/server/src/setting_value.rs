@@ -173,7 +173,9 @@ impl SettingValue for AuthToken {
                 )),
             };
         };
-        let (mut method, mut public, mut private) = (String::new(), None, None);
+        let mut method = String::new();
+        let mut public = None;
+        let mut private = None;
         let mut ttl_ms = JWT_TTL_MS;
         for option in split_list(options) {
             match option.split_once('=') {

@@ -354,7 +354,8 @@ impl ServerArgs {
 
 impl Settings {
     pub(crate) fn cipher_policy(&self) -> CipherPolicy {
-        let (min, max) = (self.tls_min_version.clone(), self.tls_max_version.clone());
+        let min = self.tls_min_version.clone();
+        let max = self.tls_max_version.clone();
         CipherPolicy { suites: self.cipher_suites.value().clone(), min, max }
     }
 

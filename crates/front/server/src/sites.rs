@@ -55,7 +55,8 @@ fn first_task(handle: &MemberHandle, service: &str) -> Option<TaskRecord> {
 }
 
 fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
-    let (mut routes, mut probes) = (Vec::new(), 0);
+    let mut routes = Vec::new();
+    let mut probes = 0;
     for kv in list(handle, ROUTES)? {
         let Some(target) = synod_facts::if_readable::<RouteTarget>(&kv.value) else { continue };
         let route = String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned();

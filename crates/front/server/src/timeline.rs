@@ -32,7 +32,8 @@ pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
 /// be read.
 pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
     let list_prefix = |prefix: &str| {
-        let (range, keys_only) = (prefix_range(prefix.as_bytes()), prefix == BUCKETS);
+        let range = prefix_range(prefix.as_bytes());
+        let keys_only = prefix == BUCKETS;
         let listing = RangeRequest { range, limit: KEYS_MAX, keys_only, ..RangeRequest::default() };
         let listing = handle.published().range(&listing).ok()?.ok()?.kvs.into_iter();
         let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();

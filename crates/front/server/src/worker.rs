@@ -83,7 +83,8 @@ fn load_or_create_key(data_dir: &Path) -> CliResult<String> {
 
 /// Runs jobs until signaled to stop.
 pub fn run(args: WorkerArgs) -> ServerResult {
-    let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
+    let log_level = args.log_level.clone();
+    let log_format = args.log_format.clone();
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(serve(args))
@@ -169,7 +170,8 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), authority);
     let connections = reserve_descriptors(node::raise_open_file_limit());
-    let (connections_per_address, streams) = (connections, STREAMS_MAX);
+    let connections_per_address = connections;
+    let streams = STREAMS_MAX;
     let limits = ConnectionLimits { connections, connections_per_address, streams };
     let listen = ListenConfig { tls: tls.clone(), setting: "--listen", ..address.into() };
     let serving = router.serve(&[listen], limits).await.map_err(|e| e.to_string())?;
@@ -224,7 +226,8 @@ mod tests {
     #[test]
     fn only_a_machine_without_a_member_has_no_key_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, default) = (dir.path().join("synod.toml"), Settings::default().cache_bytes);
+        let file = dir.path().join("synod.toml");
+        let default = Settings::default().cache_bytes;
         assert_eq!(member_cache_bytes(&file), 0);
         for (text, bytes) in [("cache-bytes = 7", 7), ("name = 'a'", default), ("[", default)] {
             std::fs::write(&file, text).unwrap();

@@ -76,7 +76,8 @@ impl StorageArgs {
             url: self.advertise_storage_url.clone(),
             location: location(worker.machine),
         };
-        let (endpoints, access) = (worker.endpoints.to_vec(), worker.access.clone());
+        let endpoints = worker.endpoints.to_vec();
+        let access = worker.access.clone();
         let runtime = build_runtime()?;
         let started = runtime.spawn(synod_task::boxed(async move {
             let client = Client::connect_as(endpoints, &access).await.map_err(|e| e.to_string())?;

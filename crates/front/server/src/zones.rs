@@ -101,7 +101,8 @@ fn member_zones(handle: &MemberHandle) -> Result<BTreeMap<String, String>, Strin
 }
 
 fn read_topology(handle: &MemberHandle, zones: &BTreeMap<String, String>) -> Option<Topology> {
-    let (published, status) = (handle.published(), handle.status());
+    let published = handle.published();
+    let status = handle.status();
     let learners = &status.consensus.membership.learners;
     let mut topology = Topology::default();
     for member in published.members().values().filter(|member| !learners.contains(&member.id)) {
@@ -153,10 +154,13 @@ pub(crate) fn start(
     // The settings were validated at startup.
     let machine = MachineSettings::parse("", &settings.job_attributes).unwrap_or_default();
     synod_task::spawn(publish(keyspace.clone(), settings.name.clone(), location(&machine).zone));
-    let (handle, objects) = (keyspace.handle().clone(), objects.clone());
+    let handle = keyspace.handle().clone();
+    let objects = objects.clone();
     let report_lock = Arc::new(tokio::sync::Mutex::new(()));
     router.route(ZONES_PATH, node_permission, move |_: Request, _: Caller| {
-        let (handle, objects, report_lock) = (handle.clone(), objects.clone(), report_lock.clone());
+        let handle = handle.clone();
+        let objects = objects.clone();
+        let report_lock = report_lock.clone();
         async move {
             // A report reads all jobs and many objects, so only one is built at a time.
             let _guard = report_lock.lock().await;

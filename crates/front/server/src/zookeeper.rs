@@ -32,7 +32,8 @@ pub(crate) fn limits(settings: &Settings) -> CliResult<Limits> {
              which must be below 2^31"
         ));
     }
-    let (message_bytes, default) = (settings.zookeeper_max_request_bytes, Limits::default());
+    let message_bytes = settings.zookeeper_max_request_bytes;
+    let default = Limits::default();
     if !(1_024..=default.message_bytes.max(settings.max_request_bytes)).contains(&message_bytes) {
         return Err("zookeeper-max-request-bytes must be from 1024 to max-request-bytes".into());
     }
@@ -41,7 +42,8 @@ pub(crate) fn limits(settings: &Settings) -> CliResult<Limits> {
 
 /// Reads the SASL users from the JAAS file.
 pub(crate) fn sasl(settings: &Settings) -> CliResult<SaslConfig> {
-    let (file, is_required) = (&settings.zookeeper_jaas_file, settings.zookeeper_require_sasl);
+    let file = &settings.zookeeper_jaas_file;
+    let is_required = settings.zookeeper_require_sasl;
     if file.as_os_str().is_empty() {
         if is_required {
             return Err("zookeeper-require-sasl needs zookeeper-jaas-file".into());
@@ -63,7 +65,8 @@ pub async fn open(
     if listening.is_empty() {
         return Ok(None);
     }
-    let (limits, sasl) = (limits(settings)?, sasl(settings)?);
+    let limits = limits(settings)?;
+    let sasl = sasl(settings)?;
     let opened = Server::open(keyspace.clone(), listening, clients.clone(), limits, sasl).await;
     opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
 }
@@ -138,7 +141,8 @@ async fn describe_znode(
 ) -> synod_kv_services::Result<Option<Value>> {
     let tree = TreeView::current(keyspace);
     let Some(node) = tree.node(path.as_bytes()).await? else { return Ok(None) };
-    let (stat, users) = (node.stat, keyspace.users());
+    let stat = node.stat;
+    let users = keyspace.users();
     let mut found = json!({
         "path": path, "version": stat.version, "czxid": stat.czxid, "mzxid": stat.mzxid,
         "created_ms": stat.ctime, "changed_ms": stat.mtime, "bytes": stat.data_length,
@@ -159,8 +163,8 @@ async fn describe_znode(
 fn format_acl_entry(AclEntry { perms: allowed, grantee }: &AclEntry) -> String {
     let bits = [perms::CREATE, perms::DELETE, perms::READ, perms::WRITE, perms::ADMIN];
     let letters = bits.into_iter().zip("cdrwa".chars()).filter(|(perm, _)| allowed & perm != 0);
-    let (scheme, id) =
-        (String::from_utf8_lossy(&grantee.scheme), String::from_utf8_lossy(&grantee.id));
+    let scheme = String::from_utf8_lossy(&grantee.scheme);
+    let id = String::from_utf8_lossy(&grantee.id);
     let id = if scheme == "digest" { id.split(':').next().unwrap_or_default() } else { &id };
     format!("{scheme}:{id}:{}", letters.map(|(_, letter)| letter).collect::<String>())
 }

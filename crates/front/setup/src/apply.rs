@@ -212,8 +212,9 @@ impl Setup {
     }
 
     async fn promote(&mut self) -> Result {
-        let (access, endpoints, name) =
-            (root_access()?, worker_identity()?.endpoints, &self.machine.name);
+        let access = root_access()?;
+        let endpoints = worker_identity()?.endpoints;
+        let name = &self.machine.name;
         let is_listed =
             |members: &Members| members.voters.contains(name) || members.learners.contains(name);
         let attempt = async || {
@@ -233,7 +234,8 @@ impl Setup {
 pub fn edit_node_settings(edit: impl FnOnce(&str) -> String) -> Result {
     let file = Service::Node.settings_file();
     let text = std::fs::read_to_string(file).map_err(io_error("read", file))?;
-    let (edited, old) = (edit(&text), std::fs::metadata(file).map_err(io_error("read", file))?);
+    let edited = edit(&text);
+    let old = std::fs::metadata(file).map_err(io_error("read", file))?;
     if edited == text {
         return Ok(());
     }
@@ -254,7 +256,8 @@ pub fn write_unit(service: Service) -> Result {
 /// Runs `apt-get`. It waits only for dpkg's lock by itself, and fails at once for its own.
 fn apt(args: &[&str]) -> Result<String> {
     let is_locked = |e: &Error| APT_LOCKS.iter().any(|lock| e.to_string().contains(lock));
-    let (started, mut is_announced) = (Instant::now(), false);
+    let started = Instant::now();
+    let mut is_announced = false;
     loop {
         match run("apt-get", args) {
             Err(e) if is_locked(&e) && started.elapsed() < APT_WAIT => {}

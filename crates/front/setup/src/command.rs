@@ -172,7 +172,8 @@ impl InitArgs {
             println!("{}", serde_json::json!(crate::BackupSettings::read()?));
             return Ok(());
         }
-        let (mode, protection) = (self.options.mode(), self.protection.check()?);
+        let mode = self.options.mode();
+        let protection = self.protection.check()?;
         if self.hosts.is_empty() && self.firewall.open_firewall {
             let reason = "--open-firewall needs all machines: name them, as USER@HOST";
             return Err(Error::BadArgument(reason.into()));
@@ -181,7 +182,8 @@ impl InitArgs {
             return found(&self.options, protection);
         }
         let restore = self.restore.check()?;
-        let (logs_in, context) = (!self.no_login, self.context.as_deref());
+        let logs_in = !self.no_login;
+        let context = self.context.as_deref();
         RemoteInit { mode, restore, protection, firewall: self.firewall, logs_in, context }
             .run(&self.hosts, &self.binaries)
     }
@@ -277,8 +279,8 @@ impl Options {
 
     /// Returns what the machine is to become. An earlier run's choices are the defaults.
     fn goal(&self, intent: Intent, token: Option<&Token>) -> Result<Machine> {
-        let (mut claim, mut is_founder) =
-            (inspect::claim()?, matches!(intent, Intent::Found | Intent::Restore));
+        let mut claim = inspect::claim()?;
+        let mut is_founder = matches!(intent, Intent::Found | Intent::Restore);
         if let (Some(claim), Some(identity)) = (&mut claim, inspect::worker_identity()?) {
             let rejoins = matches!(intent, Intent::Rejoin { .. });
             is_founder |= rejoins && claim.is_founder;
@@ -302,7 +304,8 @@ impl Options {
 
 /// Returns `None` after a dry run.
 fn set_up(options: &Options, intent: Intent, token: Option<Token>) -> Result<Option<Outcome>> {
-    let (_lock, mode) = (system::take_machine()?, options.mode());
+    let _lock = system::take_machine()?;
+    let mode = options.mode();
     let returning =
         match matches!(intent, Intent::Rejoin { .. }) && inspect::worker_identity()?.is_some() {
             true => Some(Returning { has_node: inspect::has_entries(NODE_DIR, &[])? }),
@@ -311,7 +314,8 @@ fn set_up(options: &Options, intent: Intent, token: Option<Token>) -> Result<Opt
     let mut setup =
         Setup { machine: options.goal(intent, token.as_ref())?, token, returning, members: None };
     system::block_on(async {
-        let (mut facts, stage) = (inspect::facts(setup.machine.address)?, founder::stage()?);
+        let mut facts = inspect::facts(setup.machine.address)?;
+        let stage = founder::stage()?;
         if intent != Intent::Restore && stage.is_some_and(|stage| stage < Stage::Loaded) {
             let advice =
                 "has begun a restore: repeat `synod init --from-backup`, with this machine first";

@@ -215,13 +215,15 @@ fn binary() -> Result<Binary> {
 }
 
 fn is_same_content(left: File, right: File) -> io::Result<bool> {
-    let (a, b) = (left.metadata()?, right.metadata()?);
+    let a = left.metadata()?;
+    let b = right.metadata()?;
     if (a.dev(), a.ino()) == (b.dev(), b.ino()) || a.len() != b.len() {
         return Ok(a.len() == b.len());
     }
     let [mut left, mut right] = [left, right].map(|file| BufReader::with_capacity(1 << 20, file));
     loop {
-        let (a, b) = (left.fill_buf()?, right.fill_buf()?);
+        let a = left.fill_buf()?;
+        let b = right.fill_buf()?;
         let count = a.len().min(b.len());
         if count == 0 || a[..count] != b[..count] {
             return Ok(a.is_empty() && b.is_empty());

@@ -176,7 +176,10 @@ impl Machine {
     /// Returns the node's settings. `peers` has the other members' names and peer URLs.
     pub fn node_settings(&self, peers: &[(String, String)], s3_port: u16) -> String {
         let url = |port| format!("https://{}", SocketAddr::new(self.address, port));
-        let (name, client, peer, s3) = (&self.name, url(CLIENT_PORT), url(PEER_PORT), url(s3_port));
+        let name = &self.name;
+        let client = url(CLIENT_PORT);
+        let peer = url(PEER_PORT);
+        let s3 = url(s3_port);
         let members = self.member_list(peers);
         let state = if self.is_founder { FOUNDING } else { FOUNDED };
         format!(
@@ -210,7 +213,8 @@ pub fn s3_port_in(settings: &str) -> Option<u16> {
 
 /// Returns the worker's settings.
 pub fn worker_settings() -> String {
-    let (packaged, node) = (Service::Worker.packaged_settings(), Service::Node.settings_file());
+    let packaged = Service::Worker.packaged_settings();
+    let node = Service::Node.settings_file();
     format!(
         "{packaged}
 # These protect the cluster: docs/operate/init.md.
@@ -303,7 +307,8 @@ mod tests {
             address: ip.parse().unwrap(),
             is_founder: false,
         };
-        let (old, new) = (at("10.0.0.1"), at("fd00::2"));
+        let old = at("10.0.0.1");
+        let new = at("fd00::2");
         let peers = [("a".to_owned(), "https://10.0.0.11:2380".to_owned())];
         let edited =
             |machine: &Machine, peers| machine.node_settings(peers, S3_PORT) + "jobs = false";

@@ -210,7 +210,8 @@ impl RemoteInit<'_> {
         }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
         let context = context.map(|(name, _)| name.as_str());
-        let (machine, ssh) = (names[0], first.root_prefix());
+        let machine = names[0];
+        let ssh = first.root_prefix();
         println!("\n{}", Advice { machine, ssh, context, has_backups, recovery_file: kept });
         Ok(())
     }

@@ -38,7 +38,8 @@ pub async fn sole_copies(client: &Client, assumed: &str) -> Attempt<BTreeMap<Str
 
 /// Waits until no data depends on `machine` alone, or without one, on any single machine.
 pub async fn await_copies(client: &Client, machine: Option<&str>) -> Attempt<()> {
-    let (mut least, mut progressed) = (u64::MAX, Instant::now());
+    let mut least = u64::MAX;
+    let mut progressed = Instant::now();
     loop {
         let counts = sole_copies(client, machine.unwrap_or_default()).await;
         let left = counts.map(|mut counts| {

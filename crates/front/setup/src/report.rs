@@ -51,8 +51,8 @@ impl Plan {
                  programs outside containers, are open to the Internet"
             )
         });
-        let (steps, warnings) =
-            (steps.iter().map(describe).collect(), warning.into_iter().collect());
+        let steps = steps.iter().map(describe).collect();
+        let warnings = warning.into_iter().collect();
         Plan { name, address, member, dry_run, steps, warnings }
     }
 
@@ -100,7 +100,8 @@ pub struct Outcome {
 
 /// Says how many failures the cluster survives, and what would improve that.
 pub fn describe_members(Members { voters, learners }: &Members) -> String {
-    let (count, names) = (voters.len(), voters.join(", "));
+    let count = voters.len();
+    let names = voters.join(", ");
     match learners.first() {
         _ if count >= VOTERS => {
             format!("The cluster has {count} voters ({names}), and survives the loss of a machine.")

@@ -42,7 +42,8 @@ pub fn exists(path: &str) -> Result<bool> {
 
 /// Replaces a file durably, so that it is never seen half written or with other permissions.
 pub fn write(path: &str, mut content: impl Read, mode: u32, owner: Option<u32>) -> Result {
-    let (part, dir) = (format!("{path}.part"), Path::new(path).parent().unwrap_or(Path::new("/")));
+    let part = format!("{path}.part");
+    let dir = Path::new(path).parent().unwrap_or(Path::new("/"));
     let mut write = || {
         fs::create_dir_all(dir)?;
         // A killed run may have left one.

@@ -104,7 +104,8 @@ pub(crate) fn tracked_objects(
     handle: &MemberHandle,
     services: &[ServiceSummary],
 ) -> TrackedObjects {
-    let (published, status) = (handle.published(), handle.status());
+    let published = handle.published();
+    let status = handle.status();
     let members = published.members().values().filter(|member| !member.name.is_empty());
     let members = members.map(|member| {
         let is_voter = status.consensus.membership.voters.contains(&member.id);

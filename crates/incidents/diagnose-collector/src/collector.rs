@@ -245,7 +245,8 @@ impl SignalCollector {
 
     async fn poll_all(&self, nodes: Vec<Node>, url: impl Fn(&Node) -> String) -> Vec<Node> {
         let tasks = nodes.into_iter().map(|node| {
-            let (members, url) = (self.clone(), url(&node));
+            let members = self.clone();
+            let url = url(&node);
             synod_task::spawn(async move { members.poll(node, url).await })
         });
         let tasks: Vec<_> = tasks.collect();

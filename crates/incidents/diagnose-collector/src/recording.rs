@@ -91,7 +91,8 @@ impl ScanPacer {
 
     /// Starts a scan if one is due, and returns its start time.
     fn start_if_due(&mut self, handle: &MemberHandle) -> Option<Instant> {
-        let (now, revision) = (Instant::now(), Some(handle.published().revision()));
+        let now = Instant::now();
+        let revision = Some(handle.published().revision());
         (now >= self.next && std::mem::replace(&mut self.revision, revision) != revision)
             .then_some(now)
     }
@@ -124,7 +125,8 @@ impl Recording {
                 .new_settings
                 .set(changes::changed_settings(&dir, &config.settings));
             let (to, records) = sync_channel(QUEUE_MAX);
-            let (dir, before) = (dir.clone(), collector.sampler.previous_exit.clone());
+            let dir = dir.clone();
+            let before = collector.sampler.previous_exit.clone();
             let write = move || {
                 synod_kv_runtime::contain_panics();
                 write_loop(&dir, bytes, &records, |end| drop(before.set(end)));
@@ -138,7 +140,8 @@ impl Recording {
             }
         });
         let history = Mutex::default();
-        let (name, collector) = (name.unwrap_or_default(), collector.clone());
+        let name = name.unwrap_or_default();
+        let collector = collector.clone();
         let writer = writer.flatten();
         let timeline = Mutex::new(changes::load_timeline(&dir));
         let registry = ServiceView::new(handle.clone(), config);
@@ -164,10 +167,12 @@ impl Recording {
     async fn record_loop(self, heal: bool, objects: fn(&MemberHandle) -> TrackedObjects) {
         let handle = &self.0.members.handle;
         let mut transferred_at: Option<Instant> = None;
-        let (mut since, mut saved_at) = (handle.started_at(), Instant::now());
+        let mut since = handle.started_at();
+        let mut saved_at = Instant::now();
         let mut all_services: Vec<ServiceSummary> = Vec::new();
-        let (mut service_scan, mut object_scan, mut applied) =
-            (ScanPacer::new(), ScanPacer::new(), None);
+        let mut service_scan = ScanPacer::new();
+        let mut object_scan = ScanPacer::new();
+        let mut applied = None;
         let mut seen_writes = BTreeMap::new();
         loop {
             synod_kv_runtime::sleep_aligned(RECORD_INTERVAL).await;
@@ -288,7 +293,8 @@ impl Recording {
         let id = u64::from_str_radix(&to.id, 16).ok()?;
         let result =
             tokio::time::timeout(TRANSFER_TIMEOUT, handle.transfer(Some(NodeId(id)))).await;
-        let (cause, to) = (incident.cause.as_str(), &to.name);
+        let cause = incident.cause.as_str();
+        let to = &to.name;
         match result {
             Ok(Ok(())) => {
                 tracing::warn!(
@@ -354,7 +360,8 @@ impl Recording {
             &if out_of_inodes { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
         self.0.members.announce_shutdown(reason).await;
         let Some(writer) = &self.0.writer else { return };
-        let (at_ms, recorded_by) = (unix_ms(SystemTime::now()), self.0.name.clone());
+        let at_ms = unix_ms(SystemTime::now());
+        let recorded_by = self.0.name.clone();
         let record = ClusterRecord {
             at_ms,
             recorded_by,
@@ -390,7 +397,8 @@ impl Recording {
 
     /// Returns the changes that a caller may see, newest first.
     pub fn changes(&self, caller: &Principal, audience: &Audience) -> Vec<ChangeEvent> {
-        let (published, root) = (self.0.members.handle.published(), RequiredAccess::Root);
+        let published = self.0.members.handle.published();
+        let root = RequiredAccess::Root;
         let is_root =
             authorize_caller(published.users(), caller, None, None, AuthAction::Call(root)).is_ok();
         let mut changes = self.timeline().all();
@@ -411,13 +419,15 @@ impl Recording {
     pub fn diagnose_latest(&self, audience: &Audience) -> Option<Diagnosis> {
         let (record, _) = self.latest().clone().filter(|(_, at)| at.elapsed() < ROUND_AGE_MAX)?;
         let services = record.services.iter().filter(|one| audience.sees_service(&one.name));
-        let (nodes, findings) = (record.nodes.clone(), record.findings.clone());
+        let nodes = record.nodes.clone();
+        let findings = record.findings.clone();
         let diagnosis = audience.diagnose(nodes, services.cloned().collect(), findings);
         Some(self.add_history(diagnosis, audience))
     }
 
     fn add_history(&self, mut diagnosis: Diagnosis, audience: &Audience) -> Diagnosis {
-        let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
+        let history = self.history();
+        let now_ms = unix_ms(SystemTime::now());
         for incident in &mut diagnosis.incidents {
             incident.since_ms = incident.since_ms.or(history.since(incident));
         }
@@ -443,8 +453,8 @@ impl Recording {
         }
         let record: ClusterRecord =
             serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
-        let (at_ms, events) =
-            (record.at_ms, if audience.sees_cluster { record.events } else { Vec::new() });
+        let at_ms = record.at_ms;
+        let events = if audience.sees_cluster { record.events } else { Vec::new() };
         let mut found = audience.at(at_ms).diagnose(record.nodes, record.services, record.findings);
         self.timeline().attach_suspects(&mut found, at_ms);
         audience.hide_inherited_changes(&mut found);
@@ -465,7 +475,8 @@ fn limit_incident(past: Value, audience: &Audience) -> Option<Value> {
     if !incident.cause.is_about_service() {
         return audience.sees_cluster.then_some(past);
     }
-    let (from_ms, until_ms) = (past["from_ms"].as_u64()?, past["until_ms"].as_u64());
+    let from_ms = past["from_ms"].as_u64()?;
+    let until_ms = past["until_ms"].as_u64();
     let incident = audience.at(from_ms).limit_past_incident(incident)?;
     Some(serde_json::json!(IncidentRecord { incident, from_ms, until_ms }))
 }
@@ -515,7 +526,8 @@ fn write_loop(
             last.exit_reason
         });
     }
-    let (mut failed, mut end) = (false, String::new());
+    let mut failed = false;
+    let mut end = String::new();
     while let Ok(next) = records.recv() {
         let (written, done) = match next {
             WriterMessage::Timeline(timeline) => (changes::save_timeline(dir, &timeline), None),

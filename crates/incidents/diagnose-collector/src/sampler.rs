@@ -110,7 +110,8 @@ pub(crate) fn start_sampler(handle: MemberHandle, config: CollectorConfig) -> Si
         exit_reason,
         started: Instant::now(),
     };
-    let (handle, history) = (sampler.handle.clone(), Arc::downgrade(&sampler.history));
+    let handle = sampler.handle.clone();
+    let history = Arc::downgrade(&sampler.history);
     synod_task::spawn(async move {
         while let Some(history) = history.upgrade() {
             take_sample(&handle, &history);
@@ -127,7 +128,8 @@ async fn find_deadlocks(handle: MemberHandle, history: Weak<Mutex<SampleHistory>
     while history.strong_count() > 0 {
         let revision = handle.is_leader().then(|| handle.published().revision());
         if std::mem::replace(&mut last_revision, revision) != revision {
-            let (handle, leads) = (handle.clone(), revision.is_some());
+            let handle = handle.clone();
+            let leads = revision.is_some();
             let find = move || if leads { deadlock::find_local(&handle) } else { Ok(Vec::new()) };
             let found = synod_task::spawn_blocking(find).await.ok().and_then(Result::ok);
             let found = found.unwrap_or_default().into_iter().map(|waits| LockWait {
@@ -158,7 +160,9 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
         let entry = machine.pressures.iter().find(|p| p.resource == resource && p.kind == "some");
         entry.map_or(0.0, |p| p.seconds)
     };
-    let (io_s, cpu_s, memory_s) = (waited("io"), waited("cpu"), waited("memory"));
+    let io_s = waited("io");
+    let cpu_s = waited("cpu");
+    let memory_s = waited("memory");
     let late_s = handle.metrics().tick_late_us.get() as f64 / 1e6;
     let leases_expired = handle.published().counts().leases_expired;
     let peer_metrics: Vec<_> =
@@ -268,7 +272,8 @@ fn certificate_problems(handle: &MemberHandle) -> Vec<(String, CertificateRemedy
     let end = format!("{}0", CERTIFICATES.trim_end_matches('/'));
     let range = KeyRange { key: CERTIFICATES.into(), end: end.into() };
     let pairs = handle.published().page(&range, CERTIFICATES_MAX, CERTIFICATES_BYTES_MAX);
-    let (pairs, now) = (pairs.unwrap_or_default(), (unix_ms(SystemTime::now()) / 1_000) as i64);
+    let pairs = pairs.unwrap_or_default();
+    let now = (unix_ms(SystemTime::now()) / 1_000) as i64;
     let reports = pairs.iter().filter_map(|kv| {
         let record: CertificateRecord = synod_facts::if_readable(&kv.value)?;
         let host = String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]);
@@ -341,7 +346,8 @@ impl SignalSampler {
     /// Returns the state of the link to each peer.
     fn peers(&self, history: &SampleHistory) -> Vec<PeerView> {
         let handle = &self.handle;
-        let (connected, silent) = (handle.connected_peers(), handle.silent_peers());
+        let connected = handle.connected_peers();
+        let silent = handle.silent_peers();
         let window = history.samples.front().zip(history.samples.back());
         let counters_for = |peer: &NodeId| {
             let (first, last) = window?;
@@ -377,12 +383,14 @@ impl SignalSampler {
 
     /// Returns the current signals.
     pub fn signals(&self) -> Signals {
-        let (handle, published) = (&self.handle, self.handle.published());
+        let handle = &self.handle;
+        let published = self.handle.published();
         let history = self.history.lock().unwrap_or_else(|e| e.into_inner());
         let (patterns, requests, open) = self.config.clients.load().heaviest(TOP_REQUESTS);
         let (futile, ..) = self.config.clients.ineffective().heaviest(TOP_REQUESTS);
         let slow_watchers = self.config.clients.load().stalled_clients();
-        let (clock, up) = (SystemTime::now(), self.started.elapsed());
+        let clock = SystemTime::now();
+        let up = self.started.elapsed();
 
         let certificates = certificate_problems(handle);
         let throttled =

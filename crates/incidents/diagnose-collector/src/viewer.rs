@@ -114,8 +114,8 @@ impl Viewers {
         let state = self.handle.published();
         let has = |access| allows(state.users(), caller, AuthAction::Call(access));
         let reads_all_series = has(RequiredAccess::READ_SERIES);
-        let (sees_cluster, reads_all_jobs) =
-            (has(RequiredAccess::READ_NODE), has(RequiredAccess::READ_JOBS));
+        let sees_cluster = has(RequiredAccess::READ_NODE);
+        let reads_all_jobs = has(RequiredAccess::READ_JOBS);
         let applications = prefix_range(APPLICATIONS.as_bytes());
         let mut own_since_ms = BTreeMap::<String, u64>::new();
         if !(reads_all_series && sees_cluster && reads_all_jobs)

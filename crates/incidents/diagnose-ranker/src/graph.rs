@@ -12,7 +12,8 @@ pub struct CallGraph<'a> {
 }
 
 fn reachable<'a>(edges: &Edges<'a>, from: &str) -> BTreeSet<&'a str> {
-    let (mut found, mut next) = (BTreeSet::new(), vec![from]);
+    let mut found = BTreeSet::new();
+    let mut next = vec![from];
     while let Some(name) = next.pop() {
         for &other in edges.get(name).into_iter().flatten() {
             if other != from && found.insert(other) {

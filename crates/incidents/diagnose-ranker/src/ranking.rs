@@ -97,7 +97,8 @@ fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, P
     }
     let mut found = deviations(series);
     found.sort_by(|a, b| b.points.total_cmp(&a.points));
-    let (mut points, mut families) = (Points::default(), BTreeSet::new());
+    let mut points = Points::default();
+    let mut families = BTreeSet::new();
     let harms = found.iter().filter(|one| one.affects_clients).map(|one| &series[one.series]);
     let harmed: BTreeSet<&str> =
         harms.filter(|one| !one.thresholds.is_by_part).map(|one| one.owner).collect();
@@ -132,7 +133,8 @@ pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str
     let has_client_impact =
         |item: &Candidate<'_>| item.impact.is_some() && entry.is_none_or(|e| e == item.owner);
     let clients_affected = by_owner.values().any(has_client_impact);
-    let (mut unexplained, mut explained) = (Points::default(), BTreeMap::new());
+    let mut unexplained = Points::default();
+    let mut explained = BTreeMap::new();
     for &owner in by_owner.keys() {
         let downstream = graph.downstream(owner);
         for kind in [Kind::Latency, Kind::Errors] {
@@ -143,7 +145,8 @@ pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str
     }
     let score = |candidate: &Candidate<'a>| {
         let owner = candidate.owner;
-        let (mut callers, above) = (graph.callers(owner), graph.upstream(owner));
+        let mut callers = graph.callers(owner);
+        let above = graph.upstream(owner);
         callers.retain(|caller| by_owner.contains_key(caller));
         let callers_traffic = points.max(callers.iter().copied(), Kind::Traffic);
         let symptom = points.get(owner, Kind::Latency).max(points.get(owner, Kind::Errors));

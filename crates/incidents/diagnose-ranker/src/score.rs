@@ -77,7 +77,8 @@ fn sort_finite(samples: &[f64]) -> Vec<f64> {
 fn quantile(sorted: &[f64], q: f64) -> Option<f64> {
     let last = sorted.len().checked_sub(1)?;
     let position = q * last as f64;
-    let (low, high) = (sorted[position as usize], sorted[last.min(position as usize + 1)]);
+    let low = sorted[position as usize];
+    let high = sorted[last.min(position as usize + 1)];
     Some(low + (high - low) * position.fract())
 }
 
@@ -96,8 +97,9 @@ struct Summary {
 
 impl Summary {
     fn new(series: &Series<'_>) -> Option<Summary> {
-        let (past, before, latest) =
-            (sort_finite(series.past), sort_finite(series.before), sort_finite(series.now));
+        let past = sort_finite(series.past);
+        let before = sort_finite(series.before);
+        let latest = sort_finite(series.now);
         let current = quantile(&latest, 0.5)?;
         let baseline = quantile(&past, 0.5).filter(|_| past.len() >= BASELINE_SAMPLES_MIN);
         let offset = match series.kind {

@@ -295,7 +295,8 @@ impl Tracker {
         let onsets: BTreeMap<&str, u64> =
             affected.map(|owner| (owner, *self.onsets.get(owner).unwrap_or(&at_ms))).collect();
         let context = Context { series: &series, signals: &signals, graph: &graph };
-        let (mut report, mut involved) = (Report::default(), BTreeSet::new());
+        let mut report = Report::default();
+        let mut involved = BTreeSet::new();
         for seed in candidates.iter().filter(|candidate| candidate.impact.is_some()) {
             if involved.contains(seed.owner) || report.verdicts.len() == REPORTED_MAX {
                 continue;
@@ -343,8 +344,10 @@ fn find_related<'a>(
     graph: &CallGraph<'a>,
     ties: &Ties,
 ) -> (BTreeSet<&'a str>, u64) {
-    let (mut related, mut since_ms) = (BTreeSet::new(), u64::MAX);
-    let (mut next, mut rest) = (vec![seed], onsets.clone());
+    let mut related = BTreeSet::new();
+    let mut since_ms = u64::MAX;
+    let mut next = vec![seed];
+    let mut rest = onsets.clone();
     rest.remove(seed);
     while let Some(owner) = next.pop() {
         let onset_ms = onsets[owner];

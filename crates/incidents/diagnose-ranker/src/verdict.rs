@@ -35,7 +35,8 @@ pub(crate) struct Context<'a> {
 impl Context<'_> {
     /// Describes a deviation, with the values that it was compared with.
     pub fn describe(&self, deviation: &Deviation) -> Evidence {
-        let (series, signal) = (&self.series[deviation.series], self.signals[deviation.series]);
+        let series = &self.series[deviation.series];
+        let signal = self.signals[deviation.series];
         let format = |value| signal.unit.format(value);
         let current = format(deviation.now);
         let baseline_note = match deviation.baseline {
@@ -95,7 +96,8 @@ impl Context<'_> {
             .collect();
         affected.sort_by_cached_key(|(owner, _)| (self.graph.upstream(owner).len(), *owner));
         let (outermost, worst) = affected.first()?;
-        let (above, below) = (self.graph.upstream(origin), self.graph.downstream(origin));
+        let above = self.graph.upstream(origin);
+        let below = self.graph.downstream(origin);
         let victims = || affected.iter().map(|(owner, _)| *owner).filter(|owner| *owner != origin);
         let is_unlinked = victims().any(|owner| !above.contains(owner) && !below.contains(owner));
         let is_probable = first.impact.is_some()

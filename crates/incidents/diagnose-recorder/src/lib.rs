@@ -67,7 +67,8 @@ impl Header {
         let read_u32 = |from: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[from + i]));
         let read_u64 =
             |from: usize| u64::from(read_u32(from)) | u64::from(read_u32(from + 4)) << 32;
-        let (magic, length) = (read_u32(0), read_u32(4) as usize);
+        let magic = read_u32(0);
+        let length = read_u32(4) as usize;
         Header {
             magic,
             length,
@@ -104,7 +105,8 @@ fn read_record(file: &File, offset: u64) -> io::Result<Option<Record>> {
 
 /// Returns the records of one file and the offset at which they end.
 fn read_file(file: &File) -> io::Result<(Vec<Record>, u64)> {
-    let (mut records, mut offset) = (Vec::<Record>::new(), 0);
+    let mut records = Vec::<Record>::new();
+    let mut offset = 0;
     while let Some(record) = read_record(file, offset)? {
         if records.last().is_some_and(|last| record.sequence != last.sequence + 1) {
             break;
@@ -134,7 +136,9 @@ pub fn find(dir: &Path, at_ms: u64) -> io::Result<Option<Record>> {
     let mut found = None;
     for name in FILES {
         let Ok(file) = File::open(dir.join(name)) else { continue };
-        let (mut offset, mut header, mut before) = (0, [0; HEADER_LEN], None);
+        let mut offset = 0;
+        let mut header = [0; HEADER_LEN];
+        let mut before = None;
         // Scan only the headers, since the file is large.
         while file.read_exact_at(&mut header, offset).is_ok() {
             let header = Header::parse(&header);
@@ -180,7 +184,9 @@ impl Recorder {
             Ok::<_, io::Error>(file)
         };
         let files = [open(FILES[0])?, open(FILES[1])?];
-        let (mut active, mut end, mut next_sequence) = (0, 0, 1);
+        let mut active = 0;
+        let mut end = 0;
+        let mut next_sequence = 1;
         for (i, file) in files.iter().enumerate() {
             let (records, file_end) = read_file(file)?;
             if let Some(last) = records.last().filter(|last| last.sequence >= next_sequence) {

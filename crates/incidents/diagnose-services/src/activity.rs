@@ -231,7 +231,8 @@ impl Activity {
         }
 
         let (service, measure) = key;
-        let (usual, now) = (track.quantile(50)?, track.highest());
+        let usual = track.quantile(50)?;
+        let now = track.highest();
         let minimum = if *measure == Measure::Cores { CORES_MIN } else { RATE_MIN };
         // A service that works in batches is often idle.
         let is_steady = usual >= minimum && track.quantile(20)? >= usual / 3.0;
@@ -267,7 +268,9 @@ impl Activity {
         graph: &CallGraph<'_>,
         now_ms: u64,
     ) -> (Vec<Harm>, BTreeMap<String, String>) {
-        let (mut harms, mut doubts, mut since) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut harms = Vec::new();
+        let mut doubts = BTreeMap::new();
+        let mut since = BTreeMap::new();
         for (key @ (service, _), track) in &self.tracks {
             if !since.contains_key(service)
                 && let Some((description, has_work)) = self.describe_silence(key, track, graph)
@@ -364,7 +367,8 @@ mod tests {
     #[test]
     fn rate_has_fallen_only_below_its_quieter_times() {
         let has_fallen = |rounds: &[(usize, f64)]| {
-            let (mut activity, measure) = (Activity::default(), Measure::Successes(String::new()));
+            let mut activity = Activity::default();
+            let measure = Measure::Successes(String::new());
             for rate in rounds.iter().flat_map(|(count, rate)| std::iter::repeat_n(*rate, *count)) {
                 activity.observe(&[(("web".into(), measure.clone()), rate)].into());
             }

@@ -65,7 +65,8 @@ pub(crate) type Bursts = BTreeMap<(HarmKind, String, String), u64>;
 pub(crate) type Event = (i64, f64);
 
 pub(crate) fn events(samples: &[Sample], from_ms: i64) -> Vec<Event> {
-    let (mut previous, mut found) = (None::<&Sample>, Vec::new());
+    let mut previous = None::<&Sample>;
+    let mut found = Vec::new();
     for sample in samples.iter().filter(|sample| sample.value.is_finite()) {
         let increase = match previous.replace(sample) {
             Some(last) if last.value <= sample.value => sample.value - last.value,
@@ -89,8 +90,10 @@ impl Rule {
             None => pause.map_or(0, |index| index + 1),
         });
         let sum = |events: &[Event]| events.iter().map(|event| event.1).sum::<f64>();
-        let (first_ms, count) = (burst.first()?.0, sum(burst));
-        let (span_ms, past_ms) = (last_ms - first_ms, first_ms - observed_ms);
+        let first_ms = burst.first()?.0;
+        let count = sum(burst);
+        let span_ms = last_ms - first_ms;
+        let past_ms = first_ms - observed_ms;
         let expected = sum(before) * span_ms as f64 / past_ms.max(1) as f64;
         let has_surged = count >= SURGE_COUNT_MIN.max(SURGE_FACTOR * expected);
         // Two short interruptions are not one long one.
@@ -138,7 +141,8 @@ pub(crate) fn find(
     resumed: &BTreeMap<String, u64>,
     bursts: &mut Bursts,
 ) -> Vec<Harm> {
-    let (mut harms, known) = (Vec::new(), std::mem::take(bursts));
+    let mut harms = Vec::new();
+    let known = std::mem::take(bursts);
     let now_ms = reader.at_ms;
     let period = |service: &str| {
         (*resumed.get(service).unwrap_or(&now_ms) as i64 - HISTORY_MS, now_ms as i64)
@@ -171,8 +175,8 @@ pub(crate) fn find(
             let example = heeded.iter().find(|one| one.service == service && one.id == value);
             let ids = example.and_then(|one| Some(format!("{value}|{}", one.outer_id.as_ref()?)));
             let group = ids.as_deref().map_or((label, "=", value), |ids| (label, "=~", ids));
-            let (selector, rule) =
-                ([(SERVICE, "=", service), group], Rule { may_be_routine, resumed_ms, ..*rule });
+            let selector = [(SERVICE, "=", service), group];
+            let rule = Rule { may_be_routine, resumed_ms, ..*rule };
             match read_burst(reader.source, (metric, selector), &rule, period(service)) {
                 Ok(Some((since_ms, count))) => {
                     harmed.insert(service);

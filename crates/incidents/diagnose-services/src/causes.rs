@@ -86,7 +86,8 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
     }
     let retried = view.retried_jobs(now_ms);
     let facts = |name: &String, record: &JobRecord| {
-        let (job, older) = (&record.job, record.specs().nth(1));
+        let job = &record.job;
+        let older = record.specs().nth(1);
         let began_ms = match job.is_service {
             true => older.and(record.rollout.origin.as_ref()).map(|origin| origin.at_ms),
             false => {

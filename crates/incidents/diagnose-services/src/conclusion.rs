@@ -146,7 +146,8 @@ fn add_harms(verdicts: &mut Vec<ServiceVerdict>, harms: &mut [Harm], facts: &Fac
     // Harm travels up the calls, so the lowest service comes first.
     harms.sort_by_cached_key(|harm| (harm.kind, facts.graph.downstream(&harm.service).len()));
     for harm in harms {
-        let (service, linked) = (&harm.service, facts.graph.linked(&harm.service));
+        let service = &harm.service;
+        let linked = facts.graph.linked(&harm.service);
         let is_linked = |one: &ServiceVerdict| {
             one.involves(service)
                 || linked.contains(&*one.origin) && !facts.are_strangers(service, &one.origin)
@@ -183,7 +184,8 @@ pub(crate) fn conclude(
     (examples, connections): (&[ErrorExample], &[PeerUsage]),
     reader: &mut Reader<'_>,
 ) -> BTreeSet<String> {
-    let (source, now_ms) = (reader.source, facts.now_ms as i64);
+    let source = reader.source;
+    let now_ms = facts.now_ms as i64;
     let mut implicated = BTreeSet::new();
     found.verdicts.retain(|verdict| {
         let release = interrupting_release(verdict, facts, || is_ongoing(verdict, reader));
@@ -316,9 +318,11 @@ mod tests {
 
     #[test]
     fn harm_that_a_verdict_does_not_describe_still_counts() {
-        let (origin, affected) = ("worker".to_owned(), vec!["web".to_owned()]);
+        let origin = "worker".to_owned();
+        let affected = vec!["web".to_owned()];
         let mut verdicts = vec![ServiceVerdict { origin, affected, ..Default::default() }];
-        let (kind, service) = (HarmKind::Errors, "worker".to_owned());
+        let kind = HarmKind::Errors;
+        let service = "worker".to_owned();
         let mut harms = [Harm { kind, service, since_ms: 0, description: String::new() }];
         at(500, |facts| add_harms(&mut verdicts, &mut harms, facts));
         assert_eq!(verdicts[0].also_harmed, ["worker".to_owned()].into());

@@ -180,7 +180,8 @@ impl Demand {
         if self.rounds < PAST_ROUNDS_MIN || total(&self.past).requests == 0.0 {
             return Vec::new();
         }
-        let (all, usual_all) = (total(&self.now), total(&self.past).requests / self.rounds);
+        let all = total(&self.now);
+        let usual_all = total(&self.past).requests / self.rounds;
         let is_flood = all.requests >= SURGE_REQUESTS_MIN.max(SURGE_FACTOR * usual_all);
         let mut found = Vec::new();
         for (key, now) in &self.now {
@@ -309,8 +310,9 @@ impl Demand {
         let ((slow, pause), now) = (self.slow_rounds, total(&self.now));
         let goes_on = pause == 0 || now.slow > DOMINANT_SHARE * now.requests;
         (slow >= LASTING_ROUNDS && goes_on).then(|| {
-            let (count, time, usual) =
-                (now.requests, format_mean(&now), format_mean(&total(&self.past)));
+            let count = now.requests;
+            let time = format_mean(&now);
+            let usual = format_mean(&total(&self.past));
             (
                 slow * ROUND_MS,
                 format!(
@@ -405,7 +407,8 @@ mod tests {
     fn slowness_of_every_request_counts_from_the_first_one() {
         let mut demand = after_a_quiet_night(&[("/", 10.0, 20.0)]);
         for round in 1..=LASTING_ROUNDS {
-            let (slow, fast) = (round as f64, (LASTING_ROUNDS - round) as f64);
+            let slow = round as f64;
+            let fast = (LASTING_ROUNDS - round) as f64;
             demand.observe(pages(&[("/", slow, 6_000.0), ("/", fast, 20.0)]), None);
             assert_eq!(demand.sparse_slowness("web").is_some(), round == LASTING_ROUNDS);
         }

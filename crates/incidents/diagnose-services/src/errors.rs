@@ -130,7 +130,8 @@ pub(crate) fn quote(
         let quote = |(id, group): (&String, &Occurrences)| {
             let ErrorExample { service, id, message, location, .. } =
                 examples.iter().find(|one| one.service == *service && one.id == *id)?.clone();
-            let (count, is_new) = (group.during as u64, !group.is_known);
+            let count = group.during as u64;
+            let is_new = !group.is_known;
             Some(QuotedError { service, id, message, location, count, is_new })
         };
         let mut own: Vec<QuotedError> = groups.iter().filter_map(quote).collect();
@@ -170,7 +171,8 @@ pub(crate) fn new_lines(
     verdict: &ServiceVerdict,
     now_ms: i64,
 ) -> Result<Vec<Evidence>, String> {
-    let (origin, onset_ms) = (&verdict.origin, verdict.since_ms as i64 - LEAD_MS);
+    let origin = &verdict.origin;
+    let onset_ms = verdict.since_ms as i64 - LEAD_MS;
     let matchers = [Matcher::new(NAME, "=", LOG_LINES)?, Matcher::new(SERVICE, "=", origin)?];
     let mut templates = BTreeMap::<String, Occurrences>::new();
     for series in
@@ -280,7 +282,8 @@ mod tests {
             message: text.into(),
             ..ErrorExample::default()
         });
-        let (since_ms, related) = (SINCE_MS as u64, ["web".to_owned()].into());
+        let since_ms = SINCE_MS as u64;
+        let related = ["web".to_owned()].into();
         let verdict = ServiceVerdict { since_ms, related, ..ServiceVerdict::default() };
         let quotes = quote(&groups, &examples, &verdict, &BTreeSet::new(), NOW_MS).unwrap();
         assert_eq!(

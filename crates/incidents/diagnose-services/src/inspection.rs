@@ -65,7 +65,8 @@ fn recurring_errors(reader: &mut Reader<'_>, examples: &[ErrorExample]) -> Vec<E
     let known = format!("sum by ({SERVICE}, error) ({LOGGED_ERRORS} offset 30m)");
     let rows = reader.query(&format!("({earlier} >= 1) + ({recent} >= 1) >= 3 unless {known}"));
     let found = rows.iter().filter_map(|(labels, count)| {
-        let (service, id) = (labels.get(SERVICE), labels.get("error"));
+        let service = labels.get(SERVICE);
+        let id = labels.get("error");
         let error = examples.iter().find(|one| one.service == service && one.id == id)?;
         let rest = format!("has recurred on {count} occasions in 15 min");
         (!crate::noise::is_refusal(&error.message)).then(|| {
@@ -133,7 +134,8 @@ impl Inspector {
         activity: &Activity,
         examples: &[ErrorExample],
     ) -> Vec<Harm> {
-        let (mut groups, now_ms) = (self.read_groups(reader), reader.at_ms);
+        let mut groups = self.read_groups(reader);
+        let now_ms = reader.at_ms;
         for service in groups.keys() {
             if self.demand.len() < SERVICES_MAX {
                 self.demand.entry(service.clone()).or_default();
@@ -150,7 +152,8 @@ impl Inspector {
             }
             demand.observe(now, hold)
         });
-        let (mut found, mut harms) = (Vec::<Evidence>::new(), Vec::<Harm>::new());
+        let mut found = Vec::<Evidence>::new();
+        let mut harms = Vec::<Harm>::new();
         for service in BTreeSet::from_iter(self.interior.tasks.iter().map(|task| &task.job)) {
             found.extend(self.interior.stopped(service, u64::MAX));
             found.extend(self.interior.queue(service));
@@ -272,7 +275,8 @@ impl Inspector {
 
     /// Describes the last release, job or command of a service's application before `at_ms`.
     fn change_before(&self, service: &str, at_ms: u64, jobs: &Jobs) -> Option<Evidence> {
-        let (window, mut changes) = (at_ms.saturating_sub(GRADUAL_MS)..=at_ms, Vec::new());
+        let window = at_ms.saturating_sub(GRADUAL_MS)..=at_ms;
+        let mut changes = Vec::new();
         for (name, job) in jobs.iter().filter(|(name, _)| are_siblings(jobs, service, name)) {
             changes.extend(self.interior.command(name, ("that", at_ms), GRADUAL_MS));
 
@@ -448,7 +452,8 @@ mod tests {
         ));
         jobs.insert("mail".into(), JobFacts { application: "shop".into(), ..job });
         let graph = CallGraph::new([("web", "db")]);
-        let (activity, deviations) = (Activity::default(), BTreeMap::new());
+        let activity = Activity::default();
+        let deviations = BTreeMap::new();
         let facts = Facts {
             graph: &graph,
             jobs: &jobs,
@@ -566,7 +571,9 @@ mod tests {
     #[test]
     fn command_in_a_dependency_makes_it_a_second_candidate() {
         let after = |job: &str, began_ms| {
-            let (job, program, ended_ms) = (job.into(), "mysql".into(), Some(began_ms));
+            let job = job.into();
+            let program = "mysql".into();
+            let ended_ms = Some(began_ms);
             let commands =
                 vec![CommandRun { job, program, user: None, is_own: false, began_ms, ended_ms }];
             verdict(Interior { commands, ..Interior::default() })
@@ -585,7 +592,8 @@ mod tests {
     #[test]
     fn large_page_is_slow_only_if_the_service_works_for_it() {
         let harms = |busy_cores: f64| {
-            let (mut inspector, mut activity) = (Inspector::default(), Activity::default());
+            let mut inspector = Inspector::default();
+            let mut activity = Activity::default();
             let mut found = Vec::new();
             for round in 0..37 {
                 let (cores, bytes, ms) =

@@ -69,7 +69,8 @@ impl Interior {
             let rest = format!("uses {amount}{others}, and all of {service} usually {usual}");
             Evidence::quoting(EvidenceKind::Behaviour, "a process", service, &program.name, &rest)
         };
-        let (programs, mut found) = (self.programs(service), Vec::new());
+        let programs = self.programs(service);
+        let mut found = Vec::new();
         if let Some((usual, now)) = risen(Measure::Cores, CORES_RISE_MIN)
             && let Some(top) = programs.iter().copied().max_by(|a, b| a.cores.total_cmp(&b.cores))
             && top.cores >= CORES_SHARE_MIN * (now - usual)
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn command_that_healthy_traffic_has_followed_does_not_lead() {
         let kind = |ended_ms, rate| {
-            let (job, program) = ("web".into(), "sh".into());
+            let job = "web".into();
+            let program = "sh".into();
             let commands =
                 vec![CommandRun { job, program, user: None, is_own: false, began_ms: 0, ended_ms }];
             let interior = Interior { commands, ..Interior::default() };

@@ -82,7 +82,8 @@ impl LostPages {
         for (key, tally) in
             now.iter().filter(|(key, _)| key.0 == Facet::Page && key.1.starts_with("GET "))
         {
-            let (page, usual) = (&key.1, past.get(key).copied().unwrap_or_default());
+            let page = &key.1;
+            let usual = past.get(key).copied().unwrap_or_default();
             if tally.served > tally.blank {
                 self.pages.remove(page);
                 self.barren_rounds = 0;

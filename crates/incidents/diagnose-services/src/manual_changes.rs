@@ -47,7 +47,8 @@ fn scaling(entry: &Entry, job: &Job, since_ms: u64) -> Option<Evidence> {
     let counts = count(&instances.before).zip(count(&instances.after));
     let (before, after) = counts.filter(|(before, after)| *before > 0 && *after == job.count)?;
 
-    let (name, age) = (&job.name, format_age(lead_ms));
+    let name = &job.name;
+    let age = format_age(lead_ms);
     let mut words =
         format!("{name} was scaled from {before} to {after} instances {age} before the incident");
     if before == 1 {

@@ -39,7 +39,8 @@ pub(crate) fn split(verdict: &mut ServiceVerdict) -> Option<ServiceVerdict> {
         return None;
     }
 
-    let (release, effect) = (release.clone(), effect.clone());
+    let release = release.clone();
+    let effect = effect.clone();
     let is_moved = |fact: &mut Evidence| {
         fact.kind == EvidenceKind::Slowness || *fact == release || *fact == effect
     };

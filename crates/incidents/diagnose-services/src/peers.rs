@@ -58,7 +58,8 @@ pub(crate) fn read(
     reader: &mut Reader<'_>,
     addresses: impl FnOnce() -> Addresses,
 ) -> Vec<PeerUsage> {
-    let (addresses, mut sums) = (std::cell::LazyCell::new(addresses), BTreeMap::new());
+    let addresses = std::cell::LazyCell::new(addresses);
+    let mut sums = BTreeMap::new();
     let [open, waiting] = [CONNECTIONS, WAITING].map(|name| format!("avg_over_time({name}[20s])"));
     // The samples of sockets miss short connections.
     let dialed = format!(r#"0 * {}{{peer=~".+:.+"}}"#, crate::wire_series::CONNECTS[0]);
@@ -108,10 +109,12 @@ pub(crate) fn signals() -> [Signal; 2] {
 
 pub(crate) fn observations(signals: &[Signal], rows: &[PeerUsage]) -> Vec<Observation> {
     let index = |name| signals.iter().position(|signal| signal.name == name).unwrap_or(usize::MAX);
-    let (mut waiting, mut found) = (BTreeMap::<&String, f64>::new(), Vec::new());
+    let mut waiting = BTreeMap::<&String, f64>::new();
+    let mut found = Vec::new();
     for row in rows {
         *waiting.entry(&row.peer).or_default() += row.waiting;
-        let (owner, instance) = (row.caller.clone(), Some(row.peer.clone()));
+        let owner = row.caller.clone();
+        let instance = Some(row.peer.clone());
         found.push(Observation { signal: index(OPEN_SIGNAL), owner, instance, value: row.open });
     }
     let signal = index(WAITING_SIGNAL);

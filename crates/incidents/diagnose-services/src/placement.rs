@@ -231,7 +231,8 @@ impl Facts<'_> {
 
     /// Finds the peer that a service's errors come from.
     fn blamed(&self, verdict: &ServiceVerdict, service: &str) -> Option<Evidence> {
-        let (own, peers) = (errors_of(verdict, service), self.graph.callees(service));
+        let own = errors_of(verdict, service);
+        let peers = self.graph.callees(service);
         let has_failed_calls = own.iter().any(|error| says(error, &CALL_FAILURES));
         for &peer in &peers {
             let theirs = errors_of(verdict, peer);

@@ -49,7 +49,8 @@ fn rate(samples: &[Sample]) -> Option<f64> {
 }
 
 fn derive(series: &[Series]) -> BTreeMap<(Derived, MetricId), f64> {
-    let (mut values, mut counts) = (BTreeMap::new(), BTreeMap::new());
+    let mut values = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for Series { labels, samples, .. } in series {
         // This also skips stopped instances, whose staleness marker is NaN.
         let Some(last) = samples.last().filter(|last| last.value.is_finite()) else { continue };

@@ -136,7 +136,9 @@ pub fn watch(
                 continue;
             }
             pause = Duration::from_millis(ROUND_MS);
-            let (monitor, handle, mut kept) = (monitor.clone(), handle.clone(), state.take());
+            let monitor = monitor.clone();
+            let handle = handle.clone();
+            let mut kept = state.take();
             let trace = trace.clone();
             let round = synod_task::spawn_blocking(move || {
                 let found = observe(&mut kept, &monitor, &handle, trace.as_deref(), read_jobs);
@@ -572,7 +574,8 @@ fn run_round(
     at_ms: u64,
     handle: Option<&dyn Registry>,
 ) -> MonitorFindings {
-    let (mut reader, tracker) = (Reader::new(source, at_ms), &mut state.tracker);
+    let mut reader = Reader::new(source, at_ms);
+    let tracker = &mut state.tracker;
     let mut values = reader.values(tracker);
     let mut calls =
         handle.filter(|_| !values.is_empty()).map(Registry::declared_calls).unwrap_or_default();

@@ -50,8 +50,10 @@ fn add(sum: Tally, more: &Tally) -> Tally {
 
 /// Returns a service's requests to each page, and under an empty name all of them.
 fn read(reader: &mut Reader<'_>, service: &str, to_ms: i64) -> BTreeMap<String, Timeline> {
-    let (mut found, none) = (BTreeMap::<String, Timeline>::new(), Tally::default());
-    let (count, time) = (Tally { requests: 1.0, ..none }, Tally { ms: 1e3, ..none });
+    let mut found = BTreeMap::<String, Timeline>::new();
+    let none = Tally::default();
+    let count = Tally { requests: 1.0, ..none };
+    let time = Tally { ms: 1e3, ..none };
     let from_ms = to_ms - PERIOD_MS;
     for (metric, unit) in [
         (REQUESTS, count),
@@ -150,7 +152,8 @@ fn has_passed(criterion: &Criterion, timeline: &Timeline) -> bool {
 
 /// Returns the occurrences of a criterion's error, or `None` if they cannot be read.
 fn read_errors(reader: &mut Reader<'_>, criterion: &Criterion, to_ms: i64) -> Option<Vec<Event>> {
-    let (service, error) = (criterion.service.as_str(), criterion.part.as_str());
+    let service = criterion.service.as_str();
+    let error = criterion.part.as_str();
     let matchers = [(NAME, "=", LOGGED_ERRORS), (SERVICE, "=", service), ("error", "=", error)];
     let found = read_events(reader.source, &matchers, (to_ms - PERIOD_MS, to_ms));
     found.map_err(|e| reader.problem = Some(format!("cannot read {LOGGED_ERRORS}: {e}"))).ok()
@@ -159,7 +162,8 @@ fn read_errors(reader: &mut Reader<'_>, criterion: &Criterion, to_ms: i64) -> Op
 /// Returns whether a service has done something, while its error has stayed away for longer than it
 /// ever did during the incident. An error that was routine need only be as rare as it was.
 fn works(reader: &mut Reader<'_>, criterion: &Criterion) -> bool {
-    let (name, now_ms) = (quoted(&criterion.service), reader.at_ms as i64);
+    let name = quoted(&criterion.service);
+    let now_ms = reader.at_ms as i64;
     let Some(mut errors) = read_errors(reader, criterion, now_ms) else { return false };
     errors.retain(|one| one.0 >= criterion.since_ms as i64);
     let pause_ms = errors.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap_or(0);
@@ -264,7 +268,8 @@ pub(crate) fn outline(
 /// Narrows a criterion to the page that has suffered most, and adds its usual value. If some pages have
 /// `recovered`, it is another one that suffers now.
 fn refine(reader: &mut Reader<'_>, rough: Criterion, recovered: &[&str]) -> Criterion {
-    let (aspect, began_ms) = (rough.aspect, rough.since_ms as i64 - LAG_MS);
+    let aspect = rough.aspect;
+    let began_ms = rough.since_ms as i64 - LAG_MS;
     if aspect == Aspect::Work {
         let errors = read_errors(reader, &rough, began_ms).unwrap_or_default();
         let count: f64 = errors.iter().map(|one| one.1).sum();
@@ -451,7 +456,8 @@ mod tests {
     impl SeriesSource for Worker {
         fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
             let all = [LOG_LINES, LOGGED_ERRORS].map(|name| {
-                let (mut samples, mut value) = (Vec::new(), 0.0);
+                let mut samples = Vec::new();
+                let mut value = 0.0;
                 for timestamp_ms in (0..=to).step_by(5_000) {
                     value += f64::from(name == LOG_LINES || (self.0)(timestamp_ms / 1_000));
                     samples
@@ -500,7 +506,8 @@ mod tests {
         let found = [(0.0, 0.0), (1.0, 1.0), (1.0, 0.0)].map(|(served, blank)| {
             let tally = Tally { served, blank, ..Tally::default() };
             let rows = vec![(Facet::Page, "GET /".into(), tally)];
-            let (mut inspector, shop) = (Inspector::default(), Shop(String::new()));
+            let mut inspector = Inspector::default();
+            let shop = Shop(String::new());
             inspector.traffic.push(TrafficDigest { service: "web".into(), rows, failures: vec![] });
             judge(&mut Reader::new(&shop, 0), &rough(Aspect::Content, "GET /"), &inspector)
         });

@@ -72,7 +72,8 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
         let [short, long] = WINDOWS;
         let continues = format!(" and {} > 0", count(RECENT_WINDOW));
         [(short, ""), (long, &continues)].map(|(window, continues)| {
-            let (total, count) = (total(window), count(window));
+            let total = total(window);
+            let count = count(window);
             format!(
                 "({count} >= {FAILURES_MIN}{continues} or 0 * {total}) / ({total} >= {SHARE_REQUESTS_MIN})"
             )
@@ -202,7 +203,8 @@ fn task_signals() -> [Signal; 9] {
         unit,
         thresholds: Thresholds { resolution, ..Thresholds::NONE },
     };
-    let (cores, count) = (Unit::Number(" cores"), Unit::Number(""));
+    let cores = Unit::Number(" cores");
+    let count = Unit::Number("");
     let of_memory = |signal| Signal { evidence: EvidenceKind::Memory, ..signal };
     let memory_limit_share = "synod_task_memory_bytes / (synod_task_memory_limit_bytes > 0)";
     [
@@ -304,8 +306,8 @@ fn demand_signals() -> [Signal; 3] {
             format!(r#"label_join({rates}, "thing", " ", "operation", "resource", "name")"#);
         format!("sum by ({SERVICE}, thing) ({labeled})")
     };
-    let (requests, seconds) =
-        (by_resource(RESOURCE_REQUESTS), by_resource("synod_resource_request_seconds_total"));
+    let requests = by_resource(RESOURCE_REQUESTS);
+    let seconds = by_resource("synod_resource_request_seconds_total");
     let per_request = format!("{calls} / on ({SERVICE}) group_left () ({served})");
     [
         Signal {

@@ -86,7 +86,8 @@ fn series(failures: &[Event], is_known: bool, now_ms: i64) -> Option<i64> {
         false => b.last_ms - a.last_ms <= PAUSE_MS_MAX && a.is_small && b.is_small,
     };
     let linked = occasions.chunk_by(is_linked).next_back()?;
-    let (earlier, latest) = (&occasions[..occasions.len() - linked.len()], linked.last()?);
+    let earlier = &occasions[..occasions.len() - linked.len()];
+    let latest = linked.last()?;
     let recurs = |all: &[Occasion]| all.iter().filter(|one| one.is_small).count() >= OCCASIONS_MIN;
     let longest_ms = linked.windows(2).map(|pair| pair[1].first_ms - pair[0].last_ms).max()?;
     // The start of an outage looks like a small occasion. If the series needs it as one, then its
@@ -117,7 +118,8 @@ pub(crate) fn read(
         ];
         read_events(source, &matchers, period)
     };
-    let (mut failures, refusals) = (read("5xx")?, read("4xx")?);
+    let mut failures = read("5xx")?;
+    let refusals = read("4xx")?;
     failures.retain(|(ms, _)| count(&refusals, ms - SCAN_MS, ms + SCAN_MS) < SCAN_REFUSALS_MIN);
     for id in muted {
         let matchers = [(NAME, "=", LOGGED_ERRORS), (SERVICE, "=", service), ("error", "=", *id)];
@@ -230,7 +232,8 @@ mod tests {
     /// Returns the last second at which the failures count, if a round runs every second.
     fn end(rare: &[i64], dense: std::ops::RangeInclusive<i64>) -> Option<i64> {
         let all = rare.iter().copied().chain(dense.step_by(5));
-        let (all, mut end) = (Vec::from_iter(all.map(|s| (s * 1_000, 1.0))), None);
+        let all = Vec::from_iter(all.map(|s| (s * 1_000, 1.0)));
+        let mut end = None;
         for now_s in 0..3_000 {
             let past = &all[..all.partition_point(|event| event.0 <= now_s * 1_000)];
             end = series(past, end == Some(now_s - 1), now_s * 1_000).map(|_| now_s).or(end);

@@ -32,8 +32,12 @@ pub fn render(tasks: &[(String, String, Vec<StatementCalls>)]) -> String {
         return String::new();
     }
     rows.sort_by_key(|(rank, ..)| *rank);
-    let (mut calls, mut seconds, mut errors) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut samples, mut bytes, total) = (1, 0, rows.len());
+    let mut calls = Vec::new();
+    let mut seconds = Vec::new();
+    let mut errors = Vec::new();
+    let mut samples = 1;
+    let mut bytes = 0;
+    let total = rows.len();
     for (_, job, instance, row) in rows {
         let [service, caller, caller_task, statement] =
             [&row.service, job, instance, &row.statement].map(|text| quoted(text));

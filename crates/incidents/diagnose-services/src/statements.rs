@@ -56,7 +56,8 @@ impl Totals {
 
 /// Returns a counter's increase. The samples must begin [`GAP_MS_MAX`] before the period.
 fn increase(samples: &[Sample], (from_ms, to_ms): Period) -> f64 {
-    let (mut previous, mut sum) = (None::<&Sample>, 0.0);
+    let mut previous = None::<&Sample>;
+    let mut sum = 0.0;
     for sample in samples.iter().filter(|s| s.value.is_finite() && s.timestamp_ms <= to_ms) {
         let before = previous.replace(sample).filter(|before| {
             before.value <= sample.value && sample.timestamp_ms - before.timestamp_ms <= GAP_MS_MAX
@@ -244,10 +245,11 @@ impl Comparison<'_> {
             false => ("second", self.seconds, MORE_PER_SECOND_MIN),
         };
         let mean = current.mean_seconds().filter(|_| self.seconds[0] > 0.0)?;
-        let (rate, usual_rate) = (current.calls / base, usual.calls / usual_base);
+        let rate = current.calls / base;
+        let usual_rate = usual.calls / usual_base;
         let is_frequent = rate >= SURGE_FACTOR * usual_rate && rate - usual_rate >= more_min;
-        let (time, times) =
-            (format_time(mean), format!("{} times per {unit}", format_number(rate)));
+        let time = format_time(mean);
+        let times = format!("{} times per {unit}", format_number(rate));
         if self.history.calls == 0.0 {
             let text = match is_frequent {
                 true => format!("is new: it is sent to {database} {times}, and takes {time}"),
@@ -398,7 +400,8 @@ mod tests {
         }
 
         fn evidence(&self, origin: &str) -> Vec<String> {
-            let (origin, affected) = (origin.into(), vec!["web".into()]);
+            let origin = origin.into();
+            let affected = vec!["web".into()];
             let since_ms = SINCE_MS as u64;
             let mut verdict = ServiceVerdict { origin, affected, since_ms, ..Default::default() };
             quote(self, &mut verdict, NOW_MS).unwrap();

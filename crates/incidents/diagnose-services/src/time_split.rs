@@ -48,7 +48,9 @@ impl<'a> TimeSplit<'a> {
         let scale = if is_quiet { QUIET_SHARE } else { 1.0 };
         let is_busy = cores.1 >= (BUSY_FACTOR * cores.0 * traffic).max(cores.0 + CORES_RISE_MIN)
             && own.1 >= own.0 + scale * OWN_RISE_MIN;
-        let (mut waiting, mut awaited, mut highest_rise) = ((0.0, 0.0), None, 0.0);
+        let mut waiting = (0.0, 0.0);
+        let mut awaited = None;
+        let mut highest_rise = 0.0;
         for peer in graph.callees(service) {
             let (usual, now) = compare(Measure::WaitingFor(peer.into())).unwrap_or_default();
             waiting = (waiting.0 + usual, waiting.1 + now);

@@ -145,7 +145,8 @@ impl Served {
 }
 
 fn harm_of(reader: &mut Reader<'_>, clue: &Clue) -> Option<Harm> {
-    let (service, age_ms) = (&clue.service, reader.at_ms.saturating_sub(clue.since_ms));
+    let service = &clue.service;
+    let age_ms = reader.at_ms.saturating_sub(clue.since_ms);
     if clue.is_symptom || clue.seen_ms < clue.since_ms + LASTING_MS || age_ms > HOLD_MS_MAX {
         return None;
     }

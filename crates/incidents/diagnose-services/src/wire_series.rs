@@ -82,10 +82,12 @@ pub fn render_tasks(
     let holds = in_turn(holds, samples_max / 4).into_iter().map(|([job, task], hold)| {
         hold_row(&format!("service={job},task={task}"), hold, ["program", "file"], now_ms)
     });
-    let (mut text, attempts) = (render(LOCAL_HOLDS, holds), in_turn(attempts, samples_max / 4));
+    let mut text = render(LOCAL_HOLDS, holds);
+    let attempts = in_turn(attempts, samples_max / 4);
     for (kind, names) in ATTEMPTS {
         let rows = attempts.iter().filter(|(_, row)| row.kind == kind).map(|([job, task], row)| {
-            let (peer, outcome) = (quoted(&row.target), quoted(&row.outcome));
+            let peer = quoted(&row.target);
+            let outcome = quoted(&row.outcome);
             let labels = format!("service={job},task={task},peer={peer},outcome={outcome}");
             (labels, row.count, row.sum_us as f64 / 1e6)
         });

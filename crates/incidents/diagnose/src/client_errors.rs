@@ -177,7 +177,8 @@ mod tests {
                 in_flight: 1.0,
                 ..ClientPattern::default()
             }];
-            let (credentials, compacted) = (pattern.clone(), pattern.clone());
+            let credentials = pattern.clone();
+            let compacted = pattern.clone();
             causes_with(ClientErrors {
                 credentials,
                 compacted,
@@ -205,7 +206,8 @@ mod tests {
     #[test]
     fn label_is_blamed_only_if_its_metric_dominates() {
         let remedy = |its| {
-            let (metric, label) = (("hits".into(), its), ("id".into(), its));
+            let metric = ("hits".into(), its);
+            let label = ("id".into(), its);
             series_limit("n1", &SeriesUsage { count: 1_000, limit: 1_000, metric, label }).remedy
         };
         assert!(remedy(900).starts_with("drop the label id"));

@@ -147,7 +147,8 @@ impl Timeline {
         let window = began_ms.saturating_sub(SHORT_WINDOW_MS)..=began_ms;
         let recent = self.changes().iter().filter(|change| window.contains(&change.at_ms));
         let used = recent.filter_map(|change| {
-            let (name, origin) = (&change.object, &verdict.origin);
+            let name = &change.object;
+            let origin = &verdict.origin;
             let (object, noun) = match change.kind {
                 ChangeKind::Key => {
                     let matching = verdict
@@ -289,7 +290,8 @@ mod tests {
             let web = vec![("web".into(), "release 1".into())];
             timeline.observe_objects(noticed_ms, ChangeKind::Service, web);
             let incident = inode_incident("web", String::new(), String::new());
-            let (origin, key_prefixes) = ("web".into(), vec!["config/web/".into()]);
+            let origin = "web".into();
+            let key_prefixes = vec!["config/web/".into()];
             let mut diagnosis = crate::diagnosis::analyze(Vec::new(), &[]);
             diagnosis.incidents = vec![Incident { cause: Cause::ClientsSuffer, ..incident }];
             diagnosis.verdicts =
@@ -333,7 +335,8 @@ mod tests {
 
     #[test]
     fn finished_load_spike_is_not_blamed() {
-        let (mut timeline, mut nodes) = (Timeline::default(), cluster());
+        let mut timeline = Timeline::default();
+        let mut nodes = cluster();
         let pattern = ClientPattern { client: "a".into(), rate: 500.0, ..ClientPattern::default() };
         nodes[0].signals.as_mut().expect("the node has signals").top_requests = vec![pattern];
         [1_000, 100_000].into_iter().for_each(|at_ms| timeline.observe_nodes(at_ms, &nodes));

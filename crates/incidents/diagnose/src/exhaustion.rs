@@ -93,7 +93,9 @@ pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
 /// Warns when old versions fill the quota. Compaction removes them without data loss.
 pub(crate) fn old_versions(nodes: &[Node]) -> Option<Warning> {
     let (_, signals) = reporting(nodes).max_by_key(|(_, signals)| signals.applied)?;
-    let (used, quota, old) = (signals.used_bytes, signals.quota_bytes, signals.old_bytes);
+    let used = signals.used_bytes;
+    let quota = signals.quota_bytes;
+    let old = signals.old_bytes;
     let ratio = |part: u64, total: u64| part as f64 / total.max(1) as f64;
     if quota == 0 || ratio(used, quota) < USED_RATIO || ratio(old, used) < OLD_RATIO {
         return None;

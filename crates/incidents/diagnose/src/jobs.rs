@@ -70,7 +70,8 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 
 /// The status has only stderr, and programs such as Redis print their fatal errors to stdout.
 fn where_to_look(job: &str) -> String {
-    let (status, logs) = (synod_advice::job_status(job), synod_advice::logs(job));
+    let status = synod_advice::job_status(job);
+    let logs = synod_advice::logs(job);
     format!("{status} shows its state, and {logs} its output")
 }
 

@@ -52,7 +52,8 @@ pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
 
 /// Builds the incident for a member that reported its exit reason.
 fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<String>) -> Incident {
-    let (name, ago) = (&node.name, exit.ago_ms / 1_000);
+    let name = &node.name;
+    let ago = exit.ago_ms / 1_000;
     if synod_facts::legacy::lacked_inodes(&exit.reason) {
         let summary = format!("{name} exited: its disk has no inodes left");
         return exhaustion::inode_incident(
@@ -169,7 +170,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         // A peer still receives its messages, and CPU starvation explains the late response.
         return None;
     } else if let Some((_, peer)) = views.iter().find(|(_, peer)| is_busy(peer)) {
-        let (process, wire) = (peer.round_trip_ms, peer.wire_ms);
+        let process = peer.round_trip_ms;
+        let wire = peer.wire_ms;
         evidence.insert(0, format!(
             "its process takes {process:.0} ms to answer heartbeats, but the network round trip \
              is {wire:.0} ms"
@@ -249,7 +251,8 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
     let pairs =
         nodes.iter().enumerate().flat_map(|(i, a)| nodes[i + 1..].iter().map(move |b| (a, b)));
     let to_incident = |(a, b): (&Node, &Node)| {
-        let (a, b) = (&a.name, &b.name);
+        let a = &a.name;
+        let b = &b.name;
         Incident {
             cause: Cause::LargePacketsLost,
             node: format!("{a}-{b}"),
@@ -277,7 +280,8 @@ pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
     let mut found = Vec::new();
     for (i, (a, a_signals)) in reporters.iter().enumerate() {
         for (b, b_signals) in &reporters[i + 1..] {
-            let (of_b, of_a) = (peer_view(a_signals, b), peer_view(b_signals, a));
+            let of_b = peer_view(a_signals, b);
+            let of_a = peer_view(b_signals, a);
             let is_peer_silent = |peer: Option<&PeerView>| peer.is_some_and(is_silent);
             let is_explained = is_mtu_black_hole(nodes, a, b)
                 || [a, b].iter().any(|node| addresses::has_wrong_address(node, nodes))
@@ -412,7 +416,8 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
 
 /// Reports lossy links, or the node's network if all of one node's links are lossy.
 pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
-    let (links, responding) = (losses(nodes), reporting(nodes).count());
+    let links = losses(nodes);
+    let responding = reporting(nodes).count();
     let count =
         |node: &Node| links.iter().filter(|(a, b, _)| a.id == node.id || b.id == node.id).count();
     let has_only_lossy_links = |node: &&Node| {
@@ -442,7 +447,8 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         return vec![incident(name.clone(), summary, links.iter().map(describe).collect(), remedy)];
     }
     let describe_link = |link: &(&Node, &Node, f64)| {
-        let (a, b) = (&link.0.name, &link.1.name);
+        let a = &link.0.name;
+        let b = &link.1.name;
         let summary = format!("The link between {a} and {b} is losing packets");
         let remedy = format!("check the route between {a} and {b}, and its packet size (MTU)");
         incident(format!("{a}-{b}"), summary, vec![describe(link)], remedy)

@@ -33,7 +33,8 @@ struct ClientTotals<'a> {
 /// Finds the client that dominates these nodes' load. Returns the evidence and a remedy.
 pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, String)> {
     let total = |metric: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| metric(s)).sum::<f64>();
-    let (rate, open) = (total(|s| s.requests), total(|s| s.in_flight));
+    let rate = total(|s| s.requests);
+    let open = total(|s| s.in_flight);
     let mut clients: BTreeMap<&str, ClientTotals> = BTreeMap::new();
     for pattern in nodes.iter().flat_map(|(_, signals)| &signals.top_requests) {
         let sum = clients.entry(&pattern.client).or_default();
@@ -110,7 +111,8 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
     let impact =
         "their keys were deleted, including locks, election entries and service registrations"
             .into();
-    let (certainty, since_ms) = (Certainty::Certain, None);
+    let certainty = Certainty::Certain;
+    let since_ms = None;
     match late_renewer.filter(|_| expired >= LATE_EXPIRIES_MIN) {
         Some(((client, _), rate)) => Some(Incident {
             cause: Cause::LeasesRenewedLate,
@@ -155,8 +157,8 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
                 .filter(|pattern| pattern.call == TXN),
         )
     };
-    let (lost, total) =
-        (rates_of(|signals| &signals.futile_requests), rates_of(|signals| &signals.top_requests));
+    let lost = rates_of(|signals| &signals.futile_requests);
+    let total = rates_of(|signals| &signals.top_requests);
     let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
     for (kind, rate) in &total {
         let sums = by_keys.entry(kind.1).or_default();

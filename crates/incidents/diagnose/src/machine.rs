@@ -106,7 +106,8 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
     }
     let starved: Vec<(&Node, &Signals)> = reporting(nodes).filter(|(_, s)| is_starved(s)).collect();
     let evidence = |(node, signals): &(&Node, &Signals)| {
-        let (starved, waits) = (percent(signals.tick_lateness), percent(signals.cpu_wait));
+        let starved = percent(signals.tick_lateness);
+        let waits = percent(signals.cpu_wait);
         format!(
             "{} waits for a CPU {starved} of the time; CPU pressure on its machine is {waits}",
             node.name
@@ -202,7 +203,8 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
     };
     let to_incident = |(node, _): (&Node, &Signals)| {
         let skew_ms = node.ahead_ms - median;
-        let (name, seconds) = (&node.name, skew_ms.abs() as f64 / 1e3);
+        let name = &node.name;
+        let seconds = skew_ms.abs() as f64 / 1e3;
         let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
         (skew_ms.abs() >= CLOCK_SKEW_MS).then(|| Incident {
             evidence: vec![format!(

@@ -40,7 +40,8 @@ pub struct KnownIncident {
 impl KnownIncident {
     /// Describes the incident of a verdict.
     pub fn new(verdict: &ServiceVerdict, note: &str) -> KnownIncident {
-        let (origin, fingerprint) = (verdict.origin.clone(), verdict.fingerprint.clone());
+        let origin = verdict.origin.clone();
+        let fingerprint = verdict.fingerprint.clone();
         let errors = verdict.errors.iter().map(|error| error.id.clone()).collect();
         KnownIncident { origin, since_ms: verdict.since_ms, fingerprint, errors, note: note.into() }
     }

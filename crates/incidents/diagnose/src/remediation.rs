@@ -108,7 +108,8 @@ mod tests {
             peers,
             ..Signals::default()
         };
-        let (id, name) = (n.to_string(), format!("n{n}"));
+        let id = n.to_string();
+        let name = format!("n{n}");
         Node { id, name, signals: Some(signals), ..Node::default() }
     }
 

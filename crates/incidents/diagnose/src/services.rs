@@ -32,7 +32,8 @@ type Edges<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 /// Returns the services transitively reachable from `from`.
 fn reachable<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
-    let (mut found, mut next) = (BTreeSet::new(), vec![from]);
+    let mut found = BTreeSet::new();
+    let mut next = vec![from];
     while let Some(name) = next.pop() {
         next.extend(edges.get(name).into_iter().flatten().filter(|name| found.insert(**name)));
     }
@@ -58,7 +59,8 @@ struct DependencyGraph<'a> {
 
 impl<'a> DependencyGraph<'a> {
     fn new(services: &'a [ServiceSummary]) -> DependencyGraph<'a> {
-        let (mut graph, mut needs) = (DependencyGraph::default(), Edges::new());
+        let mut graph = DependencyGraph::default();
+        let mut needs = Edges::new();
         for service in services {
             graph.by_name.insert(&service.name, service);
             for need in &service.dependencies {
@@ -231,7 +233,8 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
         join_names(&releases.iter().map(|r| &r.version[..]).collect::<Vec<_>>())
     };
     let failing: u32 = bad.iter().map(|release| release.instances).sum();
-    let (name, left) = (&service.name, service.instances - failing);
+    let name = &service.name;
+    let left = service.instances - failing;
     let describe = |release: &&ReleaseSummary| {
         format!(
             "{} of {} instances with version {} are healthy",
@@ -260,7 +263,8 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
 
 /// Warns about flapping checks, partial failures and missing dependencies.
 pub(crate) fn warnings(services: &[ServiceSummary]) -> Vec<Warning> {
-    let (needs, mut found) = (DependencyGraph::new(services), Vec::new());
+    let needs = DependencyGraph::new(services);
+    let mut found = Vec::new();
     for service in services {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
@@ -403,7 +407,8 @@ mod tests {
         let diagnose_releases = |releases: Vec<ReleaseSummary>| {
             let sum =
                 |metric: fn(&ReleaseSummary) -> u32| -> u32 { releases.iter().map(metric).sum() };
-            let (instances, healthy) = (sum(|r| r.instances), sum(|r| r.healthy));
+            let instances = sum(|r| r.instances);
+            let healthy = sum(|r| r.healthy);
             let web = ServiceSummary { releases, ..service("web", instances, healthy, &[]) };
             let found = incidents(&[web]).pop().map(|i| (i.summary, i.certainty));
             found.unwrap_or_else(|| (String::new(), Certainty::Certain))

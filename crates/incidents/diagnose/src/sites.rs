@@ -259,7 +259,8 @@ pub(crate) fn coverage(nodes: &[Node]) -> Vec<String> {
     let count =
         |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     let names = |names: &[String]| join_names(&Vec::from_iter(names.iter().map(String::as_str)));
-    let (routes, through) = (count(sites.probed, "route"), names(&sites.balancers));
+    let routes = count(sites.probed, "route");
+    let through = names(&sites.balancers);
     let gaps = [
         (sites.is_unchecked(), format!("{routes}, for lack of a balancer's report")),
         (sites.unprobed > 0, format!("{} without a probe", count(sites.unprobed, "route"))),

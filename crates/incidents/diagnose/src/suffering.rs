@@ -559,7 +559,8 @@ mod tests {
     #[test]
     fn inquiry_completes_a_failing_site_for_those_who_may_read_its_job() {
         use crate::sites::{FailingRoute, SiteSignals};
-        let (service, message) = ("web".to_owned(), "secret".to_owned());
+        let service = "web".to_owned();
+        let message = "secret".to_owned();
         let inquiry = ServiceVerdict {
             origin: service.clone(),
             affected: vec![service.clone()],

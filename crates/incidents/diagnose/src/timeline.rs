@@ -449,7 +449,8 @@ mod tests {
 
     #[test]
     fn stored_versions_are_no_change_and_users_text_is_kept() {
-        let (mut timeline, name) = (Timeline::default(), "a: release b");
+        let mut timeline = Timeline::default();
+        let name = "a: release b";
         let later = [vec!["2", "1"], vec!["x: release 3"], vec![]].map(service_state);
         for state in ["release 1 and 2".to_owned()].into_iter().chain(later) {
             timeline.observe_objects(1, ChangeKind::Service, vec![(name.into(), state)]);
@@ -463,7 +464,8 @@ mod tests {
 
     #[test]
     fn deployed_service_that_returns_after_a_crash_is_no_change() {
-        let (mut timeline, web) = (Timeline::default(), vec![("web".into(), "release 1".into())]);
+        let mut timeline = Timeline::default();
+        let web = vec![("web".into(), "release 1".into())];
         timeline.observe_objects(1, ChangeKind::Deployment, web.clone());
         for services in [web.clone(), Vec::new(), web] {
             timeline.observe_objects(2, ChangeKind::Service, services);
@@ -473,7 +475,8 @@ mod tests {
 
     #[test]
     fn node_signals_produce_each_change_once() {
-        let (mut timeline, mut nodes) = (Timeline::default(), cluster());
+        let mut timeline = Timeline::default();
+        let mut nodes = cluster();
         timeline.observe_nodes(1_000, &nodes);
         let before = nodes[1].signals.take().expect("the node has signals");
         nodes[1].exit = Some(NodeExit { reason: GRACEFUL_STOP.into(), ago_ms: 500 });

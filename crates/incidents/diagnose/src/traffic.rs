@@ -131,7 +131,9 @@ impl Visit {
         let agent = before_loop.unwrap_or(agent);
 
         let number = |name: &str| fields.get(name)?.parse::<f64>().ok();
-        let (status, ms, bytes) = (number("status")? as u16, number("ms")?, number("bytes")?);
+        let status = number("status")? as u16;
+        let ms = number("ms")?;
+        let bytes = number("bytes")?;
         let ms = if status == 101 || status == 200 && ms > STREAM_MS { 0.0 } else { ms };
         // The balancer's own redirects and refusals say nothing about the page.
         let is_forwarded = *fields.get("instance")? != "-";

@@ -342,7 +342,8 @@ mod tests {
 
     #[test]
     fn unfinished_restore_explains_its_service() {
-        let (down, unloaded) = (vec!["db".into()], vec![("db".into(), "data/0".into())]);
+        let down = vec!["db".into()];
+        let unloaded = vec![("db".into(), "data/0".into())];
         let jobs = JobSignals { down, unloaded, ..JobSignals::default() };
         let mut expected = unfinished_restore("db", "data/0");
         expected.summarize();

@@ -102,7 +102,8 @@ mod tests {
             let unsupported = vec![("10.0.0.8".into(), "sasl".into())];
             node(name, ZooKeeperSignals { expired, unsupported, ..ZooKeeperSignals::default() })
         };
-        let (one_node, two_nodes) = ([node_named("n1")], [node_named("n1"), node_named("n2")]);
+        let one_node = [node_named("n1")];
+        let two_nodes = [node_named("n1"), node_named("n2")];
         assert_eq!((incidents(&one_node).len(), warnings(&one_node).len()), (0, 2));
         let found: Vec<_> = incidents(&two_nodes).into_iter().map(|i| (i.cause, i.node)).collect();
         assert_eq!(found, [(Cause::ZookeeperSessionsLost, "10.0.0.7".into())]);

@@ -77,7 +77,8 @@ impl Observation {
 
     fn service_ending(&self, incident: &IncidentRecord, service: &str) -> Option<Ending> {
         let IncidentRecord { harm, harms, criteria, .. } = incident;
-        let (causes, diagnosis) = (harms.get(harm)?, self.diagnosis.as_ref());
+        let causes = harms.get(harm)?;
+        let diagnosis = self.diagnosis.as_ref();
         let had = |cause: Cause| causes.contains(cause.as_str());
         let was_down = had(Cause::ServiceDown) || causes.contains(CRASH_LOOP);
         // An instance that is still starting has no symptom either.

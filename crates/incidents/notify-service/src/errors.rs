@@ -101,7 +101,9 @@ impl ErrorKeeper {
                 own.insert(format!("{}/{}", example.service, example.id), (example, is_exception));
             }
         }
-        let (mut changes, mut news, now_ms) = (Vec::new(), Vec::new(), observation.now_ms);
+        let mut changes = Vec::new();
+        let mut news = Vec::new();
+        let now_ms = observation.now_ms;
         for (job, errors) in recent {
             let Some(stored) = observation.jobs.jobs.get(&job) else { continue };
             let application = stored.record.job.application_name();

@@ -316,8 +316,8 @@ impl Observation {
 
     /// Names a service's recent change, and the command that undoes it.
     pub fn suggest_rollback(&self, finding: &mut Finding, record: &JobRecord) {
-        let (version, age_ms) =
-            (record.rollout.version, self.now_ms.saturating_sub(record.submitted_ms));
+        let version = record.rollout.version;
+        let age_ms = self.now_ms.saturating_sub(record.submitted_ms);
         let is_rolled_back =
             record.rollout.failed.as_ref().is_some_and(|one| one.version >= version);
         if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && !is_rolled_back {
@@ -408,7 +408,8 @@ impl Observation {
         if !job.is_service || rollout.in_progress {
             return None;
         }
-        let (fit, desired) = (self.fit_instances(job), self.jobs.desired_count(job));
+        let fit = self.fit_instances(job);
+        let desired = self.jobs.desired_count(job);
         // A silence for a machine's maintenance covers the instances that wait for it.
         let absent = || self.jobs.nodes.keys().find(|name| !self.jobs.offers.contains_key(*name));
         (1..desired).contains(&fit).then(|| Finding {
@@ -426,8 +427,8 @@ impl Observation {
             true => "has logged a new exception",
             false => "has logged an exception again, after a week or more",
         };
-        let (show, ignore) =
-            (synod_advice::errors(target(job), id), synod_advice::errors_ignore(target(job), id));
+        let show = synod_advice::errors(target(job), id);
+        let ignore = synod_advice::errors_ignore(target(job), id);
         Some(Finding {
             key: format!("error/{service}/{id}"),
             details: vec![format!("{message}, in {location}")],
@@ -540,7 +541,8 @@ impl Observation {
     }
 
     fn alert(&self, alert: &Value) -> Option<Symptom> {
-        let (labels, annotations) = (alert["labels"].as_object()?, &alert["annotations"]);
+        let labels = alert["labels"].as_object()?;
+        let annotations = &alert["annotations"];
         let name = labels.get("alertname")?.as_str()?;
         if name.starts_with("Synod")
             && !FORWARDED_ALERTS.iter().any(|prefix| name.starts_with(prefix))
@@ -552,7 +554,8 @@ impl Observation {
         let description = annotations["description"].as_str().map(str::to_owned);
         let value =
             |label| labels.get(label).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let (service, machine) = (value("service"), value("node"));
+        let service = value("service");
+        let machine = value("node");
         let job = self.jobs.jobs.get(&service);
         let hash = synod_base::hash64(&[name.as_bytes(), others.join(",").as_bytes()]);
         let finding = Finding {

@@ -303,7 +303,8 @@ impl Observation {
     }
 
     fn service_symptom(&self, incident: &Incident, service: &str) -> Option<Symptom> {
-        let (cause, record) = (incident.cause, self.record(service));
+        let cause = incident.cause;
+        let record = self.record(service);
         // An unfinished release does not end with the state of that job.
         let is_release = cause == Cause::ReleaseUnfinished;
         let running = record.filter(|_| !is_release);

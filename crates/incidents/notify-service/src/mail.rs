@@ -56,8 +56,9 @@ pub(crate) async fn send(
     if let Some((user, password)) = credentials {
         client = client.credentials(Credentials::new(user, password));
     }
-    let (client, envelope, text) =
-        (client.build::<Tokio1Executor>(), mail.envelope(), mail.formatted());
+    let client = client.build::<Tokio1Executor>();
+    let envelope = mail.envelope();
+    let text = mail.formatted();
     let describe = |e: lettre::transport::smtp::Error| Failure {
         is_rejected: e.status().is_some_and(|code| REJECTIONS.contains(&u16::from(code))),
         ..receiver.failure(&e.to_string())

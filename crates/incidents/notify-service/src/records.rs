@@ -132,7 +132,8 @@ impl Archive {
         }
         let mut changes = vec![put(key("fence"), "", 0)];
         for record in &records {
-            let (id, json) = (&record.id, json!(record).to_string());
+            let id = &record.id;
+            let json = json!(record).to_string();
             match record.until_ms {
                 None => changes.push(put(open_key(id), json, 0)),
                 Some(until_ms) => changes.extend([
@@ -269,7 +270,8 @@ impl Service {
                 .map_or(Ok(default), str::parse)
                 .map_err(|_| invalid(format!("{name} is not a number")))
         };
-        let (since_ms, limit) = (number("since", 0)?, number("limit", u64::MAX)?);
+        let since_ms = number("since", 0)?;
+        let limit = number("limit", u64::MAX)?;
         let service = self.clone();
         let read = move || -> Result<_> {
             Ok([service.store.open_incidents()?, service.store.past_incidents(since_ms)?].concat())

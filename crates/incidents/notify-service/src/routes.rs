@@ -69,13 +69,15 @@ pub(crate) async fn parse<T: DeserializeOwned>(request: Request) -> Result<T, Re
 }
 
 pub(crate) fn audit(caller: &Caller, method: &str, name: &str) {
-    let (user, address) = (caller.identity.user().map(|user| &**user), Some(caller.address.ip()));
+    let user = caller.identity.user().map(|user| &**user);
+    let address = Some(caller.address.ip());
     Entry { user, address, method, key: Some(name), code: "OK" }.log_change();
 }
 
 impl Service {
     async fn handle(self: Arc<Self>, request: Request, caller: &Caller) -> Result<Value, Refusal> {
-        let (path, method) = (request.uri().path().to_owned(), request.method().clone());
+        let path = request.uri().path().to_owned();
+        let method = request.method().clone();
         match (path.as_str(), method) {
             (RECEIVERS_PATH, Method::GET) => {
                 let infos: Result<Vec<_>, _> =
@@ -132,7 +134,8 @@ impl Service {
     }
 
     fn info(&self, stored: &StoredReceiver) -> Result<ReceiverInfo, Refusal> {
-        let (name, ledger) = (stored.name.clone(), self.store.ledger(&stored.name)?);
+        let name = stored.name.clone();
+        let ledger = self.store.ledger(&stored.name)?;
         Ok(match &stored.receiver {
             Ok(receiver) => ReceiverInfo {
                 firing: ledger.firing(),
@@ -152,7 +155,8 @@ impl Service {
         }
         let message = Message::test(name, receiver.application.as_deref(), now_ms());
         self.transport.send(receiver, &message).await.map_err(|failure| {
-            let (host, reason) = (receiver.host(), failure.reason);
+            let host = receiver.host();
+            let reason = failure.reason;
             let mut reason = format!("the test message to {host} was not delivered: {reason}");
             if failure.is_rejected && receiver.format != Format::Mail {
                 reason += &format!(
@@ -216,7 +220,8 @@ impl Service {
     }
 
     pub(crate) async fn jobs(&self) -> JobSnapshot {
-        let (read, cell) = (self.config.jobs, self.store.0.handle().clone());
+        let read = self.config.jobs;
+        let cell = self.store.0.handle().clone();
         synod_task::spawn_blocking(move || read(&cell)).await.ok().flatten().unwrap_or_default()
     }
 

@@ -80,13 +80,16 @@ pub(crate) struct Observer {
 /// Returns a clock in Unix time, ms, that does not follow steps of the system's. They must neither
 /// resolve findings nor hold back retries.
 pub(crate) fn steady_clock() -> impl Fn() -> u64 + Copy + Send + Sync {
-    let (started, started_ms) = (Instant::now(), now_ms());
+    let started = Instant::now();
+    let started_ms = now_ms();
     move || started_ms + started.elapsed().as_millis() as u64
 }
 
 impl Observer {
     pub fn new() -> Observer {
-        let (now, alerts, certificates) = (Instant::now(), Arc::default(), Arc::default());
+        let now = Instant::now();
+        let alerts = Arc::default();
+        let certificates = Arc::default();
         Observer {
             jobs: None,
             jobs_due: now,
@@ -108,10 +111,12 @@ impl Observer {
     /// Returns `None` if the jobs cannot be read, because their absence would resolve everything.
     pub async fn observe(&mut self, service: &Service) -> Option<Observation> {
         let Service { config, store, .. } = service;
-        let (started, revision) = (Instant::now(), store.0.handle().published().revision());
+        let started = Instant::now();
+        let revision = store.0.handle().published().revision();
         if self.jobs.as_ref().is_none_or(|(_, seen)| *seen != revision && started >= self.jobs_due)
         {
-            let (read_jobs, keyspace) = (config.jobs, store.0.clone());
+            let read_jobs = config.jobs;
+            let keyspace = store.0.clone();
             let harmed = self.harmed.clone();
             let read = move || {
                 let jobs = read_jobs(keyspace.handle())?;
@@ -219,11 +224,14 @@ fn diagnose_teams(
 }
 
 async fn observe_loop(service: &Arc<Service>) {
-    let (mut observer, mut tracker, mut archive) = (Observer::new(), Tracker::default(), None);
-    let (observations, mut errors) =
-        (watch::Sender::new(Arc::<Round>::default()), ErrorKeeper::new());
+    let mut observer = Observer::new();
+    let mut tracker = Tracker::default();
+    let mut archive = None;
+    let observations = watch::Sender::new(Arc::<Round>::default());
+    let mut errors = ErrorKeeper::new();
     // Dropping the set ends the tasks when the leadership ends.
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, i64), AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<(String, i64), AbortHandle>::new();
     let progress = Progress::new("the sender of notifications");
     loop {
         progress.expect_within(STALLED_AFTER);
@@ -349,7 +357,8 @@ impl Channel {
         period_s: u64,
         mut observations: watch::Receiver<Arc<Round>>,
     ) {
-        let (mut heartbeat, name) = (Heartbeat::new(saved.clone(), period_s), &self.stored.name);
+        let mut heartbeat = Heartbeat::new(saved.clone(), period_s);
+        let name = &self.stored.name;
         while observations.changed().await.is_ok() {
             let now_ms = now_ms();
             if heartbeat.is_due(now_ms) {

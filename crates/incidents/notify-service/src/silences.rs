@@ -113,7 +113,8 @@ impl Service {
         caller: &Caller,
     ) -> Result<Value, Refusal> {
         let SilenceRequest { matchers, duration_s, comment, author } = parse(request).await?;
-        let (active, jobs) = (self.active_silences().await?, self.jobs().await);
+        let active = self.active_silences().await?;
+        let jobs = self.jobs().await;
         let id = getrandom::u32().map_err(|e| conflict(format!("no entropy: {e}")))?;
         let since_ms = now_ms();
         let silence = Silence {

@@ -37,9 +37,13 @@ fn write_notes(path: &Path, notes: &Notes) -> io::Result<()> {
 }
 
 pub(crate) async fn watch(service: Arc<Service>) {
-    let (handle, clock) = (service.store.0.handle(), steady_clock());
-    let (mut stand_in, mut observer, mut tracker) = (StandIn::default(), Observer::new(), None);
-    let (mut outboxes, mut interval) = (BTreeMap::<i64, Outbox>::new(), ACTIVE_INTERVAL);
+    let handle = service.store.0.handle();
+    let clock = steady_clock();
+    let mut stand_in = StandIn::default();
+    let mut observer = Observer::new();
+    let mut tracker = None;
+    let mut outboxes = BTreeMap::<i64, Outbox>::new();
+    let mut interval = ACTIVE_INTERVAL;
     loop {
         tokio::time::sleep(std::mem::replace(&mut interval, IDLE_INTERVAL)).await;
         let Ok(receivers) = service.active_receivers() else { continue };
@@ -95,7 +99,8 @@ impl Service {
         let handle = self.store.0.handle();
         let members: Vec<MemberInfo> = handle.published().members().values().cloned().collect();
         let reports = join_all(Vec::from_iter(members.iter().map(|one| self.report_of(one)))).await;
-        let (status, failures) = (handle.status(), handle.silent_peers());
+        let status = handle.status();
+        let failures = handle.silent_peers();
         let peer = |(member, report): (MemberInfo, Option<NodeReport>)| Peer {
             id: member.id.0,
             is_voter: status.consensus.membership.voters.contains(&member.id),
@@ -127,7 +132,8 @@ impl Service {
         receivers: &[StoredReceiver],
         has_quorum: bool,
     ) -> Option<BTreeMap<i64, Ledger>> {
-        let (mut ledgers, mut failing) = (BTreeMap::new(), Vec::new());
+        let mut ledgers = BTreeMap::new();
+        let mut failing = Vec::new();
         for stored in receivers {
             let ledger = self.store.ledger(&stored.name).ok()?;
             if ledger.keeps_failing() && self.store.0.handle().is_leader() {

@@ -152,7 +152,8 @@ impl Store {
 
     /// Returns `false` if the ID is taken.
     pub async fn add_silence(&self, silence: &Silence) -> Result<bool> {
-        let (key, json) = (silence_key(&silence.id), serde_json::json!(silence).to_string());
+        let key = silence_key(&silence.id);
+        let json = serde_json::json!(silence).to_string();
         self.commit(mod_revision_eq(key.clone(), 0), vec![put(key, json, 0)]).await
     }
 

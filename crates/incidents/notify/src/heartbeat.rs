@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn each_period_has_one_request_whoever_sends() {
-        let (mut heartbeat, mut attempts) = (Heartbeat::new(Ledger::default(), 60), Vec::new());
+        let mut heartbeat = Heartbeat::new(Ledger::default(), 60);
+        let mut attempts = Vec::new();
         let refused = Failure { reason: "no".into(), is_rejected: true, retry_after_ms: None };
         for second in 630..800 {
             if second == 670 {

@@ -166,7 +166,8 @@ impl Notes {
         let last = own.map(|note| note.number).fold(ledger.last_absorbed(node), u64::max);
         // The time keeps the numbers growing on a node that has lost its notes and its replica.
         let number = message.until_ms.max(last + 1);
-        let (key, finding) = (message.finding.key.clone(), &message.finding);
+        let key = message.finding.key.clone();
+        let finding = &message.finding;
         let reported = Reported::new(finding, message.since_ms);
         self.merge(&Notes(vec![Note { receiver, node, number, key, reported }]));
     }

@@ -61,7 +61,9 @@ impl Receiver {
     pub fn mail_server(&self) -> Result<MailServer, String> {
         let malformed = || format!("a URL for mail has the form {FORM}");
         let url = Url::parse(&self.url).filter(Url::is_mail).ok_or_else(malformed)?;
-        let (mut from, mut to, mut is_plain) = (Vec::new(), Vec::new(), false);
+        let mut from = Vec::new();
+        let mut to = Vec::new();
+        let mut is_plain = false;
         for pair in url.query.split('&') {
             match pair.split_once('=') {
                 Some(("from", address)) => from.push(decode(address)),

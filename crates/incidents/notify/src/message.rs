@@ -220,7 +220,8 @@ impl Message {
     /// Returns the body, and the link to the console's page. Without the console's URL, the body says
     /// how to get there instead.
     pub(crate) fn body_and_link(&self, budget: usize, console: Option<&str>) -> (String, String) {
-        let (body, page) = (self.body(budget), &self.finding.page);
+        let body = self.body(budget);
+        let page = &self.finding.page;
         match console {
             Some(console) => (body, format!("{console}#{page}")),
             None if self.kind == MessageKind::Resolved => (body, String::new()),

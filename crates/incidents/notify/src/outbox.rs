@@ -487,7 +487,8 @@ mod tests {
 
     #[test]
     fn successor_neither_repeats_nor_forgets() {
-        let (mut first, both) = (empty(), [finding("web"), finding("db")]);
+        let mut first = empty();
+        let both = [finding("web"), finding("db")];
         assert_eq!(deliver(&mut first, 5..6, &both), ["5 web"]);
         let stored = serde_json::to_string(first.ledger()).unwrap();
         let second = &mut Outbox::new(serde_json::from_str(&stored).unwrap(), 100_000);
@@ -498,7 +499,8 @@ mod tests {
 
     #[test]
     fn harm_that_returns_after_a_resolution_in_flight_is_reported_again() {
-        let (mut first, web) = (empty(), [finding("web")]);
+        let mut first = empty();
+        let web = [finding("web")];
         deliver(&mut first, 0..5, &web);
         run(&mut first, 5..6, &[], &failure(false, None));
         let successor = || Outbox::new(first.ledger().clone(), 10_000);
@@ -527,7 +529,8 @@ mod tests {
 
     #[test]
     fn silence_delays_a_problem_and_never_its_resolution() {
-        let (outbox, silenced) = (&mut empty(), [Finding { is_silenced: true, ..finding("web") }]);
+        let outbox = &mut empty();
+        let silenced = [Finding { is_silenced: true, ..finding("web") }];
         assert_eq!([5_000, 6_000].map(|ms| outbox.observe(&silenced, ms)), [1, 0]);
         assert_eq!(deliver(outbox, 7..20, &silenced), NOTHING);
         assert_eq!(deliver(outbox, 20..60, &[]), NOTHING);
@@ -539,7 +542,8 @@ mod tests {
 
     #[test]
     fn silenced_event_is_never_sent() {
-        let (outbox, event) = (&mut empty(), Finding { is_event: true, ..finding("v2") });
+        let outbox = &mut empty();
+        let event = Finding { is_event: true, ..finding("v2") };
         let silenced = [Finding { is_silenced: true, ..event.clone() }];
         assert_eq!(deliver(outbox, 0..10, &silenced), NOTHING);
         let successor = &mut Outbox::new(outbox.ledger().clone(), 10_000);
@@ -548,7 +552,8 @@ mod tests {
 
     #[test]
     fn event_has_no_resolution_and_leaves_the_ledger() {
-        let (outbox, rollback) = (&mut empty(), [Finding { is_event: true, ..finding("v2") }]);
+        let outbox = &mut empty();
+        let rollback = [Finding { is_event: true, ..finding("v2") }];
         assert_eq!(deliver(outbox, 5..10, &rollback), ["5 v2"]);
         assert_eq!(
             deliver(&mut Outbox::new(outbox.ledger().clone(), 0), 0..60, &rollback),

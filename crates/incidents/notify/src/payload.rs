@@ -58,7 +58,8 @@ impl Receiver {
     }
 
     fn request(&self, message: &Message, console: Option<&str>) -> Option<Post> {
-        let (url, id) = (Url::parse(&self.url)?, &self.id_of(message));
+        let url = Url::parse(&self.url)?;
+        let id = &self.id_of(message);
 
         // Programs group and route alerts by their titles, which must not change with each count.
         let is_chat = !matches!(self.format, Format::PagerDuty | Format::Webhook);
@@ -198,7 +199,8 @@ fn ntfy(Content { message, title, body, link, .. }: &Content<'_>, url: &Url<'_>)
 }
 
 fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url<'_>) -> Value {
-    let (routing_key, finding) = (url.parameter("routing_key"), &message.finding);
+    let routing_key = url.parameter("routing_key");
+    let finding = &message.finding;
     let severity = match message.kind {
         MessageKind::Resolved if message.closing_reason().is_none() => {
             return json!({ "routing_key": routing_key, "event_action": "resolve", "dedup_key": id });

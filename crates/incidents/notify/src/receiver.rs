@@ -307,7 +307,8 @@ mod tests {
 
     #[test]
     fn setting_that_would_be_ignored_is_refused() {
-        let (hook, beat) = (Receiver::at("http://a/"), Receiver::at("https://hc-ping.com/x"));
+        let hook = Receiver::at("http://a/");
+        let beat = Receiver::at("https://hc-ping.com/x");
         for receiver in [
             Receiver { period_s: Some(60), ..hook.clone() },
             Receiver { format: Format::Mail, ..hook.clone() },

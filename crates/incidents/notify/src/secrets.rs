@@ -177,7 +177,8 @@ fn whole_secrets(text: &str, known: &[&Secrets]) -> Vec<Range<usize>> {
 
 fn replace(text: &str, mut ranges: Vec<Range<usize>>) -> String {
     ranges.sort_by_key(|range| range.start);
-    let (mut masked, mut copied) = (String::new(), 0);
+    let mut masked = String::new();
+    let mut copied = 0;
     for range in ranges {
         if range.start >= copied {
             masked.push_str(&text[copied..range.start]);

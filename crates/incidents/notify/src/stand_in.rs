@@ -76,7 +76,8 @@ impl Mandate {
             let voters = || members.iter().filter(|one| one.is_voter);
             voters().filter(|one| is_in(&one.state)).count() > voters().count() / 2
         };
-        let (present, absent) = (names(true), names(false));
+        let present = names(true);
+        let absent = names(false);
         let may_have_rival = are_majority(|state| matches!(state, PeerState::Unreachable));
         let [here, missing] =
             [&present, &absent].map(|names| Vec::from_iter(names.iter().cloned()).join(", "));

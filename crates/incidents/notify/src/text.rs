@@ -5,7 +5,8 @@ const ZERO_WIDTH_SPACE: char = '\u{200b}';
 
 /// Removes colour codes, control characters, and the characters that reverse the text's direction.
 pub(crate) fn plain(text: &str) -> String {
-    let (mut out, mut chars) = (String::new(), text.chars().peekable());
+    let mut out = String::new();
+    let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
             '\x1b' if chars.next_if_eq(&'[').is_some() => {
@@ -51,7 +52,9 @@ pub(crate) fn escape_entities(text: &str) -> String {
 
 /// Maps each character, given whether its neighbours are ASCII letters or digits.
 fn rewrite(text: &str, mut write: impl FnMut(&mut String, char, (bool, bool))) -> String {
-    let (mut out, mut chars, mut follows_word) = (String::new(), text.chars().peekable(), false);
+    let mut out = String::new();
+    let mut chars = text.chars().peekable();
+    let mut follows_word = false;
     while let Some(c) = chars.next() {
         write(&mut out, c, (follows_word, chars.peek().is_some_and(char::is_ascii_alphanumeric)));
         follows_word = c.is_ascii_alphanumeric();

@@ -92,8 +92,9 @@ impl Store {
         if !options.is_stale {
             self.keyspace.barrier().await?;
         }
-        let (started, mut waited, mut is_last) =
-            (Instant::now(), Duration::ZERO, options.index == 0);
+        let started = Instant::now();
+        let mut waited = Duration::ZERO;
+        let mut is_last = options.index == 0;
         loop {
             let state = self.state();
             let pairs = self.read(&state, query.range.clone(), query.keys_only).await?;
@@ -139,11 +140,13 @@ impl Store {
         }
         self.load_catalog().await?;
         let mut changes = self.catalog.subscribe();
-        let (started, mut waited) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut waited = Duration::ZERO;
         let mut last_hash = (!hash.is_empty()).then(|| hash.to_owned());
         let mut is_last = options.index == 0 && last_hash.is_none();
         loop {
-            let (catalog, answer) = (changes.borrow_and_update().clone(), answer.clone());
+            let catalog = changes.borrow_and_update().clone();
+            let answer = answer.clone();
             let found =
                 self.keyspace.run_sized((catalog.size(), 0), move || answer(&catalog)).await??;
             // The index also rises for changes outside the result, which wake no query.

@@ -106,7 +106,8 @@ pub fn plan(ops: &[KvOp], snapshot: &Snapshot) -> Result<(TxnOutcome, Option<Txn
         written: BTreeSet::new(),
         deletions: Vec::new(),
     };
-    let (mut outcome, mut bytes) = (TxnOutcome::default(), 0);
+    let mut outcome = TxnOutcome::default();
+    let mut bytes = 0;
     for (position, op) in ops.iter().enumerate() {
         match draft.apply(op) {
             Ok(results) => {
@@ -298,7 +299,8 @@ impl Draft<'_> {
             writes.push(put(layout::key_deletion_marker(), "", 0));
         }
         for key in &self.written {
-            let (old, new) = (self.snapshot.entries.get(key), self.entries.get(key));
+            let old = self.snapshot.entries.get(key);
+            let new = self.entries.get(key);
             writes.extend(new.map(|entry| put(entry_key(key), entry.encode(), 0)));
             let [old_session, new_session] =
                 [old, new].map(|entry| entry.map_or("", |entry| entry.session.as_str()));

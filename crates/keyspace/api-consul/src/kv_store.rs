@@ -49,7 +49,8 @@ pub fn size(pairs: &[KeyValue]) -> usize {
 
 /// Reads a range page by page, and stops as soon as it exceeds the limits of one request.
 fn read_pages(state: &State, mut range: KeyRange, keys_only: bool) -> Result<Vec<KeyValue>> {
-    let (mut pairs, mut bytes) = (Vec::new(), 0);
+    let mut pairs = Vec::new();
+    let mut bytes = 0;
     loop {
         let mut page = state.page(&range, PAGE_KEYS, PAGE_BYTES)?;
         let Some(last) = page.last() else { return Ok(pairs) };
@@ -179,7 +180,9 @@ impl Store {
             deletion_revision: deletion,
             ..Snapshot::default()
         };
-        let (mut keys, mut bytes, mut pause) = (0, 0, Duration::ZERO);
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut pause = Duration::ZERO;
         for op in ops {
             if op.verb == Verb::DeleteTree {
                 continue;

@@ -12,7 +12,9 @@ fn worst_status<'a>(checks: impl Iterator<Item = &'a Check>) -> Status {
 
 /// Lists the registered nodes, their services, and the checks that do not pass.
 pub fn overview(catalog: &Catalog) -> Value {
-    let (mut nodes, mut services, mut failing) = (Vec::new(), Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut services = Vec::new();
+    let mut failing = Vec::new();
     for node in catalog.nodes.values() {
         let node_services: Vec<_> =
             node.services.values().filter(|entry| entry.id != SERVER_SERVICE).collect();

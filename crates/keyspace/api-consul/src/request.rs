@@ -315,7 +315,8 @@ fn parse_txn_op(item: &Value) -> Result<KvOp> {
         return Err(Error::NotImplemented("operations other than KV in transactions".into()));
     };
     check_scope(json)?;
-    let (index, session) = (number_field(json, "Index")?, text_field(json, "Session")?);
+    let index = number_field(json, "Index")?;
+    let session = text_field(json, "Session")?;
     let verb = match text_field(json, "Verb")? {
         "set" => Verb::Set,
         "cas" => Verb::Cas(index),
@@ -455,7 +456,8 @@ mod tests {
     #[test]
     fn first_non_empty_token_wins() {
         let mut headers = HeaderMap::new();
-        let (empty, tokens) = (Uri::from_static("/?token="), Uri::from_static("/?token=a%3Ab"));
+        let empty = Uri::from_static("/?token=");
+        let tokens = Uri::from_static("/?token=a%3Ab");
         assert_eq!(token(&empty, &headers), None);
         headers.insert(AUTHORIZATION, HeaderValue::from_static("Bearer one"));
         assert_eq!(token(&empty, &headers).as_deref(), Some("one"));

@@ -69,14 +69,16 @@ impl ConsulApi {
 
     /// Spawns the background work for sessions and checks. A node that serves the API must call this.
     pub fn start(&self) {
-        let (reaper, renewer) = (self.0.agent.clone(), self.0.agent.clone());
+        let reaper = self.0.agent.clone();
+        let renewer = self.0.agent.clone();
         spawn_as_member(async move { reaper.store.reap_sessions().await });
         spawn_as_member(async move { renewer.store.renew_node_leases().await });
         spawn_as_member(self.0.agent.clone().run());
     }
 
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let (store, unregistered) = (self.0.store(), Node::default());
+        let store = self.0.store();
+        let unregistered = Node::default();
         let catalog = store.catalog.current();
         store.metrics.write_to(page, catalog.node(&self.0.agent.name).unwrap_or(&unregistered));
     }
@@ -243,7 +245,8 @@ impl Inner {
         }
         let content_type =
             if query.as_text { "text/plain; charset=utf-8" } else { "application/json" };
-        let (agent, client) = (self.agent.clone(), client.clone());
+        let agent = self.agent.clone();
+        let client = client.clone();
         let answer = Arc::new(move |catalog: &Catalog| -> Result<query::Answer> {
             // Permissions may change while the query waits.
             let users = agent.store.keyspace.users();
@@ -300,8 +303,8 @@ impl Inner {
         let deletion_marker = layout::session_deletion_marker();
         let query = Query { range, keys_only: false, deletion_marker, options };
         let listing = self.store().query(&query, &self.connections).await?;
-        let (users, mut sessions) =
-            (self.store().keyspace.users(), session::decode(&listing.pairs)?);
+        let users = self.store().keyspace.users();
+        let mut sessions = session::decode(&listing.pairs)?;
         sessions
             .retain(|session| session.is_alive && client.can_see_session(&users, &session.record));
         if let SessionFilter::Node(node) = &filter {

@@ -84,7 +84,8 @@ impl Store {
             )));
         }
         if count >= USER_SESSIONS_MAX && !client.is_root(&self.keyspace.users()) {
-            let (sessions, owner) = (self.sessions().await?, client.owner());
+            let sessions = self.sessions().await?;
+            let owner = client.owner();
             if sessions.iter().filter(|session| session.record.owner == owner).count()
                 >= USER_SESSIONS_MAX
             {
@@ -112,7 +113,8 @@ impl Store {
             self.keyspace.barrier().await?;
             record.check_node(self.load_catalog().await?.node(&record.node))?;
         }
-        let (id, lifetime) = (random_id()?, record.lifetime()?);
+        let id = random_id()?;
+        let lifetime = record.lifetime()?;
         let leases = tokio::try_join!(
             self.grant_lease(lifetime),
             self.grant_lease(record.checks_node.then_some(NODE_TIMEOUT))

@@ -70,7 +70,8 @@ macro_rules! changes {
                 _: Request<pb::AuthStatusRequest>,
             ) -> Result<Response<pb::AuthStatusResponse>, Status> {
                 let users = self.handle().published().users().clone();
-                let (header, enabled) = (Some(self.current_header()), users.enabled);
+                let header = Some(self.current_header());
+                let enabled = users.enabled;
                 let auth_revision = users.revision_for_tokens();
                 Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
             }
@@ -120,7 +121,8 @@ macro_rules! changes {
                 let users = self.handle().published().users().clone();
                 authorize(&users, AuthAction::OwnedBy(&name)).map_err(error::to_status)?;
                 let user = users.users.get(&name).ok_or_else(error::no_user)?;
-                let (header, roles) = (Some(self.current_header()), user.roles.iter().cloned().collect());
+                let header = Some(self.current_header());
+                let roles = user.roles.iter().cloned().collect();
                 Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
             }
 

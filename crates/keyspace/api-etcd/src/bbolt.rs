@@ -125,7 +125,8 @@ impl TreeBuilder {
             page.extend_from_slice(value);
         }
         self.bytes = HEADER_BYTES;
-        let (id, count) = (self.next_page, pairs.len());
+        let id = self.next_page;
+        let count = pairs.len();
         let first = pairs.into_iter().next().map_or(Vec::new(), |(key, _)| key);
         self.leaves.push((first, id));
         self.add_page(page, id, LEAF_PAGE, count)
@@ -187,7 +188,8 @@ mod tests {
         assert_eq!(number(page, 0, 8), id);
         assert!(!used[id..id + pages].contains(&true), "page {id} is used twice");
         used[id..id + pages].fill(true);
-        let (kind, count) = (number(page, 8, 2), number(page, 10, 2));
+        let kind = number(page, 8, 2);
+        let count = number(page, 10, 2);
         let key = |entry: usize, field: usize| {
             let start = entry + number(page, entry + field, 4);
             start..start + number(page, entry + field + 4, 4)
@@ -218,14 +220,16 @@ mod tests {
             key
         };
         let written: Vec<Vec<u8>> = lengths.enumerate().map(key).collect();
-        let (mut tree, mut file) = (TreeBuilder::new(0), Vec::new());
+        let mut tree = TreeBuilder::new(0);
+        let mut file = Vec::new();
         for key in &written {
             file.append(&mut tree.push(key.clone(), vec![0; PAGE_BYTES / 2]).unwrap_or_default());
         }
         let (mut rest, root, pages) = tree.finish();
         file.append(&mut rest);
         assert_eq!(file.len(), pages as usize * PAGE_BYTES);
-        let (mut used, mut keys) = (vec![false; pages as usize], Vec::new());
+        let mut used = vec![false; pages as usize];
+        let mut keys = Vec::new();
         let height = walk(&file, root as usize, &mut used, &mut keys);
         assert!(!used.contains(&false), "every page is reachable");
         assert!(keys == written, "the keys of {} leaves are all there, in order", written.len());

@@ -47,7 +47,8 @@ impl Cluster for EtcdApi {
         members::remove(self.keyspace(), request.into_inner().id)
             .await
             .map_err(error::to_status)?;
-        let (header, members) = (Some(self.current_header()), self.member_list());
+        let header = Some(self.current_header());
+        let members = self.member_list();
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -57,7 +58,8 @@ impl Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let r = request.into_inner();
         members::update(self.keyspace(), r.id, r.peer_ur_ls).await.map_err(error::to_status)?;
-        let (header, members) = (Some(self.current_header()), self.member_list());
+        let header = Some(self.current_header());
+        let members = self.member_list();
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -66,7 +68,8 @@ impl Cluster for EtcdApi {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.read_barrier(!request.into_inner().linearizable).await?;
-        let (header, members) = (Some(self.current_header()), EtcdApi::member_list(self));
+        let header = Some(self.current_header());
+        let members = EtcdApi::member_list(self);
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -77,7 +80,8 @@ impl Cluster for EtcdApi {
         members::promote(self.keyspace(), request.into_inner().id)
             .await
             .map_err(error::to_status)?;
-        let (header, members) = (Some(self.current_header()), self.member_list());
+        let header = Some(self.current_header());
+        let members = self.member_list();
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

@@ -16,7 +16,8 @@ fn leader_key(r: Option<v3::LeaderKey>) -> Result<LeaderKey, Status> {
 }
 
 fn leader_response((kv, meta): (KeyValue, ResponseMeta)) -> v3::LeaderResponse {
-    let (header, kv) = (Some(convert::header(meta)), Some(convert::key_value(kv)));
+    let header = Some(convert::header(meta));
+    let kv = Some(convert::key_value(kv));
     v3::LeaderResponse { header, kv }
 }
 

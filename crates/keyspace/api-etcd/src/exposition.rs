@@ -22,7 +22,8 @@ pub(crate) fn write_metrics(page: &mut MetricsPage, api: &EtcdApi) {
 
 fn write_server(page: &mut MetricsPage, api: &EtcdApi) {
     let handle = api.handle();
-    let (m, published) = (handle.metrics(), handle.published());
+    let m = handle.metrics();
+    let published = handle.published();
     page.scalar("etcd_server_has_leader", u8::from(handle.leader().is_some()));
     page.scalar("etcd_server_is_leader", u8::from(handle.is_leader()));
     page.scalar("etcd_server_is_learner", u8::from(handle.is_learner()));
@@ -42,8 +43,8 @@ fn write_server(page: &mut MetricsPage, api: &EtcdApi) {
     page.scalar("etcd_server_slow_read_indexes_total", m.slow_reads.get());
     page.scalar("etcd_server_read_indexes_failed_total", m.reads_failed.get());
     let cluster = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(cluster, _)| cluster);
-    let (server, cluster) =
-        (format!("server_version=\"{ETCD_VERSION}\""), format!("cluster_version=\"{cluster}\""));
+    let server = format!("server_version=\"{ETCD_VERSION}\"");
+    let cluster = format!("cluster_version=\"{cluster}\"");
     page.samples("etcd_server_version", [(server, 1)]);
     page.samples("etcd_cluster_version", [(cluster, 1)]);
     page.scalar("etcd_debugging_auth_revision", published.users().revision);
@@ -52,7 +53,8 @@ fn write_server(page: &mut MetricsPage, api: &EtcdApi) {
 
 fn write_storage(page: &mut MetricsPage, api: &EtcdApi) {
     let handle = api.handle();
-    let (m, published) = (handle.metrics(), handle.published());
+    let m = handle.metrics();
+    let published = handle.published();
     let in_use = published.logical_size();
     page.histograms("etcd_disk_wal_fsync_duration_seconds", [("", &m.journal_sync)]);
     page.histograms("etcd_disk_backend_commit_duration_seconds", [("", &m.apply)]);
@@ -75,7 +77,8 @@ fn write_storage(page: &mut MetricsPage, api: &EtcdApi) {
     page.scalar("etcd_debugging_lease_renewed_total", counts.leases_renewed);
     page.scalar("etcd_debugging_lease_revoked_total", counts.leases_ended);
     page.scalar("etcd_debugging_server_lease_expired_total", counts.leases_expired);
-    let (streams, waiting) = (api.hub().counts(), api.keyspace().waiter_stats());
+    let streams = api.hub().counts();
+    let waiting = api.keyspace().waiter_stats();
     page.scalar("etcd_debugging_mvcc_watcher_total", streams.watches + waiting.watches);
     page.scalar("etcd_debugging_mvcc_slow_watcher_total", streams.lagging + waiting.lagging);
     page.scalar("etcd_debugging_mvcc_pending_events_total", api.pending_events());
@@ -94,7 +97,8 @@ fn write_network(page: &mut MetricsPage, api: &EtcdApi) {
     let round_trips =
         peers.iter().map(|(id, peer)| (format!("To=\"{:x}\"", id.0), &peer.round_trip));
     page.histograms("etcd_network_peer_round_trip_time_seconds", round_trips);
-    let (local_id, connected) = (api.handle().id(), api.handle().connected_peers());
+    let local_id = api.handle().id();
+    let connected = api.handle().connected_peers();
     let peer_labels =
         || peers.keys().map(|id| (format!("Local=\"{:x}\",Remote=\"{:x}\"", local_id.0, id.0), id));
     page.samples("etcd_network_known_peers", peer_labels().map(|(labels, _)| (labels, 1)));

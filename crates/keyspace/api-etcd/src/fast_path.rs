@@ -107,7 +107,8 @@ impl FastCall {
     {
         let timer = api.call_metrics().start_fast(self as usize).with_trace(request.headers());
         let credentials = self.check_headers(api, request.headers());
-        let (api, body) = (api.clone(), request.into_body());
+        let api = api.clone();
+        let body = request.into_body();
         Box::pin(run_as_caller(caller, async move {
             let mut call_subject = RequestTarget::default();
             let result = async {

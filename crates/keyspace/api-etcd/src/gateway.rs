@@ -282,7 +282,8 @@ async fn call_grpc(
     let mut bytes = BytesMut::from(body.to_bytes());
     let message = take_message(&mut bytes);
     let message = message.ok_or_else(|| Status::internal("the service returned no response"))?;
-    let (method, size) = (method.clone(), (1, message.len()));
+    let method = method.clone();
+    let size = (1, message.len());
     let text = router.api.keyspace().run_sized(size, move || to_json(&method, message)).await;
     Ok(respond(StatusCode::OK, JSON, text.map_err(error::to_status)??))
 }
@@ -318,12 +319,14 @@ fn parse_request(
     method: &MethodDescriptor,
     json: &[u8],
 ) -> Result<(BytesMut, RequestTarget), Status> {
-    let (mut out, mut subject) = (BytesMut::new(), RequestTarget::default());
+    let mut out = BytesMut::new();
+    let mut subject = RequestTarget::default();
     let invalid_json = |e: serde_json::Error| {
         Status::invalid_argument(if e.is_eof() {
             "unexpected end of JSON input".into()
         } else {
-            let (line, column) = (e.line(), e.column());
+            let line = e.line();
+            let column = e.column();
             format!("invalid JSON at line {line} column {column}: expected an object")
         })
     };
@@ -491,7 +494,8 @@ fn take_message(buffer: &mut BytesMut) -> Option<Bytes> {
 }
 
 fn error_json(status: &Status) -> String {
-    let (text, code) = (status.message(), status.code() as i32);
+    let text = status.message();
+    let code = status.code() as i32;
     let mut json = serde_json::json!({ "error": text, "message": text, "code": code });
 
     // The errors that etcd has too keep exactly etcd's fields.

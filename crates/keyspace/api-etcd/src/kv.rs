@@ -149,7 +149,8 @@ impl EtcdApi {
         let (outcome, header) = api.write(Op::Delete(request), credentials).await?;
         match outcome {
             Outcome::Delete(deleted, prev) => {
-                let (size, header) = (kvs_size(&prev), Some(header));
+                let size = kvs_size(&prev);
+                let header = Some(header);
                 let build_response = move || {
                     let prev_kvs = prev.into_iter().map(convert::key_value).collect();
                     encode(pb::DeleteRangeResponse { header, deleted, prev_kvs })
@@ -214,7 +215,8 @@ impl EtcdApi {
         if users.enabled {
             permit_txn(&users, txn).map_err(error::to_status)?;
         }
-        let (published, txn) = (cell.published(), txn.clone());
+        let published = cell.published();
+        let txn = txn.clone();
         let estimate = move || published.reads_within(&txn, TXN_READ_BYTES_MAX);
         // Boxed to keep the futures of other transactions small.
         let fits =

@@ -25,7 +25,8 @@ impl Lease for EtcdApi {
         let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
         let granted = lease::grant(self.keyspace(), id, ttl.max(ETCD_TTL_MIN)).await;
         let GrantedLease { id, ttl_s: ttl, meta } = granted.map_err(error::to_status)?;
-        let (header, error) = (Some(convert::header(meta)), String::new());
+        let header = Some(convert::header(meta));
+        let error = String::new();
         Ok(Response::new(pb::LeaseGrantResponse { header, id, ttl, error }))
     }
 

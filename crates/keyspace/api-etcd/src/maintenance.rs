@@ -71,7 +71,8 @@ fn send_chunk(
     tx: &mpsc::Sender<Result<pb::SnapshotResponse, Status>>,
     chunk: pb::SnapshotResponse,
 ) -> Option<()> {
-    let (started, mut chunk) = (Instant::now(), Ok(chunk));
+    let started = Instant::now();
+    let mut chunk = Ok(chunk);
     loop {
         match tx.try_send(chunk) {
             Ok(()) => return Some(()),
@@ -129,7 +130,8 @@ impl Maintenance for EtcdApi {
         _: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let handle = self.handle();
-        let (status, published) = (handle.status(), handle.published());
+        let status = handle.status();
+        let published = handle.published();
         // JSON omits a 0, and scripts divide by this value.
         let in_use = published.logical_size().max(1);
         let mut errors = self.alarm_messages();

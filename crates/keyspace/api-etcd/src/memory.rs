@@ -76,7 +76,8 @@ impl EtcdApi {
         if users.enabled {
             permit_txn(&users, txn).map_err(error::to_status)?;
         }
-        let (published, max) = (cell.published(), memory.available() / COPIES);
+        let published = cell.published();
+        let max = memory.available() / COPIES;
         let estimate = move || published.bytes_of(&spans, max);
         // Boxed to keep the futures of other transactions small.
         let bytes =

@@ -99,7 +99,8 @@ impl CallMetrics {
         let slow = Arc::new(SlowLog::from_ms(slow_ms, connections.load().clone()));
         let mut by_path = BTreeMap::new();
         for method in DESCRIPTOR_POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
-            let (service, name) = (method.parent_service().full_name(), method.name());
+            let service = method.parent_service().full_name();
+            let name = method.name();
             let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
                 (true, true) => "bidi_stream",
                 (true, false) => "client_stream",
@@ -263,7 +264,8 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
         if polled.is_pending()
             && self.drain.as_mut().is_some_and(|u| u.as_mut().poll(cx).is_ready())
         {
-            let (stopped, mut trailers) = (crate::error::stopped(), HeaderMap::new());
+            let stopped = crate::error::stopped();
+            let mut trailers = HeaderMap::new();
             let _ = stopped.add_header(&mut trailers);
             self.end(stopped.code());
             return Poll::Ready(Some(Ok(Frame::trailers(trailers))));

@@ -32,7 +32,8 @@ impl EtcdApi {
         request: &Request,
         sources: &MetricSources,
     ) -> Option<HttpPage> {
-        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
+        let path = request.uri().path();
+        let query = request.uri().query().unwrap_or("");
         let is_known_path = matches!(
             path,
             "/version"
@@ -173,7 +174,8 @@ impl EtcdApi {
         let check_name = path.splitn(3, '/').nth(2);
         let exclude = query_values(query, "exclude");
         let mut lines = String::new();
-        let (mut failed, mut ran) = (false, false);
+        let mut failed = false;
+        let mut ran = false;
         for name in &checks {
             if exclude.contains(*name) || check_name.is_some_and(|o| o != *name) {
                 continue;
@@ -217,7 +219,8 @@ fn format_events(mut events: Vec<(SystemTime, String)>) -> String {
 /// Negotiates the metrics format from the `Accept` header.
 pub(crate) fn negotiate_format(headers: &HeaderMap) -> Format {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
-    let (mut open, mut text) = (0.0_f32, 0.0_f32);
+    let mut open = 0.0_f32;
+    let mut text = 0.0_f32;
     for kind in accept.flat_map(|value| value.split(',')) {
         let mut parts = kind.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default().to_ascii_lowercase();

@@ -35,7 +35,8 @@ use tonic::{Request, Response, Status};
 /// `with_reflection` adds reflection, which takes longer to build than all the rest.
 pub(crate) fn routes(api: &EtcdApi, first: &EtcdApi, with_reflection: bool) -> Routes {
     let max_bytes = api.message_bytes_max();
-    let (d, f) = (|| api.clone(), || first.clone());
+    let d = || api.clone();
+    let f = || first.clone();
     let routes = Routes::new(KvServer::new(d()).max_decoding_message_size(max_bytes))
         .add_service(LeaseServer::new(d()).max_decoding_message_size(max_bytes))
         .add_service(
@@ -116,7 +117,8 @@ impl Kv for EtcdApi {
         let published = if serializable {
             api.handle().published()
         } else {
-            let (cell, range) = (api.keyspace(), &request.range);
+            let cell = api.keyspace();
+            let range = &request.range;
             cell.wait_until_readable(|p| p.blocks_read(range)).await.map_err(error::to_status)?
         };
         api.check_permission(&request.range, KeyPermission::Read)?;
@@ -174,10 +176,12 @@ async fn stream_range(
     let header = api.header(published.revision(), api.handle().term());
     let max_pairs = if request.limit > 0 { request.limit } else { i64::MAX };
     let mut chunk = request.clone();
-    let (mut sent, mut total) = (0, None);
+    let mut sent = 0;
+    let mut total = None;
     loop {
         chunk.limit = CHUNK_PAIRS.min(max_pairs - sent).max(1);
-        let (view, query) = (published.clone(), chunk.clone());
+        let view = published.clone();
+        let query = chunk.clone();
         let read = api.keyspace().run_blocking(move || view.range(&query)).await;
         let result =
             read.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)?;

@@ -159,7 +159,9 @@ pub fn export(
     state: &PublishedState<HostView>,
     mut emit: impl FnMut(Bytes, u64) -> Result<()>,
 ) -> Result<()> {
-    let (mut pages, mut roots, mut next) = (Vec::new(), Vec::new(), 3);
+    let mut pages = Vec::new();
+    let mut roots = Vec::new();
+    let mut next = 3;
     for (name, pairs) in small_buckets(state)? {
         let mut tree = TreeBuilder::new(next);
         pages.extend(pairs.into_iter().filter_map(|(key, value)| tree.push(key, value)).flatten());
@@ -169,7 +171,8 @@ pub fn export(
         next = next_free;
     }
     // The root bucket always takes one page. The `key` bucket follows it.
-    let (top, history) = (next, next + 1);
+    let top = next;
+    let history = next + 1;
     let mut tree = TreeBuilder::new(history);
     state.for_each_write(|write| -> Result<()> {
         let (key, value) = encode_write(write);
@@ -183,7 +186,8 @@ pub fn export(
     roots.into_iter().for_each(|(name, root)| drop(builder.push_bucket(name, root)));
     let mut buffer = [bbolt::header_pages(top, count), pages, builder.finish().0].concat();
 
-    let (mut left, mut hash) = (count * PAGE_BYTES as u64 + 32, Sha256::new());
+    let mut left = count * PAGE_BYTES as u64 + 32;
+    let mut hash = Sha256::new();
     let mut send = |buffer: &mut Vec<u8>, min_bytes: usize| -> Result<()> {
         while buffer.len() >= min_bytes.max(1) {
             let rest = buffer.split_off(buffer.len().min(CHUNK_BYTES));

@@ -31,7 +31,8 @@ impl Transaction for EtcdApi {
         let credentials = credentials_from(headers.as_ref())?;
         if plan.parts.len() < 2 {
             let response = self.txn(pb, credentials).await?;
-            let (succeeded, responses) = (response.succeeded, response.responses);
+            let succeeded = response.succeeded;
+            let responses = response.responses;
             return Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }));
         }
         if credentials.fence.is_some() {

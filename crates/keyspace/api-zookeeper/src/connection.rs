@@ -107,9 +107,12 @@ pub async fn serve(
     address: SocketAddr,
     subject: Option<&str>,
 ) -> io::Result<()> {
-    let (message_bytes, io_timeout) = (server.limits.message_bytes, server.limits.io_timeout);
-    let (input, output) = (BytesMut::new(), BytesMut::new());
-    let (large_response, meter) = (None, server.traffic.track(address));
+    let message_bytes = server.limits.message_bytes;
+    let io_timeout = server.limits.io_timeout;
+    let input = BytesMut::new();
+    let output = BytesMut::new();
+    let large_response = None;
+    let meter = server.traffic.track(address);
     let mut wire = Transport {
         stream,
         input,
@@ -129,8 +132,10 @@ pub async fn serve(
         return Ok(());
     };
     let (client, events) = server.dispatcher.register(session);
-    let (heartbeat, queued) = (Heartbeat::new(session), VecDeque::new());
-    let (deferred, operation) = (None, "connect");
+    let heartbeat = Heartbeat::new(session);
+    let queued = VecDeque::new();
+    let deferred = None;
+    let operation = "connect";
     let mut connection = Connection {
         server,
         wire,
@@ -263,7 +268,8 @@ impl Heartbeat {
     fn new(session: Session) -> Heartbeat {
         let timeout = Duration::from_millis(session.timeout_ms.into());
         let interval = Duration::from_millis(session.renew_interval_ms());
-        let (last_renewal, renewal_interval) = (Instant::now(), timeout / 3);
+        let last_renewal = Instant::now();
+        let renewal_interval = timeout / 3;
         Heartbeat {
             interval,
             timeout: renewal_interval,
@@ -539,7 +545,8 @@ impl Connection<'_> {
         &self,
         ops: Vec<(ZnodeOp, ResultShape)>,
     ) -> Result<Vec<(ZnodeOp, ResultShape)>, Limit> {
-        let (mut expanded, mut bytes) = (Vec::with_capacity(ops.len()), 0);
+        let mut expanded = Vec::with_capacity(ops.len());
+        let mut bytes = 0;
         for op in ops {
             let (op, shape) = self.expand_op(op);
             bytes += op_size(&op);
@@ -551,8 +558,10 @@ impl Connection<'_> {
 
     /// Proposes the writes at the front of the queue as one batch.
     async fn handle_writes(&mut self) -> io::Result<NextStep> {
-        let (mut pending_writes, mut requests) = (Vec::new(), Vec::new());
-        let (mut count, mut bytes) = (0, 0);
+        let mut pending_writes = Vec::new();
+        let mut requests = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         while let Some(Request { operation: Operation::Write { ops, .. }, .. }) =
             self.queued.front()
         {

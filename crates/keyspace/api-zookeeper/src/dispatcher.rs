@@ -262,7 +262,8 @@ impl Dispatcher {
         seen_zxid: i64,
     ) -> Result<BTreeSet<(WatchAspect, Bytes)>, Limit> {
         let mut table = self.lock();
-        let (dispatched, mut late) = (table.dispatched, BTreeSet::new());
+        let dispatched = table.dispatched;
+        let mut late = BTreeSet::new();
         if dispatched > seen_zxid {
             // Revisions not yet dispatched will reach the new watches normally.
             let Some((revisions, _)) = member.feed().since(seen_zxid) else { return Ok(nodes) };

@@ -117,7 +117,8 @@ fn conf(server: &ServerState) -> String {
 
 impl Followers {
     fn from_leader(leader: &MemberHandle) -> Followers {
-        let (status, suspicions) = (leader.status(), leader.suspicions());
+        let status = leader.status();
+        let suspicions = leader.suspicions();
         let membership = &status.consensus.membership;
         let mut peers = leader.connected_peers();
         peers.retain(|id| {
@@ -133,7 +134,8 @@ impl Followers {
 
 impl Report {
     fn collect(server: &ServerState) -> Report {
-        let (member, tree) = (server.cell.handle(), TreeView::current(&server.cell));
+        let member = server.cell.handle();
+        let tree = TreeView::current(&server.cell);
         let voters = member.status().consensus.membership.voters.len();
         let mode = match voters {
             0 | 1 => "standalone",

@@ -117,7 +117,8 @@ impl Connection<'_> {
 }
 
 fn audit_refusal(user: Option<&str>, reason: &str) {
-    let (method, code) = ("ZooKeeper/sasl", "Unauthenticated");
+    let method = "ZooKeeper/sasl";
+    let code = "Unauthenticated";
     Entry { user, address: access::current_address(), method, key: None, code }
         .log_refusal(Some(reason));
 }

@@ -18,7 +18,8 @@ impl fmt::Display for Method {
 
 /// Returns whether the caller may have a connection.
 pub fn admit(users: &AuthStore) -> bool {
-    let (method, action) = (Method("connect"), AuthAction::Call(RequiredAccess::User));
+    let method = Method("connect");
+    let action = AuthAction::Call(RequiredAccess::User);
     access::authorize_resource(users, &method, b"", action, ResourcePolicy::Abstains).is_ok()
 }
 

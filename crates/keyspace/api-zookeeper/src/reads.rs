@@ -143,7 +143,8 @@ impl Connection<'_> {
         if let Err(limit) = CHILDREN.check(node.stat.children as usize) {
             return Ok(Err(limit));
         }
-        let (server, pzxid) = (self.server, node.stat.pzxid);
+        let server = self.server;
+        let pzxid = node.stat.pzxid;
         server.dispatcher.wait_for(tree.revision()).await;
         loop {
             let remaining = self.remaining_bytes(out.len());
@@ -205,7 +206,8 @@ impl Connection<'_> {
                 break (tree, found);
             }
         };
-        let (mut names, mut descendants) = (BytesMut::new(), 0);
+        let mut names = BytesMut::new();
+        let mut descendants = 0;
         match (&operation, &found) {
             (Operation::GetChildren { .. }, Some(node)) => {
                 if let Err(limit) = self.append_children(&tree, path, node, &mut names).await? {
@@ -269,7 +271,8 @@ impl Connection<'_> {
         xid: i32,
         reads: Vec<(Bytes, WatchAspect)>,
     ) -> io::Result<()> {
-        let (tree, mut body) = (TreeView::current(&self.server.cell), BytesMut::new());
+        let tree = TreeView::current(&self.server.cell);
+        let mut body = BytesMut::new();
         for (path, aspect) in reads {
             match (self.lookup(&tree, &path, perms::READ).await?, aspect) {
                 (Ok(Some(node)), WatchAspect::Node) => {
@@ -343,7 +346,8 @@ impl Connection<'_> {
         // Deduplicate, so that a large znode is read only once.
         let mut seen = BTreeSet::new();
         pending.retain(|watch| seen.insert(watch.clone()));
-        let (mut revision, mut missed) = (0, Vec::<WatchEvent>::new());
+        let mut revision = 0;
+        let mut missed = Vec::<WatchEvent>::new();
         while !pending.is_empty() || revision == 0 {
             let tree = TreeView::current(&self.server.cell);
             revision = tree.revision();

@@ -26,7 +26,9 @@ pub struct ConnectRequest {
 pub fn parse_connect(frame: Bytes) -> Result<ConnectRequest, Malformed> {
     let mut r = JuteReader(frame);
     let _version = r.int()?;
-    let (last_zxid, timeout_ms, session) = (r.long()?, r.int()?, r.long()?);
+    let last_zxid = r.long()?;
+    let timeout_ms = r.int()?;
+    let session = r.long()?;
     let password = r.buffer()?.unwrap_or_default();
     Ok(ConnectRequest { last_zxid, timeout_ms, session, password, has_read_only: !r.0.is_empty() })
 }
@@ -209,7 +211,8 @@ impl From<Malformed> for ParseError {
 /// Parses any message after the connect request.
 pub fn parse(frame: Bytes) -> Result<Request, Malformed> {
     let mut r = JuteReader(frame);
-    let (xid, opcode) = (r.int()?, r.int()?);
+    let xid = r.int()?;
+    let opcode = r.int()?;
     let operation = match parse_operation(opcode, &mut r) {
         Ok(operation) => operation,
         Err(ParseError::Malformed) => return Err(Malformed),
@@ -234,7 +237,8 @@ fn parse_operation(opcode: i32, r: &mut JuteReader) -> Result<Operation, ParseEr
         },
         9 => Operation::Sync { path: r.string()? },
         17 | 18 => {
-            let (path, type_code) = (r.string()?, r.int()?);
+            let path = r.string()?;
+            let type_code = r.int()?;
             let watch_types = usize::try_from(type_code - 1)
                 .ok()
                 .and_then(|type_code| WATCHER_TYPES.get(type_code));
@@ -250,16 +254,22 @@ fn parse_operation(opcode: i32, r: &mut JuteReader) -> Result<Operation, ParseEr
                 GET_CHILDREN => WatchAspect::Children,
                 _ => return Err(ParseError::Invalid(code::MARSHALLING)),
             };
-            let (path, _watch) = (r.string()?, r.bool()?);
+            let path = r.string()?;
+            let _watch = r.bool()?;
             Ok((path, aspect))
         })?),
         100 => {
-            let (_type, scheme, credentials) = (r.int()?, r.string()?, r.buffer()?);
+            let _type = r.int()?;
+            let scheme = r.string()?;
+            let credentials = r.buffer()?;
             Operation::Auth { scheme, credentials: credentials.unwrap_or_default() }
         }
         101 | 105 => {
-            let (last_zxid, mut paths) = (r.long()?, || r.list(JuteReader::string));
-            let (data, exists, children) = (paths()?, paths()?, paths()?);
+            let last_zxid = r.long()?;
+            let mut paths = || r.list(JuteReader::string);
+            let data = paths()?;
+            let exists = paths()?;
+            let children = paths()?;
             let (persistent, recursive) =
                 if opcode == 105 { (paths()?, paths()?) } else { (Vec::new(), Vec::new()) };
             Operation::SetWatches(RestoredWatches {
@@ -310,7 +320,9 @@ fn parse_multi<T>(
 ) -> Result<Vec<T>, ParseError> {
     let mut ops = Vec::new();
     loop {
-        let (opcode, is_end, _error) = (r.int()?, r.bool()?, r.int()?);
+        let opcode = r.int()?;
+        let is_end = r.bool()?;
+        let _error = r.int()?;
         if is_end {
             return Ok(ops);
         }
@@ -326,7 +338,9 @@ pub fn failing_op(path: Bytes) -> ZnodeOp {
 
 fn parse_acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
     let entry = |r: &mut JuteReader| {
-        let (perms, scheme, id) = (r.int()?, r.string()?, r.string()?);
+        let perms = r.int()?;
+        let scheme = r.string()?;
+        let id = r.string()?;
         Ok(AclEntry { perms, grantee: AuthId { scheme, id } })
     };
     r.list(entry).map(Acl)
@@ -340,7 +354,8 @@ fn parse_write(
 ) -> Result<(ZnodeOp, ResultShape), ParseError> {
     Ok(match opcode {
         CREATE | CREATE2 | CREATE_CONTAINER | CREATE_TTL => {
-            let (path, data) = (r.string()?, r.buffer()?);
+            let path = r.string()?;
+            let data = r.buffer()?;
             let acl = parse_acl(r)?;
             let flags = r.int()?;
             let ttl_ms = if opcode == CREATE_TTL { r.long()? } else { -1 };
@@ -364,19 +379,25 @@ fn parse_write(
             (ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl }), shape)
         }
         DELETE => {
-            let (path, version) = (r.string()?, r.int()?);
+            let path = r.string()?;
+            let version = r.int()?;
             (ZnodeOp::Delete { path: validate_path(path)?, version }, ResultShape::Empty)
         }
         SET_DATA => {
-            let (path, data, version) = (r.string()?, r.buffer()?, r.int()?);
+            let path = r.string()?;
+            let data = r.buffer()?;
+            let version = r.int()?;
             (ZnodeOp::Set { path: validate_path(path)?, data, version }, ResultShape::Stat)
         }
         SET_ACL => {
-            let (path, acl, version) = (r.string()?, parse_acl(r)?, r.int()?);
+            let path = r.string()?;
+            let acl = parse_acl(r)?;
+            let version = r.int()?;
             (ZnodeOp::SetAcl { path: validate_path(path)?, acl, version }, ResultShape::Stat)
         }
         CHECK => {
-            let (path, version) = (r.string()?, r.int()?);
+            let path = r.string()?;
+            let version = r.int()?;
             (ZnodeOp::Check { path: validate_path(path)?, version }, ResultShape::Empty)
         }
         _ => return Err(ParseError::Unsupported(opcode_name(opcode))),
@@ -446,7 +467,8 @@ mod tests {
             },
             other => panic!("{other:?}"),
         };
-        let (persistent, container) = (ZnodeMode::Persistent, ZnodeMode::Container);
+        let persistent = ZnodeMode::Persistent;
+        let container = ZnodeMode::Container;
         assert_eq!(mode_of(create(CREATE, "/a", OPEN, 4)), (persistent, ResultShape::Path));
         let container_mode = mode_of(create(CREATE_CONTAINER, "/a", OPEN, 4));
         assert_eq!(container_mode, (container, ResultShape::PathAndStat));

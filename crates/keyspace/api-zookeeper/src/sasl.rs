@@ -72,7 +72,8 @@ enum Token {
 
 /// Splits a JAAS file into words, quoted strings and punctuation, and drops its comments.
 fn jaas_tokens(text: &str) -> Result<Vec<Token>, JaasError> {
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         let line = || text[..text.len() - rest.len()].matches('\n').count() + 1;
         let after = if rest.starts_with("//") {
@@ -101,7 +102,8 @@ fn jaas_tokens(text: &str) -> Result<Vec<Token>, JaasError> {
 /// Reads the string that begins with the quote at the start of `text`. Returns it and the rest.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let mut chars = text.chars();
-    let (quote, mut value) = (chars.next()?, String::new());
+    let quote = chars.next()?;
+    let mut value = String::new();
     loop {
         match chars.next()? {
             '\\' => value.push(chars.next()?),
@@ -204,7 +206,8 @@ fn latin1_if_possible(text: &str) -> Vec<u8> {
 /// Computes the RFC's `response-value`. `secret` is `USER:REALM:PASSWORD`.
 fn digest(secret: &[u8], fields: &BTreeMap<String, String>, method: &str) -> String {
     let get = |name: &str| fields.get(name).map_or("", String::as_str);
-    let (nonce, cnonce) = (get("nonce"), get("cnonce"));
+    let nonce = get("nonce");
+    let cnonce = get("cnonce");
     let authzid = fields.get("authzid").map(|id| format!(":{id}")).unwrap_or_default();
     let session = format!(":{nonce}:{cnonce}{authzid}");
     let a1 = md5::compute([&md5::compute(secret).0[..], session.as_bytes()].concat());

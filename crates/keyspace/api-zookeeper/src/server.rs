@@ -119,10 +119,12 @@ impl Server {
         limits: Limits,
         sasl: SaslConfig,
     ) -> io::Result<Server> {
-        let (mut listeners, mut ports) = (Vec::new(), Ports::default());
+        let mut listeners = Vec::new();
+        let mut ports = Ports::default();
         for listen in listen_configs {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {
-                let (setting, address) = (listen.setting, listen.address);
+                let setting = listen.setting;
+                let address = listen.address;
                 io::Error::new(e.kind(), format!("{setting}: cannot listen on {address}: {e}"))
             })?;
             let port = if listen.tls.is_some() { &mut ports.secure } else { &mut ports.plain };
@@ -187,7 +189,8 @@ async fn accept(server: Arc<ServerState>, listener: TcpListener, tls: Option<Arc
         };
         // `counts` records a connection over the limit, which is then closed.
         let Some(slot) = server.counts.admit(address.ip()) else { continue };
-        let (server, tls) = (server.clone(), tls.clone());
+        let server = server.clone();
+        let tls = tls.clone();
         synod_task::spawn(async move {
             if let Err(e) = serve(&server, stream, address, tls).await {
                 tracing::debug!(%address, error = %e, "a ZooKeeper client's connection ended");

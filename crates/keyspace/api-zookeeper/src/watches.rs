@@ -399,7 +399,8 @@ mod tests {
     }
     #[test]
     fn watch_set_twice_fires_again_after_second_revision() {
-        let (mut watches, a) = (WatchTable::default(), Bytes::from_static(b"/a"));
+        let mut watches = WatchTable::default();
+        let a = Bytes::from_static(b"/a");
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 7);
         let data = || vec![(1, EventType::Data, "/a".to_owned())];
@@ -412,7 +413,8 @@ mod tests {
     #[test]
     fn persistent_and_recursive_watches_fire_repeatedly() {
         let mut watches = WatchTable::default();
-        let (root, a) = (Bytes::from_static(b"/"), Bytes::from_static(b"/a"));
+        let root = Bytes::from_static(b"/");
+        let a = Bytes::from_static(b"/a");
         for aspect in [WatchAspect::Node, WatchAspect::Children] {
             watches.add(1, aspect, &a, WatchMode::Persistent, 1);
         }

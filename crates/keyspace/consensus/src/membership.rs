@@ -75,7 +75,8 @@ impl Membership {
     pub fn quorum_value(&self, value: impl Fn(NodeId) -> u64) -> u64 {
         let reached = |set: &BTreeSet<NodeId>| {
             // Called on every step, so avoid allocating for cells of typical size.
-            let (mut inline, mut spilled) = ([0; 8], Vec::new());
+            let mut inline = [0; 8];
+            let mut spilled = Vec::new();
             let values = match inline.get_mut(..set.len()) {
                 Some(values) => values,
                 None => {

@@ -36,7 +36,8 @@ fn look_for(bug: &'static str, protocol: Protocol) -> Option<(&'static str, usiz
 #[test]
 fn every_planted_bug_is_found() {
     let only = std::env::var("SYNOD_BUG").unwrap_or_default();
-    let (mut missed, mut unknown) = (Vec::new(), Vec::new());
+    let mut missed = Vec::new();
+    let mut unknown = Vec::new();
     for (bug, protocol) in BUGS.iter().filter(|(bug, _)| bug.contains(&only)) {
         let Some((scenario, events)) = look_for(bug, *protocol) else {
             missed.push(*bug);

@@ -182,7 +182,8 @@ impl Stage {
 
     fn limit(&mut self, word: &str) {
         let (name, value) = word.split_once('=').expect("limit=value");
-        let (l, v) = (&mut self.limits, number(value));
+        let l = &mut self.limits;
+        let v = number(value);
         match name {
             "lease" => l.lease_reads = v != 0,
             "stall" => l.disk_stall_ms = v,
@@ -212,7 +213,8 @@ impl Stage {
     /// epoch (default: the accepted one). `applied=2` marks the first two entries as applied.
     fn plant(&mut self, id: NodeId, words: &[&str]) {
         let mut hard_state = HardState::default();
-        let (mut current, mut applied) = (None, 0);
+        let mut current = None;
+        let mut applied = 0;
         let mut accepted = Vec::new();
         for word in words {
             match word.split_once('=').expect("name=value") {
@@ -307,8 +309,11 @@ impl Stage {
             let s = core.status();
             let log = self.logs.get(id).cloned().unwrap_or_default();
             let terms: Vec<u64> = log.range(s.first..).map(|(_, t)| *t).collect();
-            let (role, term, commit) = (s.role, s.term, s.commit);
-            let (persisted, applied) = (s.persisted, n.state.index());
+            let role = s.role;
+            let term = s.term;
+            let commit = s.commit;
+            let persisted = s.persisted;
+            let applied = n.state.index();
             write!(
                 lines,
                 "{id:?} {role:?} term {term} leader {:?} log {}: {}",
@@ -389,7 +394,8 @@ impl Stage {
                 self.step(node(id), Input::Read { ticket });
             }
             ["transfer", id, ref to @ ..] => {
-                let (ticket, to) = (self.ticket(), to.first().map(|w| node(w)));
+                let ticket = self.ticket();
+                let to = to.first().map(|w| node(w));
                 self.step(node(id), Input::Transfer { ticket, to });
             }
             ["change", id, ref rest @ ..] => self.change(node(id), rest),

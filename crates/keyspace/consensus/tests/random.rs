@@ -219,7 +219,8 @@ impl World {
     }
 
     fn restart(&mut self, id: NodeId) {
-        let (seed, now) = (self.rng.next_u64(), self.now);
+        let seed = self.rng.next_u64();
+        let now = self.now;
         let node = self.nodes.get_mut(&id).unwrap();
         node.now = Tick(now + id.0 * 1_000);
         node.start(seed);
@@ -265,7 +266,8 @@ impl World {
 
     fn request(&mut self) {
         self.ticket += 1;
-        let (ticket, id) = (self.ticket, self.random_node());
+        let ticket = self.ticket;
+        let id = self.random_node();
         let id = if self.rng.one_in(2) { self.leader().unwrap_or(id) } else { id };
         match self.rng.below(10) {
             0..5 => {
@@ -283,7 +285,8 @@ impl World {
 
     fn change_members(&mut self) {
         self.ticket += 1;
-        let (ticket, leader) = (self.ticket, self.leader());
+        let ticket = self.ticket;
+        let leader = self.leader();
         let Some(leader) = leader else { return };
         let mut change = Change::default();
         for _ in 0..=self.rng.below(3) {
@@ -321,10 +324,8 @@ impl World {
             4 | 5 => self.cut.clear(),
             6 => {
                 self.ticket += 1;
-                let (ticket, to) = (
-                    self.ticket,
-                    Some(self.random_node()).filter(|_| self.ticket.is_multiple_of(2)),
-                );
+                let ticket = self.ticket;
+                let to = Some(self.random_node()).filter(|_| self.ticket.is_multiple_of(2));
                 self.step(id, Input::Transfer { ticket, to });
             }
             7 => self.change_members(),
@@ -426,7 +427,8 @@ fn survive_random_faults(protocol: Protocol) {
         (half(0), other.join().expect("the task does not panic"))
     });
     // Guards against so many faults that nothing is tested.
-    let (commits, reads) = (a.0 + b.0, a.1 + b.1);
+    let commits = a.0 + b.0;
+    let reads = a.1 + b.1;
     assert!(commits as u64 > seeds * 20 && reads > seeds * 20, "{commits} commits, {reads} reads");
 }
 
@@ -457,7 +459,8 @@ fn gap_after_kill(protocol: Protocol, seed: u64) -> Option<u64> {
         return None;
     }
     w.nodes.get_mut(&leader).unwrap().crash(0);
-    let (killed, before) = (w.now, w.committed.len());
+    let killed = w.now;
+    let before = w.committed.len();
     let followers: Vec<NodeId> = w.nodes.keys().copied().filter(|&id| id != leader).collect();
     // Messages in flight arrive before the connection closes.
     (0..4).for_each(|_| w.advance());

@@ -40,7 +40,8 @@ pub struct SessionClock {
 impl SessionClock {
     /// Creates the clock of a session whose open request was sent at `sent_ms`.
     pub fn new(sent_ms: u64, ttl_ms: u64, grace_ms: u64) -> SessionClock {
-        let (heartbeat_ms, state) = (u64::MAX, SessionState::Safe);
+        let heartbeat_ms = u64::MAX;
+        let state = SessionState::Safe;
         SessionClock { ttl_ms, grace_ms, heartbeat_ms, renewed_ms: sent_ms, state }
     }
 

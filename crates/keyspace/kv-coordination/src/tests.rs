@@ -77,7 +77,8 @@ pub(crate) fn queue_entry(session: i64, mode: Mode) -> QueueEntry {
 }
 
 pub(crate) fn sequencer(place: &QueueEntry, token: i64) -> Sequencer {
-    let (mode, session) = (place.claim.mode(), place.session);
+    let mode = place.claim.mode();
+    let session = place.session;
     Sequencer { token, mode, session, name: place.name.clone() }
 }
 
@@ -157,10 +158,12 @@ fn exclusive_waiter_waits_for_all_shared_holders() {
 fn write_by_expired_holder_is_refused() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let (one, two) = (queue_entry(1, Mode::Exclusive), queue_entry(2, Mode::Exclusive));
+    let one = queue_entry(1, Mode::Exclusive);
+    let two = queue_entry(2, Mode::Exclusive);
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
-    let (old, new) = (sequencer(&one, a), sequencer(&two, b));
+    let old = sequencer(&one, a);
+    let new = sequencer(&two, b);
     assert!(cell.writes(&old));
     cell.pass(11, &[1]);
     assert_eq!(cell.standing(&two, b), QueueStatus::Holds);
@@ -189,7 +192,8 @@ fn guarded_entry(cell: &mut Cell) -> QueueEntry {
 #[test]
 fn lost_lock_stays_unavailable_for_lock_delay() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
+    let one = guarded_entry(&mut cell);
+    let two = queue_entry(2, Mode::Exclusive);
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     cell.pass(11, &[1, 100]);
@@ -205,7 +209,8 @@ fn lost_lock_stays_unavailable_for_lock_delay() {
 #[test]
 fn released_lock_is_free_immediately() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
+    let one = guarded_entry(&mut cell);
+    let two = queue_entry(2, Mode::Exclusive);
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     assert!(cell.txn(leave(&one, a)).succeeded);
@@ -215,7 +220,8 @@ fn released_lock_is_free_immediately() {
 #[test]
 fn guard_applies_only_after_its_session_ends() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
+    let one = guarded_entry(&mut cell);
+    let two = queue_entry(2, Mode::Exclusive);
     let (_, _) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     // An etcd client's unlock deletes only the key.
@@ -247,7 +253,8 @@ fn candidate_claim_is_stored_separately_from_value() {
 #[test]
 fn expired_waiter_causes_no_lock_delay() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
+    let one = guarded_entry(&mut cell);
+    let two = queue_entry(2, Mode::Exclusive);
     cell.lease(3, 60);
     let third_entry = queue_entry(3, Mode::Exclusive);
     let (_, a) = cell.enter(&two);
@@ -262,7 +269,8 @@ fn expired_waiter_causes_no_lock_delay() {
 #[test]
 fn lock_delay_applies_once_waiter_is_marked_holder() {
     let mut cell = Cell::new();
-    let (one, two) = (guarded_entry(&mut cell), queue_entry(2, Mode::Exclusive));
+    let one = guarded_entry(&mut cell);
+    let two = queue_entry(2, Mode::Exclusive);
     let (_, a) = cell.enter(&two);
     let (_, b) = cell.enter(&one);
     cell.txn(leave(&two, a));

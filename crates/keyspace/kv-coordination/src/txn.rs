@@ -47,7 +47,8 @@ pub fn unwritten_since(range: KeyRange, revision: i64) -> Compare {
 
 /// Writes a key attached to `lease`, or to no lease for 0.
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> Op {
-    let (key, value) = (key.into(), value.into());
+    let key = key.into();
+    let value = value.into();
     Op::Put(PutRequest { key, value, lease, ..PutRequest::default() })
 }
 

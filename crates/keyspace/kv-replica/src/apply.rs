@@ -27,7 +27,8 @@ pub(crate) type ApplyResult = Result<Outcome, synod_kv_state::Error>;
 
 /// Decodes a log entry.
 pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<CommittedEntry, String> {
-    let (index, term) = (entry.index, entry.term);
+    let index = entry.index;
+    let term = entry.term;
     let corrupt_error = |e: &dyn std::fmt::Display| {
         format!("cannot apply committed entry {index}: {e}; the entry is corrupt")
     };
@@ -69,7 +70,8 @@ pub(crate) fn apply_committed<S: Store>(
     state: &mut StateMachine<S>,
     committed: &CommittedEntry,
 ) -> Result<ApplyResult, String> {
-    let (index, term) = (committed.index, committed.term);
+    let index = committed.index;
+    let term = committed.term;
     let mut result = Ok(Outcome::Done);
     if committed.commands.is_empty() {
         state.skip(index, term);
@@ -104,7 +106,8 @@ impl<S: Store> Replica<S> {
     ) -> usize {
         self.applied_changed = true;
         let mut responses = Vec::new();
-        let (mut bytes, mut keys) = (0, INLINE_BUDGET_FACTOR * self.limits.inline_keys_max);
+        let mut bytes = 0;
+        let mut keys = INLINE_BUDGET_FACTOR * self.limits.inline_keys_max;
         // A new leader treats earlier leaders' lease clock stamps as a follower does.
         let was_leader = self.is_caught_up_leader();
         let mut consumed = 0;

@@ -164,8 +164,10 @@ impl<S: Store> Replica<S> {
             Ok(done) => done,
             Err(reason) => return out.push(CellOutput::Fatal(reason)),
         };
-        let (was_leader, before) = (self.background.was_leader, self.background.applied_term);
-        let (index, took_ms) = (committed.index, now.since(self.background.started_at));
+        let was_leader = self.background.was_leader;
+        let before = self.background.applied_term;
+        let index = committed.index;
+        let took_ms = now.since(self.background.started_at);
         out.push(CellOutput::Event(CellEvent::AppliedApart { index, took_ms }));
         let mut responses = Vec::new();
         self.respond_applied(committed, result, revision, before, &mut responses);
@@ -234,7 +236,8 @@ impl<S: Store> Replica<S> {
         let Some(renewed) = ids.iter().map(ttl).collect::<Option<Vec<_>>>() else { return };
         if self.requests.complete(committed.ticket) {
             let outcome = Outcome::LeaseRenewed(renewed);
-            let (revision, term) = (published.revision(), committed.term);
+            let revision = published.revision();
+            let term = committed.term;
             let result = Ok(CellReply::Applied { outcome, revision, term });
             out.push(CellOutput::Respond { ticket: committed.ticket, result });
         }

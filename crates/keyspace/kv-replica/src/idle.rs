@@ -7,7 +7,8 @@ impl<S: Store> Replica<S> {
     /// Returns whether the cell is idle: it has no requests, leases, snapshots or membership
     /// changes, and on a leader all peers have caught up.
     pub fn is_idle(&self) -> bool {
-        let (status, members) = (&self.status, &self.status.membership);
+        let status = &self.status;
+        let members = &self.status.membership;
         let is_caught_up = |state: &StateMachine<S>| {
             state.next_lease_expiry().is_none()
                 && !state.is_compaction_due()

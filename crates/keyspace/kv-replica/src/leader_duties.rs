@@ -165,7 +165,8 @@ impl<S: Store> Replica<S> {
 
     fn check_quota(&mut self, out: &mut Vec<CellOutput>) {
         let Some(state) = &self.state else { return };
-        let (size, quota) = (state.logical_size(), self.limits.quota_bytes);
+        let size = state.logical_size();
+        let quota = self.limits.quota_bytes;
         // React immediately on reaching the quota, because writes continue until the alarm is
         // raised.
         let is_over_quota = quota > 0 && size >= quota;

@@ -172,7 +172,8 @@ fn encode_meta(meta: &SnapshotMeta) -> Bytes {
 
 pub(crate) fn decode_meta(bytes: Bytes) -> Result<SnapshotMeta, DecodeError> {
     let mut r = Reader::new(bytes);
-    let (index, term) = (r.varint("index")?, r.varint("term")?);
+    let index = r.varint("index")?;
+    let term = r.varint("term")?;
     let membership = Membership::decode(&mut r)?;
     // Absent in snapshots from releases before Multi-Paxos was added.
     let joint_until = if r.remaining() > 0 { r.varint("end of the joint membership")? } else { 0 };
@@ -313,7 +314,8 @@ impl<S: Store> Replica<S> {
 
     /// Returns the sender of an active incoming stream, if it is not `from`.
     fn other_active_sender(&self, from: NodeId) -> Option<NodeId> {
-        let (now, active_ms) = (self.now, self.stream_active_ms());
+        let now = self.now;
+        let active_ms = self.stream_active_ms();
         let is_active = |r: &&IncomingSnapshot| {
             let is_newer = r.meta.index > self.applied();
             r.from != from && is_newer && !r.disconnected && now.since(r.last_chunk) < active_ms
@@ -334,7 +336,8 @@ impl<S: Store> Replica<S> {
             // The sender will resend the chunk.
             return;
         }
-        let (mut installed, mut failed) = (None, false);
+        let mut installed = None;
+        let mut failed = false;
         if let Some(other) = self.other_active_sender(from).filter(|_| number == 0) {
             let reason = format!("a snapshot from {other} is already being received");
             out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, reason }));
@@ -381,7 +384,8 @@ impl<S: Store> Replica<S> {
             }
             state.store_mut().stage_begin().map_err(|e| e.to_string())?;
             let reader = SnapshotReader::new();
-            let (last_chunk, disconnected) = (now, false);
+            let last_chunk = now;
+            let disconnected = false;
             let receiving = IncomingSnapshot {
                 from,
                 stream,
@@ -432,7 +436,9 @@ impl<S: Store> Replica<S> {
             })
             .and_then(|()| state.store_mut().stage_swap())
             .and_then(|()| state.reload());
-        let (applied, clock, revision) = (state.applied(), state.lease_clock(), state.revision());
+        let applied = state.applied();
+        let clock = state.lease_clock();
+        let revision = state.revision();
         if let Err(e) = swapped {
             self.fatal(&e, out);
             return Ok(None);
@@ -463,7 +469,9 @@ fn chunk_message(
     stream: u64,
     (number, last, bytes): &(u64, bool, Bytes),
 ) -> CellOutput {
-    let (number, last, bytes) = (*number, *last, bytes.clone());
+    let number = *number;
+    let last = *last;
+    let bytes = bytes.clone();
     CellOutput::Send { to, message: PeerMessage::SnapshotChunk { stream, number, last, bytes } }
 }
 
@@ -493,8 +501,8 @@ fn pump<V: StoreView>(
         return;
     }
     s.reading = true;
-    let (writer, mut cursor) =
-        (SnapshotWriter::new(s.state.clone(), limits.snapshot_chunk_bytes), s.cursor.clone());
+    let writer = SnapshotWriter::new(s.state.clone(), limits.snapshot_chunk_bytes);
+    let mut cursor = s.cursor.clone();
     let count = window - s.unacked.len();
     let read = move || {
         let mut chunks = Vec::new();

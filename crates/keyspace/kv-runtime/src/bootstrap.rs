@@ -309,7 +309,8 @@ async fn find_identity(
         }
         if last_logged.elapsed() > Duration::from_secs(5) {
             last_logged = Instant::now();
-            let (count, url) = (responses.len(), other_urls.join(", "));
+            let count = responses.len();
+            let url = other_urls.join(", ");
             if data_lost {
                 tracing::warn!(
                     count,
@@ -428,7 +429,8 @@ pub(crate) async fn query_peers(
     handshake: &Handshake,
     tls: Option<&Tls>,
 ) -> (Vec<(String, HandshakeResponse)>, String) {
-    let (mut responses, mut silent) = (Vec::new(), String::new());
+    let mut responses = Vec::new();
+    let mut silent = String::new();
     for url in urls {
         match query_peer(url, handshake, PEER_REQUEST_TIMEOUT, tls).await {
             Ok(response) => responses.push((url.clone(), response)),
@@ -476,7 +478,8 @@ pub(crate) fn open(
         .map_err(with_context("cannot open the journal's directory"))?;
     let options =
         JournalOptions { segment_bytes: config.segment_bytes, ..JournalOptions::default() };
-    let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
+    let mut live = LiveRecords::default();
+    let mut segments = SegmentIndex::default();
     let opened = Journal::open_each(disk, identity.id, options, |segment, record| {
         let span = if record.cell == MAIN_CELL { live.push(segment, record.bytes) } else { None };
         segments.register(segment, span);
@@ -570,7 +573,8 @@ fn assemble(
         incarnations: VerifiedIncarnations::default(),
         rebuild_reason,
     };
-    let (dir, segment_bytes) = (config.data_dir.join("journal"), config.segment_bytes);
+    let dir = config.data_dir.join("journal");
+    let segment_bytes = config.segment_bytes;
     let spares = SegmentPreallocator::new(dir.clone(), segment_bytes);
     let backlog = JournalBacklog { index, dir, node: id, segment_bytes };
     let (jobs, _thread) = journal_writer::start(

@@ -241,7 +241,8 @@ pub(crate) fn cell_token(cluster: u64, number: u32) -> String {
 
 /// Runs one member until its cell is removed.
 async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo) {
-    let (number, mut last_error) = (cell.number, String::new());
+    let number = cell.number;
+    let mut last_error = String::new();
     loop {
         match first.published().cells().get(number) {
             Some(now) => cell.clone_from(now),
@@ -454,7 +455,8 @@ impl MemberHandle {
         let membership = self.status().consensus.membership.clone();
         let is_other_voter = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
         for member in self.published().members().values().filter(is_other_voter) {
-            let (urls, tls) = (member.peer_urls.clone(), self.0.tls.clone());
+            let urls = member.peer_urls.clone();
+            let tls = self.0.tls.clone();
             waiting.spawn(synod_task::boxed(async move {
                 let handshake = Handshake::Info { cell };
                 for url in &urls {

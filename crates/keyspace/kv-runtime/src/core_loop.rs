@@ -223,7 +223,8 @@ impl CoreLoop {
     }
 
     fn on_quiesce_signal(&mut self, from: NodeId, signal: QuiesceSignal) {
-        let (status, others) = (self.quiesce_status(), self.peers());
+        let status = self.quiesce_status();
+        let others = self.peers();
         let reply = self.quiescence.on_signal(self.real_ms(), (from, signal), &status, &others);
         if let Some(kind) = reply {
             self.send_signal(&[from].into(), kind, &status);
@@ -245,7 +246,8 @@ impl CoreLoop {
         responses: UnboundedSender<ResponseBatch>,
     ) -> Result<(), MemberFailure> {
         let mailbox = self.handle.0.mailbox.clone();
-        let (mut inbox, mut out) = (Vec::new(), Vec::new());
+        let mut inbox = Vec::new();
+        let mut out = Vec::new();
         let mut ticker = TickTimer::new();
         self.refresh_links();
         loop {
@@ -278,7 +280,8 @@ impl CoreLoop {
             let now = self.now();
             // Handle messages before the tick, so that messages queued during a process pause are
             // not mistaken for silence.
-            let (started, applied) = (Instant::now(), self.cell.applied());
+            let started = Instant::now();
+            let applied = self.cell.applied();
             for item in inbox.drain(..) {
                 self.handle_message(item, now, &mut out);
             }

@@ -162,7 +162,8 @@ impl MemberHandle {
 
     fn write_consensus_metrics(&self, page: &mut MetricsPage) {
         let consensus = &self.status().consensus;
-        let (version, protocol) = (env!("CARGO_PKG_VERSION"), self.protocol());
+        let version = env!("CARGO_PKG_VERSION");
+        let protocol = self.protocol();
         let build = format!("version=\"{version}\",protocol=\"{protocol}\"");
         page.samples("synod_build_info", [(build, 1)]);
         page.scalar("synod_consensus_term", self.term());
@@ -186,8 +187,9 @@ impl MemberHandle {
 
     /// Writes the connection and failure detector metrics of each peer.
     fn write_peer_metrics(&self, page: &mut MetricsPage) {
-        let (connected, suspicions, published) =
-            (self.connected_peers(), self.suspicions(), self.published());
+        let connected = self.connected_peers();
+        let suspicions = self.suspicions();
+        let published = self.published();
         let peers = self.metrics().peers().clone();
         let mut family = |name: &str, value: &dyn Fn(&NodeId) -> f64| {
             let rows = peers.keys().map(|id| {

@@ -20,7 +20,8 @@ pub fn aligned_interval(period: Duration) -> Interval {
 
 fn next_aligned(period: Duration) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(|| {
-        let (now, clock) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let now = Instant::now();
+        let clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         now.checked_sub(Duration::new(clock.as_secs() % 60, clock.subsec_nanos())).unwrap_or(now)
     });
     let origin = *ORIGIN;

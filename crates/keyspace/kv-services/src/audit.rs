@@ -28,7 +28,8 @@ pub(crate) fn log_denied(
     code: &str,
     denial: Option<DenialReason>,
 ) {
-    let (user, key) = (principal.user().map(|user| &**user), key.escape_ascii().to_string());
+    let user = principal.user().map(|user| &**user);
+    let key = key.escape_ascii().to_string();
     let key = Some(key.as_str()).filter(|key| !key.is_empty());
     let reason = denial.map(|denial| denial.to_string());
     Entry { user, address, method, key, code }.log_refusal(reason.as_deref());
@@ -42,8 +43,8 @@ pub(crate) fn log_login(user: &str) {
 
 /// Logs that the caller has begun to save a snapshot.
 pub fn log_snapshot() {
-    let (principal, address) =
-        (current_principal(), current_address().map(tracing::field::display));
+    let principal = current_principal();
+    let address = current_address().map(tracing::field::display);
     let user = principal.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "snapshot", user, address, "a snapshot was requested");
 }
@@ -62,8 +63,8 @@ pub(crate) fn job_writes(op: &Op) -> Vec<(&'static str, String)> {
 
 /// Logs that the caller has written a job's record. The record may hold secrets and is left out.
 pub(crate) fn log_job_write(method: &str, key: &str) {
-    let (principal, address) =
-        (current_principal(), current_address().map(tracing::field::display));
+    let principal = current_principal();
+    let address = current_address().map(tracing::field::display);
     let user = principal.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
@@ -116,8 +117,8 @@ fn describe_auth_change(change: &AuthChange) -> Option<(&'static str, String)> {
             let permissions = flags
                 .filter(|(_, is_granted)| **is_granted)
                 .map(|(permission, _)| format!("{permission:?}"));
-            let (keys, permissions) =
-                (format_range(range), permissions.collect::<Vec<_>>().join("+"));
+            let keys = format_range(range);
+            let permissions = permissions.collect::<Vec<_>>().join("+");
             ("RoleGrantPermission", format!("{role} {permissions} {keys}"))
         }
         AuthChange::RevokePermission(role, range) => {
@@ -149,7 +150,8 @@ pub(crate) fn log_change<T, E: Clone + Into<Error>>(
     key: &str,
     result: &Result<T, E>,
 ) {
-    let (principal, address) = (current_principal(), current_address());
+    let principal = current_principal();
+    let address = current_address();
     let code = match result {
         Ok(_) => "OK".to_owned(),
         Err(reason) => format!("{:?}", reason.clone().into().kind()),

@@ -304,7 +304,8 @@ pub fn number_of(cell: &Keyspace, name: &str) -> Result<u32> {
 }
 
 fn initial_member(member: &MemberInfo) -> InitialMember {
-    let (name, peer_urls) = (member.name.clone(), member.peer_urls.clone());
+    let name = member.name.clone();
+    let peer_urls = member.peer_urls.clone();
     InitialMember { id: member.id, name, peer_urls }
 }
 

@@ -100,7 +100,8 @@ impl LeaderJob for AutoCompaction {
 }
 
 async fn compact(cell: &MemberHandle, revision: i64) {
-    let (number, command) = (cell.cell(), Command::Compact { revision });
+    let number = cell.cell();
+    let command = Command::Compact { revision };
     match cell.propose(WriteRequest::Command(command.encode())).await {
         Ok(_) => tracing::info!(cell = number, revision, "compacted"),
         Err(e) => tracing::warn!(cell = number, revision, error = ?e, "compacting failed"),

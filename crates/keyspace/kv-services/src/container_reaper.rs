@@ -25,7 +25,8 @@ impl LeaderJob for ContainerReaper {
     const FIRST_CELL_ONLY: bool = true;
 
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
-        let (mut seen, mut has_ttl) = (0, false);
+        let mut seen = 0;
+        let mut has_ttl = false;
         loop {
             tokio::time::sleep(SWEEP_INTERVAL).await;
             let published = cell.published();

@@ -109,7 +109,8 @@ impl Keyspace {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let (tx, rx) = mpsc::channel(RESPONSE_BUFFER);
-        let (cell, serving) = (self.clone(), serve(self.clone(), tx.clone()));
+        let cell = self.clone();
+        let serving = serve(self.clone(), tx.clone());
         crate::access::spawn(async move {
             let served = async {
                 tokio::select! {

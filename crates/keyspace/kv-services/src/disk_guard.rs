@@ -127,9 +127,11 @@ impl Keyspace {
     /// Guards the members' disks against this node's clients. Call it on the first cell. Runs until
     /// dropped.
     pub async fn guard_disks(self) {
-        let (handle, own_id) = (self.handle(), self.handle().id().to_string());
+        let handle = self.handle();
+        let own_id = self.handle().id().to_string();
         let mut pressures = published_pressures(handle);
-        let (mut own, mut last_size) = (pressure_of(&pressures, &own_id), keyspace_bytes(handle));
+        let mut own = pressure_of(&pressures, &own_id);
+        let mut last_size = keyspace_bytes(handle);
         let mut gauge = KeyspaceGauge::new(own, last_size);
         let mut publishing: Option<AbortOnDrop> = None;
         loop {
@@ -181,7 +183,8 @@ fn worst(
     own: KeyspacePressure,
     pressures: &[(String, KeyspacePressure)],
 ) -> (KeyspacePressure, String) {
-    let (published, connected) = (first.published(), first.connected_peers());
+    let published = first.published();
+    let connected = first.connected_peers();
     let members = published.members().iter().filter_map(|(id, member)| {
         let peer = || connected.contains(id).then(|| pressure_of(pressures, &id.to_string()));
         Some((if *id == first.id() { own } else { peer()? }, member.name.clone()))

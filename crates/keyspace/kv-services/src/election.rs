@@ -58,7 +58,8 @@ pub struct CandidacyRequest {
 
 /// Registers or updates a candidacy.
 pub async fn register_candidate(cell: &Keyspace, r: CandidacyRequest) -> Result<ResponseMeta> {
-    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    let needs = acquire_permissions(&r.name);
+    let session = r.session;
     cell.delegate(needs, session, register_candidate_inner(cell, r)).await
 }
 
@@ -74,7 +75,8 @@ async fn register_candidate_inner(cell: &Keyspace, r: CandidacyRequest) -> Resul
         preempts: r.preempts,
         since_ms: unix_ms(),
     };
-    let (key, value) = (candidate_key(&r.name, r.session), record.encode());
+    let key = candidate_key(&r.name, r.session);
+    let value = record.encode();
     let put = PutRequest { key, value, lease: r.session, ..PutRequest::default() };
     let done = cell.commit(&Command::Put(put)).await;
     Ok(done.map_err(|e| e.or_no_session(r.session))?.1)
@@ -95,7 +97,8 @@ pub struct CampaignRequest {
 
 /// Waits until this candidate is the leader.
 pub async fn campaign(cell: &Keyspace, r: CampaignRequest) -> Result<AcquiredLock> {
-    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    let needs = acquire_permissions(&r.name);
+    let session = r.session;
     cell.delegate(needs, session, campaign_inner(cell, r)).await
 }
 
@@ -104,7 +107,9 @@ async fn campaign_inner(cell: &Keyspace, r: CampaignRequest) -> Result<AcquiredL
     check_session(r.session)?;
     let record = session::lookup(cell, r.session).await?.unwrap_or_default();
     let claim = LockClaim::new(Mode::Exclusive, &record.name, unix_ms()).attempt(r.attempt);
-    let (name, session, guard) = (r.name.to_vec(), r.session, record.guard());
+    let name = r.name.to_vec();
+    let session = r.session;
+    let guard = record.guard();
     let entry = QueueEntry { name, session, guard, claim, value: Some(r.value) };
     let mut ticket = QueueTicket::enter(cell, entry, AcquireKind::Election).await?;
     while ticket.acquisition.step != AcquireStep::Held {
@@ -137,7 +142,8 @@ async fn proclaim_inner(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<
     if s.mode != Mode::Exclusive {
         return Err(Error::StaleSequencer(s.clone()));
     }
-    let (key, lease) = (queue_key(&s.name, s.session), s.session);
+    let key = queue_key(&s.name, s.session);
+    let lease = s.session;
     let put = PutRequest { key, value, lease, ..PutRequest::default() };
     match cell.run_fenced(s, Op::Put(put)).await {
         Ok((_, meta)) => Ok(meta),

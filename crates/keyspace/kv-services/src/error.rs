@@ -159,7 +159,8 @@ impl Error {
             }
             Error::Expired => status(ErrorCode::Unknown, "mutex: session is expired"),
             Error::StaleSequencer(s) => {
-                let (session, token) = (s.session, s.token);
+                let session = s.session;
+                let token = s.token;
                 let name = String::from_utf8_lossy(&s.name);
                 let reason = format!(
                     "the sequencer is stale: session {session:x} no longer holds lock {name:?} with token \

@@ -97,7 +97,8 @@ pub async fn unlock(cell: &Keyspace, key: &Bytes) -> Result<ResponseMeta> {
 pub async fn campaign(cell: &Keyspace, name: &[u8], lease: i64, value: Bytes) -> Result<LeaderKey> {
     let campaign = async {
         let mut ticket = contend(cell, name, lease, value.clone()).await?;
-        let (revision, lease) = (ticket.acquisition.token, ticket.acquisition.entry.session);
+        let revision = ticket.acquisition.token;
+        let lease = ticket.acquisition.entry.session;
         if ticket.acquisition.existing.as_ref().is_some_and(|kv| kv.value != value) {
             let leader = LeaderKey { key: ticket.acquisition.entry.key(), revision, lease };
             set_value(cell, &leader, value).await?;

@@ -218,7 +218,8 @@ impl InstanceMonitor {
                     "no heartbeat from its agent for {} ms; the usual interval is {} ms (phi {:.1})",
                     suspicion.silence_ms, suspicion.mean_interval_ms, suspicion.phi
                 );
-                let (value, lease) = (Bytes::from(reason), instance.lease);
+                let value = Bytes::from(reason);
+                let lease = instance.lease;
                 let put = PutRequest { key, value, lease, ..PutRequest::default() };
                 commands.push(Command::Put(put));
             } else if self.marked.contains(&instance.key)

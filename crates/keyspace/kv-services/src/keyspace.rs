@@ -104,7 +104,9 @@ impl Keyspace {
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
         tasks.spawn(synod_task::boxed(follow_changes(handle.clone(), tx)));
-        let (first, rare_writes, disk_guard) = (handle.clone(), Arc::default(), Arc::default());
+        let first = handle.clone();
+        let rare_writes = Arc::default();
+        let disk_guard = Arc::default();
         let shared = Shared { first, silences, changes, jobs, sealer, rare_writes, disk_guard };
         Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
     }
@@ -283,7 +285,8 @@ impl Keyspace {
 
     /// Returns a response header for this revision and term.
     pub fn response_meta(&self, revision: i64, term: u64) -> ResponseMeta {
-        let (cluster, member) = (self.0.handle.cluster_id(), self.0.handle.id().0);
+        let cluster = self.0.handle.cluster_id();
+        let member = self.0.handle.id().0;
         ResponseMeta { cluster, member, revision, term }
     }
 

@@ -76,7 +76,8 @@ async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, metrics: Arc<
             job.follow(&cell);
             if cell.is_leader() && !running.contains_key(&cell.cell()) {
                 metrics.starts.inc();
-                let (number, ballot) = (cell.cell(), cell.term());
+                let number = cell.cell();
+                let ballot = cell.term();
                 running.insert(
                     number,
                     (ballot, AbortOnDrop(synod_task::spawn(job.clone().lead(cell)))),

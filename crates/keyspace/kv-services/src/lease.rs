@@ -192,7 +192,8 @@ pub async fn time_to_live(
     let Some(lease) = published.lease(id)? else { return Ok((None, meta)) };
     let left_ms = lease.expiry_clock.saturating_sub(cell.handle().lease_clock());
     let keys = if with_keys { lease.keys } else { Vec::new() };
-    let (remaining_s, ttl_s) = ((left_ms / 1_000) as i64, lease.granted_ttl);
+    let remaining_s = (left_ms / 1_000) as i64;
+    let ttl_s = lease.granted_ttl;
     Ok((Some(Lease { remaining_s, ttl_s, keys }), meta))
 }
 

@@ -120,7 +120,8 @@ impl AcquiredLock {
 
 /// Acquires a lock for one of the caller's sessions.
 pub async fn acquire(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLock> {
-    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    let needs = acquire_permissions(&r.name);
+    let session = r.session;
     cell.delegate(needs, session, acquire_inner(cell, r)).await
 }
 
@@ -137,7 +138,9 @@ async fn acquire_inner(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLoc
     let owner = if r.owner.is_empty() { &record.name } else { &r.owner };
     let claim = LockClaim::new(mode, owner, unix_ms()).attempt(r.attempt);
     let value = (!r.value.is_empty()).then_some(r.value);
-    let (name, session, guard) = (r.name.to_vec(), r.session, record.guard());
+    let name = r.name.to_vec();
+    let session = r.session;
+    let guard = record.guard();
     if r.try_only {
         fail_if_held(cell, &name, session, mode).await?;
     }
@@ -232,7 +235,8 @@ pub(crate) async fn release_entry(
         Err(e) if e.kind() == ErrorCode::NotFound => return Err(Error::StaleSequencer(s.clone())),
         Err(e) => return Err(e),
     };
-    let (name, claim) = (s.name.clone(), LockClaim::default());
+    let name = s.name.clone();
+    let claim = LockClaim::default();
     // Treat it as a candidate's entry, so that any separate claim is deleted too.
     let value = Some(Bytes::new());
     let entry = QueueEntry { name, session: s.session, guard, claim, value };
@@ -344,7 +348,8 @@ fn held_message(name: &[u8], queue: &[Contender]) -> String {
         (Some(c), _) => {
             let owner = Some(owner(c)).filter(|o| !o.is_empty());
             let owner = owner.as_deref().unwrap_or("a client");
-            let (session, token) = (c.kv.lease, c.kv.create_revision);
+            let session = c.kv.lease;
+            let token = c.kv.create_revision;
             format!("lock {name:?} is held by {owner} (session {session:x}, token {token})")
         }
         (None, Some(_)) => format!(

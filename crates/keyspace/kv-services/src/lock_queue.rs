@@ -54,7 +54,8 @@ impl QueueTicket {
     /// it includes this entry.
     pub async fn wait_turn(&mut self, should_wait: bool) -> Result<()> {
         loop {
-            let (cell, name) = (&self.cell, &self.acquisition.entry.name);
+            let cell = &self.cell;
+            let name = &self.acquisition.entry.name;
             match &self.acquisition.step {
                 AcquireStep::Wait(..) if !should_wait => return Ok(()),
                 AcquireStep::Wait(Some(ahead), revision) => {
@@ -88,8 +89,8 @@ impl QueueTicket {
 
     /// Waits until the predecessor or this entry is gone, without rereading the whole queue.
     async fn wait_for_deletion(&self, predecessor: &Bytes, mut revision: i64) -> Result<()> {
-        let (range, token) =
-            (KeyRange { key: predecessor.clone(), end: Bytes::new() }, self.acquisition.token);
+        let range = KeyRange { key: predecessor.clone(), end: Bytes::new() };
+        let token = self.acquisition.token;
         loop {
             self.cell.wait_for_change_or_sync(range.clone(), revision + 1, true).await?;
             let (found, meta) = self.cell.read_one(predecessor.clone()).await?;
@@ -104,7 +105,8 @@ impl QueueTicket {
 
     fn check_not_failed(&self) -> Result<()> {
         let Acquisition { step, entry, token, .. } = &self.acquisition;
-        let (session, name) = (entry.session, String::from_utf8_lossy(&entry.name));
+        let session = entry.session;
+        let name = String::from_utf8_lossy(&entry.name);
         match step {
             AcquireStep::AlreadyQueued => Err(Error::AlreadyExists(format!(
                 "session {session:x} is already queued for lock {name:?} with token {token}"

@@ -198,7 +198,8 @@ fn check_started(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> Result<()> {
 
 /// Counts the voters that this member can reach, including itself.
 fn count_connected(cell: &Keyspace, voters: &BTreeSet<NodeId>) -> usize {
-    let (local_id, connected) = (cell.handle().id(), cell.handle().connected_peers());
+    let local_id = cell.handle().id();
+    let connected = cell.handle().connected_peers();
     voters.iter().filter(|id| **id == local_id || connected.contains(id)).count()
 }
 

@@ -69,15 +69,18 @@ pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Conten
     if let Some(snapshot) = last.as_ref().filter(|snapshot| snapshot.applied >= min_applied) {
         return Ok((snapshot.queue.clone(), snapshot.revision));
     }
-    let (published, name) = (cell.handle().published(), name.to_vec());
+    let published = cell.handle().published();
+    let name = name.to_vec();
     let read = move || -> Result<QueueSnapshot> {
         let mut queue = read_queue(&name, read_pages(&published, &name)?);
         remove_idle_guards(&mut queue, |s| matches!(published.lease(s), Ok(Some(_))));
-        let (applied, revision) = (published.applied(), published.revision());
+        let applied = published.applied();
+        let revision = published.revision();
         Ok(QueueSnapshot { applied, revision, queue: Arc::new(queue) })
     };
     let snapshot = synod_task::spawn_blocking(read).await.map_err(|_| STOPPED)??;
-    let (queue, revision) = (snapshot.queue.clone(), snapshot.revision);
+    let queue = snapshot.queue.clone();
+    let revision = snapshot.revision;
     *last = Some(snapshot);
     Ok((queue, revision))
 }

@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn busy_name_is_rare_again_after_a_pause() {
-        let (writes, start) = (RareWrites::default(), Instant::now());
+        let writes = RareWrites::default();
+        let start = Instant::now();
         (0..100).for_each(|_| put(&writes, "flag", 0));
         (1..=20).for_each(|minutes| writes.decay(start + DECAY_INTERVAL * minutes));
         put(&writes, "flag", 0);

@@ -197,7 +197,8 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
 }
 
 fn register_error(r: &RegisterRequest, reason: &RegisterError) -> Error {
-    let (service, instance) = (&r.service, &r.instance);
+    let service = &r.service;
+    let instance = &r.instance;
     let message = format!("{service}/{instance} cannot be registered: {reason}");
     match reason {
         RegisterError::Taken(_) => {
@@ -243,7 +244,8 @@ async fn report_inner(
     }
     // The report lasts as long as the instance.
     let lease = found.ok_or_else(unknown)?.lease;
-    let (key, value) = (report_key(service, name).into(), report.encode());
+    let key = report_key(service, name).into();
+    let value = report.encode();
     let put = Command::Put(PutRequest { key, value, lease, ..PutRequest::default() });
     match cell.commit(&put).await {
         Ok((_, meta)) => Ok(meta),
@@ -287,7 +289,8 @@ pub async fn health(cell: &Keyspace, service: &str) -> Result<InstanceCounts> {
         let count = |predicate: fn(&Instance) -> bool| {
             instances.iter().filter(|i| predicate(i)).count() as u32
         };
-        let (active, healthy) = (count(Instance::is_active), count(Instance::is_healthy));
+        let active = count(Instance::is_active);
+        let healthy = count(Instance::is_healthy);
         Ok(InstanceCounts { active, healthy, instances: instances.len() as u32, meta })
     };
     cell.delegate(read_permissions(service), 0, count).await
@@ -314,7 +317,8 @@ async fn hand_over_inner(
     cell.barrier().await?;
     let instances = read_service(cell, service).await?.instances;
     let previous = check_handover(service, &instances, to).map_err(Error::Precondition)?;
-    let (key, value) = (handover_key(service).into(), to.to_owned().into());
+    let key = handover_key(service).into();
+    let value = to.to_owned().into();
     // Attach the request to the active instance's session, since it applies only to that instance.
     let put = PutRequest { key, value, lease: previous.session, ..PutRequest::default() };
     let (_, request_meta) = cell.commit(&Command::Put(put)).await.map_err(|e| match e.kind() {

@@ -153,7 +153,8 @@ async fn wait_for_grant(
     id: &str,
     session: i64,
 ) -> Result<(GrantedReservation, i64, ResponseMeta)> {
-    let (request_range, held) = (key(RESOURCE_REQUESTS, id), key(RESOURCE_GRANTS, id));
+    let request_range = key(RESOURCE_REQUESTS, id);
+    let held = key(RESOURCE_GRANTS, id);
     loop {
         let (request, meta) = cell.read_one(request_range.key.clone()).await?;
         let (found, _) = cell.read_one(held.key.clone()).await?;
@@ -193,7 +194,8 @@ impl Drop for RequestGuard<'_> {
         }
         let unchanged =
             compare_eq(key(RESOURCE_REQUESTS, &self.id).key, CompareTarget::Mod(self.revision));
-        let (cell, txn) = (self.cell.clone(), withdraw_txn(&self.id, vec![unchanged]));
+        let cell = self.cell.clone();
+        let txn = withdraw_txn(&self.id, vec![unchanged]);
         spawn(async move {
             // If this fails, the request ends with its session.
             if let Err(e) = cell.commit_txn(txn).await {

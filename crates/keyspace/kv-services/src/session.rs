@@ -22,7 +22,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// keys have the same create revision, and etcd's client takes the first by name as an election's
 /// leader.
 fn session_and_guard() -> Result<(i64, i64)> {
-    let (a, b) = (random_id()?, random_id()?);
+    let a = random_id()?;
+    let b = random_id()?;
     let a_is_first = format!("{a:x}") <= format!("{b:x}");
     Ok(if a_is_first { (a, b) } else { (b, a) })
 }
@@ -118,7 +119,8 @@ async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
         let guard = grant(cell, guard, granted.ttl_s + r.lock_delay_s).await?;
         record.guard = format!("{:x}", guard.id);
     }
-    let (session, value) = (granted.id, record.encode());
+    let session = granted.id;
+    let value = record.encode();
     let key = session_key(session);
     let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
     let (_, meta) = cell.commit(&Command::Put(put)).await?;

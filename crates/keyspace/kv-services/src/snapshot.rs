@@ -38,7 +38,8 @@ pub fn write<V: StoreView>(
         remaining -= chunk.len() as u64;
         emit(chunk, remaining)
     };
-    let (mut cursor, mut hash) = (SnapshotCursor::default(), Sha256::new());
+    let mut cursor = SnapshotCursor::default();
+    let mut hash = Sha256::new();
     while let Some((chunk, next)) = writer.chunk(&cursor)? {
         hash.update(&chunk);
         send(chunk)?;

@@ -155,7 +155,8 @@ async fn drive(
     started: Instant,
     reply: oneshot::Sender<Result<CommittedTxn, TxnFailure>>,
 ) {
-    let (mut reply, mut results) = (Some(reply), Vec::new());
+    let mut reply = Some(reply);
+    let mut results = Vec::new();
     loop {
         match driver.next(std::mem::take(&mut results), started.elapsed() > LOCKED_KEY_TIMEOUT) {
             DriverStep::Propose(commands) => {

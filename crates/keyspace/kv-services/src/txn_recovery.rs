@@ -23,8 +23,9 @@ impl LeaderJob for TxnRecovery {
     const NAME: &'static str = "settling";
 
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
-        let (started, mut orphans, mut tasks) =
-            (Instant::now(), OrphanTracker::default(), JoinSet::new());
+        let started = Instant::now();
+        let mut orphans = OrphanTracker::default();
+        let mut tasks = JoinSet::new();
         let mut gc_task =
             tasks.spawn(synod_task::boxed(collect_decisions(self.0.clone(), cell.clone())));
         let mut last_gc = Instant::now();

@@ -91,7 +91,8 @@ pub async fn bootstrap_auth(handle: &MemberHandle) -> Result<()> {
 /// each member converts its data independently.
 pub async fn ensure_token_secret(handle: &MemberHandle) -> Result<()> {
     propose_until_done(handle, |published| {
-        let (users, enable) = (published.users(), AuthChange::Enable(secret()?));
+        let users = published.users();
+        let enable = AuthChange::Enable(secret()?);
         let lacks_secret = users.enabled && users.secret.is_empty() && users.is_root(ROOT);
         Ok(lacks_secret.then(|| published.authorize_internal(Command::Users(enable))))
     })

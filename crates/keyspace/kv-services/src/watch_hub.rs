@@ -65,7 +65,8 @@ impl<Q, S: WatchSink<Q> + Default> WatchHub<Q, S> {
 
     fn dispatch(&self) {
         let mut state = self.lock();
-        let (feed, watches) = (self.handle.feed(), &mut state.watches);
+        let feed = self.handle.feed();
+        let watches = &mut state.watches;
         watches.dispatch(feed.since(watches.position()), feed.newest(), &mut S::default());
     }
 

@@ -148,7 +148,8 @@ impl Keyspace {
             (Outcome::Txn(result), meta) => (result, meta),
             (other, _) => return Err(Error::unexpected(&other)),
         };
-        let (mut count, mut previous) = (0, Vec::new());
+        let mut count = 0;
+        let mut previous = Vec::new();
         for response in result.responses {
             if let OpResult::Delete(deleted, pairs) = response {
                 count += deleted;

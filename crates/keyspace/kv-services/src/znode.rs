@@ -133,7 +133,8 @@ pub async fn open(cell: &Keyspace, timeout_ms: u32, ids: &[AuthId]) -> Result<(S
         let ms = u64::from(timeout_ms);
         let ttl_s = (ms + ms / GRACE_DIVISOR).div_ceil(1_000) as i64;
         let id = grant(cell, 0, ttl_s).await?.id;
-        let (key, value) = (znode_session_key(id), record(timeout_ms, &password));
+        let key = znode_session_key(id);
+        let value = record(timeout_ms, &password);
         let changes = vec![put(key, value, id), put_ids(id, ids)];
         let (_, meta) = cell.commit_txn(change_if(Vec::new(), changes)).await?;
         Ok((Session { id, timeout_ms, attach_revision: meta.revision }, password))

@@ -352,7 +352,8 @@ fn read_cell(r: &mut Reader) -> Result<CellInfo, DecodeError> {
         members: Vec::new(),
     };
     for _ in 0..r.count("number of members")? {
-        let (id, name) = (NodeId(r.varint("member's number")?), r.string("member's name")?);
+        let id = NodeId(r.varint("member's number")?);
+        let name = r.string("member's name")?;
         let count = r.count("number of addresses")?;
         let peer_urls = (0..count).map(|_| r.string("address")).collect::<Result<_, _>>()?;
         cell.members.push(InitialMember { id, name, peer_urls });

@@ -109,7 +109,8 @@ fn content(view: &impl StoreRead) -> Model {
 
 fn check_ranges(view: &impl StoreRead, model: &Model, rng: &mut Rng) {
     for space in Space::ALL {
-        let (from, to) = (key(rng.below(200)), rng.one_in(2).then(|| key(rng.below(200))));
+        let from = key(rng.below(200));
+        let to = rng.one_in(2).then(|| key(rng.below(200)));
         let in_range = |k: &Bytes| *k >= from && to.as_ref().is_none_or(|to| k < to);
         let expected = model.iter().filter(|((s, k), _)| *s == space && in_range(k));
         let expected: Vec<_> = expected.map(|((_, k), v)| (k.clone(), v.clone())).collect();
@@ -132,7 +133,8 @@ fn check_ranges(view: &impl StoreRead, model: &Model, rng: &mut Rng) {
 
 fn reads_what_was_committed(fixture: &mut impl StoreFixture) {
     let mut store = fixture.create();
-    let (mut model, mut rng) = (Model::new(), Rng::new(1));
+    let mut model = Model::new();
+    let mut rng = Rng::new(1);
     for round in 0..200 {
         commit_random(&mut store, &mut rng, &mut model);
         check_ranges(&store.view(), &model, &mut rng);
@@ -145,7 +147,8 @@ fn reads_what_was_committed(fixture: &mut impl StoreFixture) {
 
 fn keeps_views(fixture: &mut impl StoreFixture) {
     let mut store = fixture.create();
-    let (mut model, mut rng) = (Model::new(), Rng::new(2));
+    let mut model = Model::new();
+    let mut rng = Rng::new(2);
     let mut pinned = Vec::new();
     for round in 0..120 {
         if round % 7 == 0 {
@@ -193,7 +196,8 @@ fn survives_crashes(fixture: &mut impl StoreFixture) {
 
 fn syncs_concurrently_with_commits(fixture: &mut impl StoreFixture) {
     let mut store = fixture.create();
-    let (mut model, mut rng) = (Model::new(), Rng::new(4));
+    let mut model = Model::new();
+    let mut rng = Rng::new(4);
     for _ in 0..20 {
         commit_random(&mut store, &mut rng, &mut model);
     }

@@ -101,7 +101,8 @@ mod tests {
             KeyValue { key: key.into(), value, mod_revision, lease, ..KeyValue::default() }
         };
         let run_import = |writes: &[(KeyValue, bool)]| {
-            let (mut import, mut store) = (StateImporter::default(), MemStore::default());
+            let mut import = StateImporter::default();
+            let mut store = MemStore::default();
             for (kv, is_deleted) in writes {
                 let batch = import.apply_write(&store.view(), kv.clone(), 0, *is_deleted);
                 store.commit(batch.expect("the data is readable")).unwrap();

@@ -58,7 +58,8 @@ pub(crate) fn keys_of_lease<V: StoreRead>(
     view: &V,
     id: i64,
 ) -> impl Iterator<Item = Result<Bytes, StoreError>> {
-    let (from, to) = (records::lease_key(id), records::lease_end(id));
+    let from = records::lease_key(id);
+    let to = records::lease_end(id);
     let attached = view.scan(Space::LeaseKeys, &from, to.as_ref().map(|to| &to[..]), false);
     attached.map(|item| item.map(|(key, _)| key.slice(8..)))
 }

@@ -135,7 +135,8 @@ impl<V> PublishedState<V> {
 
 impl<V: StoreView> PublishedState<V> {
     pub(crate) fn read_context(&self) -> ReadContext<'_, V> {
-        let (revision, compacted) = (self.revision, self.compacted);
+        let revision = self.revision;
+        let compacted = self.compacted;
         ReadContext { view: &self.view, revision, compacted, key_counts: self.key_counts.as_ref() }
     }
 
@@ -171,7 +172,8 @@ impl<V: StoreView> PublishedState<V> {
                 .into_iter()
                 .collect());
         };
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         if to.is_some_and(|to| to <= from) {
             return Ok(page);
         }
@@ -210,7 +212,8 @@ impl<V: StoreView> PublishedState<V> {
             return Ok(None);
         };
         let times = LeaseTimes::decode(record)?;
-        let (from, to) = (records::lease_key(id), records::lease_end(id));
+        let from = records::lease_key(id);
+        let to = records::lease_end(id);
         let keys = self.view.scan(Space::LeaseKeys, &from, to.as_ref().map(|t| &t[..]), false);
         Ok(Some(LeaseInfo {
             id,

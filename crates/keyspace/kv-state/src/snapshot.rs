@@ -153,7 +153,8 @@ impl<V: StoreView> SnapshotWriter<V> {
         first: Space,
         mut from: Vec<u8>,
     ) -> Result<(Vec<u8>, u64, NextFrame), StoreError> {
-        let (mut payload, mut pairs) = (Vec::new(), 0);
+        let mut payload = Vec::new();
+        let mut pairs = 0;
         for space in Space::ALL.into_iter().filter(|space| *space >= first) {
             for item in self.state.view.scan(space, &from, None, false) {
                 let (key, value) = item?;

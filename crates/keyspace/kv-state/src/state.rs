@@ -496,7 +496,8 @@ impl<S: Store> StateMachine<S> {
     /// Executes a range request, including buffered writes.
     pub fn range(&self, req: &RangeRequest) -> Result<Result<RangeResult, Error>, StoreError> {
         let view = self.overlay();
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
         ReadContext { view: &view, revision, compacted, key_counts: self.key_counts.index() }
             .range(req)
     }

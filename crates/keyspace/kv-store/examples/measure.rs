@@ -75,7 +75,8 @@ fn puts(
 ) {
     let mut rng = Rng::new(7);
     let mut spent = Vec::with_capacity((n / BATCH) as usize);
-    let (started, used) = (Instant::now(), used_us());
+    let started = Instant::now();
+    let used = used_us();
     for batch in 0..n / BATCH {
         let first = batch * BATCH;
         let commands: Vec<Command> = (0..BATCH)
@@ -156,7 +157,8 @@ fn compact(state: &mut StateMachine<DiskStore>) {
     let index = state.applied() + 1;
     let command = Command::Compact { revision: state.revision() };
     state.apply(index, 1, &command).expect("the store works").expect("allowed");
-    let (mut steps, mut longest) = (0, 0.0f64);
+    let mut steps = 0;
+    let mut longest = 0.0f64;
     loop {
         let step_start = Instant::now();
         let has_more = state.compact_step(1000).expect("the store works");

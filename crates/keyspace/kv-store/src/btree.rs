@@ -90,7 +90,8 @@ impl<T> Row<T> {
 
     /// Returns the key's position, or its insertion point as the error.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        let (head, heads) = (head(key, self.prefix_len), &self.heads[..self.len()]);
+        let head = head(key, self.prefix_len);
+        let heads = &self.heads[..self.len()];
         let mut from = heads.partition_point(|other| *other < head);
         let mut to = from + heads[from..].iter().take_while(|other| **other == head).count();
         while from < to {
@@ -195,7 +196,8 @@ impl<V> PrefixBTree<V> {
 
     /// Returns the leaf for `key` and the next leaf's lower bound.
     fn leaf(&self, key: &[u8]) -> (&Row<V>, Option<&Bytes>) {
-        let (mut node, mut next) = (&self.root, None);
+        let mut node = &self.root;
+        let mut next = None;
         loop {
             match node {
                 Node::Leaf(row) => return (row, next),
@@ -213,7 +215,8 @@ impl<V> PrefixBTree<V> {
     /// Returns the leaf with the last keys below `key` (the last leaf for `None`), and its lower
     /// bound.
     fn leaf_below(&self, key: Option<&[u8]>) -> (&Row<V>, &[u8]) {
-        let (mut node, mut from) = (&self.root, &[][..]);
+        let mut node = &self.root;
+        let mut from = &[][..];
         loop {
             match node {
                 Node::Leaf(row) => return (row, from),
@@ -314,7 +317,8 @@ mod tests {
     fn sorted_map_behaves_like_btreemap() {
         let mut rng = Rng::new(1);
         for round in 0..12 {
-            let (mut sorted, mut model) = (PrefixBTree::default(), BTreeMap::new());
+            let mut sorted = PrefixBTree::default();
+            let mut model = BTreeMap::new();
             for n in 0..rng.below(4_000) {
                 let in_order = || Bytes::copy_from_slice(&n.to_be_bytes());
                 let key = if round % 4 == 0 { in_order() } else { key(&mut rng) };

@@ -53,7 +53,8 @@ impl DiskStore {
         remove_other_generations(&root, number)?;
         let generation = Generation::open(&root, number, &options)?;
         let workers = Workers::start(&generation)?;
-        let (staged, throttle) = (None, WriteThrottle::default());
+        let staged = None;
+        let throttle = WriteThrottle::default();
         let throttled_us = 0;
         Ok(DiskStore {
             workers,
@@ -206,7 +207,9 @@ impl Store for DiskStore {
         let memtables =
             memtables.sealed.iter().chain([&memtables.active]).map(|m| m.bytes()).sum::<u64>();
         let (runs, sealed) = self.generation.backlog();
-        let (runs, buffers, throttled_us) = (runs as u64, sealed as u64, self.throttled_us);
+        let runs = runs as u64;
+        let buffers = sealed as u64;
+        let throttled_us = self.throttled_us;
         let backlog = StoreBacklog { runs, buffers, throttled_us };
         StoreSize { on_disk: self.generation.tables().bytes, in_memory: cache + memtables, backlog }
     }

@@ -164,7 +164,8 @@ impl Generation {
     /// Refreshes the cached set of tables.
     fn refresh_tables(&self) {
         let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
-        let (old, new) = (self.tables(), Arc::new(TableSet::capture(&self.tree)));
+        let old = self.tables();
+        let new = Arc::new(TableSet::capture(&self.tree));
         let kept = BTreeSet::from_iter(new.all.iter().map(|table| table.id()));
         *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
 
@@ -264,7 +265,8 @@ impl Generation {
         seqno: SeqNo,
     ) -> lsm_tree::Result<()> {
         let entries = ops.map(|(space, key, value)| Ok(tree_entry(space, &key, seqno, value)));
-        let (mut entries, mut run) = (entries.fuse().peekable(), Vec::new());
+        let mut entries = entries.fuse().peekable();
+        let mut run = Vec::new();
         while entries.peek().is_some() {
             let part = entries.by_ref().take(SORTED_TABLE_WRITES_MAX);
             if let Some((tables, _)) = self.tree.flush_to_tables(part)? {
@@ -497,7 +499,8 @@ mod tests {
         for crash_at in [0, 1, 100, 101, 250, KEYS - 1, KEYS] {
             let dir = tempfile::tempdir().unwrap();
             let open = || DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
-            let (mut store, mut batch) = (open(), StoreBatch::default());
+            let mut store = open();
+            let mut batch = StoreBatch::default();
             (0..KEYS).for_each(|n| batch.put(Space::Latest, key(n), "value"));
             store.commit(batch).unwrap();
             let before = store.view();

@@ -81,7 +81,8 @@ struct SpaceMap {
 impl SpaceMap {
     /// Adds a version and returns the bytes freed.
     fn put(&mut self, key: Bytes, version: Version, pins: &[SeqNo]) -> usize {
-        let (length, mut freed) = (key.len(), 0);
+        let length = key.len();
+        let mut freed = 0;
         let slot = Slot { newest: version, older: Vec::new() };
         self.sorted.put(key, slot, |slot, new| freed = length + slot.replace(new.newest, pins));
         freed
@@ -162,7 +163,8 @@ impl Memtable {
     pub(crate) fn insert(&self, batch: StoreBatch, seqno: SeqNo, pins: &[SeqNo]) {
         let mut ops = batch.ops.into_iter().peekable();
         while ops.peek().is_some() {
-            let (mut added, mut freed) = (0, 0);
+            let mut added = 0;
+            let mut freed = 0;
             // Views read at an earlier sequence number, so the lock can be released within a batch.
             let mut maps = self.write();
             maps.pins.clear();
@@ -261,11 +263,13 @@ impl MemtableScan<'_> {
     /// Reads the next chunk under one lock acquisition.
     fn refill(&mut self) {
         let mut chunk = Vec::new();
-        let (mut examined, mut last) = (0, None);
+        let mut examined = 0;
+        let mut last = None;
         {
             let maps = self.memtable.read_merged(self.space);
             let map = &maps.by_space[self.space as usize].sorted;
-            let (from, to) = (&self.from, self.to.as_deref());
+            let from = &self.from;
+            let to = self.to.as_deref();
             let mut pairs: Box<dyn Iterator<Item = &(Bytes, Slot)>> = if self.reverse {
                 Box::new(map.descend(to).take_while(|(key, _)| key >= from))
             } else {

@@ -25,7 +25,8 @@ pub(crate) struct RetiredTable {
 
 impl RetiredTable {
     pub fn new(tree: TreeId, table: &Table) -> RetiredTable {
-        let (id, path) = ((tree, table.id()).into(), Arc::downgrade(&table.path));
+        let id = (tree, table.id()).into();
+        let path = Arc::downgrade(&table.path);
         RetiredTable { id, path, blocks: block_offsets(&table.path) }
     }
 
@@ -54,7 +55,8 @@ impl RetiredTable {
 fn block_offsets(path: &Path) -> Vec<BlockOffset> {
     let Ok(mut file) = File::open(path).map(BufReader::new) else { return Vec::new() };
 
-    let (mut offsets, mut offset) = (Vec::new(), 0);
+    let mut offsets = Vec::new();
+    let mut offset = 0;
     while let Ok(header) = Header::decode_from(&mut file)
         && file.seek_relative(header.data_length.into()).is_ok()
     {

@@ -57,7 +57,8 @@ impl TableSet {
                         // Seeking to the range's end costs as much as seeking to its start, and short
                         // scans never reach it.
                         let end = if reverse { bounds.1.clone() } else { Bound::Unbounded };
-                        let (run, bounds) = (run.clone(), (bounds.0.clone(), end));
+                        let run = run.clone();
+                        let bounds = (bounds.0.clone(), end);
                         let pairs = (first..=last).flat_map(move |i| run[i].range(bounds.clone()));
                         let is_visible = move |pair: &lsm_tree::Result<InternalValue>| match pair {
                             Ok(pair) => seqno_filter(pair.key.seqno, seqno),

@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn commit_throttling_increases_gradually() {
         let second = |runs, sealed| {
-            let (mut pace, mut waited) = (WriteThrottle::default(), Duration::ZERO);
+            let mut pace = WriteThrottle::default();
+            let mut waited = Duration::ZERO;
             for _ in 0..64 {
                 waited += pace.delay(64 << 10, runs, sealed);
             }

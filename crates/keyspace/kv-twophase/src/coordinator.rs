@@ -84,7 +84,8 @@ impl TwoPhaseDriver {
     /// Creates the coordinator of a multi-cell transaction. `deadline_ms` is the deadline for the
     /// decision, in milliseconds of the home cell's lease clock.
     pub fn new(id: TxnId, deadline_ms: u64, plan: TxnPlan) -> TwoPhaseDriver {
-        let (votes, results) = (true, BTreeMap::new());
+        let votes = true;
+        let results = BTreeMap::new();
         let other_cells = plan.parts.keys().copied().skip(1).collect();
         let stage = Stage::Prepare(other_cells);
         TwoPhaseDriver {
@@ -191,7 +192,8 @@ impl TwoPhaseDriver {
                 }
             },
             Stage::Decide => {
-                let (part, votes) = (self.part(coordinator), self.others_hold);
+                let part = self.part(coordinator);
+                let votes = self.others_hold;
                 let other_cells = self.prepared.clone();
                 let decide =
                     TwoPhaseStep::Decide { part, others_hold: votes, other_cells, clock: 0 };

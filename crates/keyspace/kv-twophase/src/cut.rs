@@ -51,7 +51,8 @@ pub fn moving_cell(marks: &BTreeMap<u32, (CellMark, CellMark)>) -> Option<u32> {
 fn complement(mut excluded: Vec<KeyRange>) -> Vec<KeyRange> {
     excluded.sort_by(|a, b| a.key.cmp(&b.key));
     // No key is empty, so this is the first one.
-    let (mut from, mut gaps) = (vec![0_u8], Vec::new());
+    let mut from = vec![0_u8];
+    let mut gaps = Vec::new();
     for range in excluded {
         if from[..] < range.key[..] {
             gaps.push(KeyRange { key: from.clone().into(), end: range.key.clone() });

@@ -43,7 +43,8 @@ fn one_snapshot_is_enough(protocol: Protocol) {
     let mut world = World::new(scenario(protocol), Tracer::for_interval(0, 0));
     world.run_until(1_000_000).expect("no rule is broken");
     let leader = world.leader().expect("a leader");
-    let (member, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let member = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     world.pinned_machine = Some(leader);
 
     let left_at = status(&world, leader).consensus.last;

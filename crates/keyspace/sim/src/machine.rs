@@ -263,7 +263,8 @@ impl Machine {
         self.incarnation += 1;
         self.disk.prepare_for_start();
         let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::default() };
-        let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
+        let mut live = LiveRecords::default();
+        let mut segments = SegmentIndex::default();
         let mut records = Vec::new();
         let opened =
             Journal::open_each(self.disk.clone(), self.id.0, options, |segment, record| {
@@ -409,7 +410,9 @@ impl Process {
     /// Completes the batch with one append, then drops obsolete segments.
     pub fn write_batch(&mut self) -> Result<Option<WriteSeq>, JournalError> {
         let batch = std::mem::take(&mut self.batch);
-        let (mut done, mut last, mut forget) = (None, 0, None);
+        let mut done = None;
+        let mut last = 0;
+        let mut forget = None;
         for job in &batch {
             match job {
                 JournalJob::Write { seq, last: l, .. } => (done, last) = (Some(*seq), last.max(*l)),

@@ -356,7 +356,8 @@ impl MultiCellSim {
     fn crash_client(&mut self, client: usize) {
         self.clients[client].state = ClientState::Idle;
         self.record_unknown(client);
-        let (machine, wait) = (self.rng.below(MACHINES) as usize, self.rng.between(1_000, 200_000));
+        let machine = self.rng.below(MACHINES) as usize;
+        let wait = self.rng.between(1_000, 200_000);
         let now = self.now;
         let c = &mut self.clients[client];
         c.responses.clear();
@@ -465,8 +466,8 @@ impl MultiCellSim {
             return Ok(());
         }
         let timed_out = self.now > self.clients[client].started + TIMEOUT_US;
-        let (incarnation, machine) =
-            (self.clients[client].incarnation, self.clients[client].machine);
+        let incarnation = self.clients[client].incarnation;
+        let machine = self.clients[client].machine;
         let mut requests: Vec<(u32, Option<Command>)> = Vec::new();
         match std::mem::replace(&mut self.clients[client].state, ClientState::Idle) {
             ClientState::Idle => {}
@@ -558,7 +559,8 @@ impl MultiCellSim {
             }
         };
         self.report.answered += 1;
-        let (c, now) = (&mut self.clients[client], self.now);
+        let c = &mut self.clients[client];
+        let now = self.now;
         let mut txn = std::mem::take(&mut c.txn);
         txn.end = Some(now);
         if !committed.succeeded || txn.appends.is_empty() {

@@ -56,8 +56,8 @@ impl Network {
     }
 
     pub fn heal(&mut self) {
-        let (last, closed) =
-            (std::mem::take(&mut self.last_arrival), std::mem::take(&mut self.closed));
+        let last = std::mem::take(&mut self.last_arrival);
+        let closed = std::mem::take(&mut self.closed);
         *self = Network { last_arrival: last, closed, ..Network::default() };
     }
 

@@ -208,7 +208,9 @@ impl Scenario {
             faults.0.remove(&Fault::Clock);
         }
         let file_clients = if matches!(seed % 7, 4 | 5) { 3 } else { 0 };
-        let (mut clients, mut ms, skipped_faults) = (5, 10_000, BTreeSet::new());
+        let mut clients = 5;
+        let mut ms = 10_000;
+        let skipped_faults = BTreeSet::new();
         if seed >= FIRST_SHORT_SEED {
             (clients, ms) = (rng.between(2, 4), [2_500, 4_000, 6_000][rng.below(3) as usize]);
         }

@@ -96,7 +96,8 @@ impl EventQueue {
     /// Returns the next event and its time, if it is due by `end`.
     fn pop(&mut self, end: u64) -> Option<(u64, Event)> {
         let due = self.heap.peek().filter(|due| due.when <= end)?;
-        let (when, slot) = (due.when, due.slot);
+        let when = due.when;
+        let slot = due.slot;
         self.heap.pop();
         self.free.push(slot);
         self.events[slot as usize].take().map(|event| (when, event))
@@ -414,7 +415,8 @@ impl World {
         let Some(up) = &mut self.machines[node].process else { return Ok(()) };
         match output {
             CellOutput::Write { seq, record } => {
-                let (span, last) = (record.span(), up.cell.last_index());
+                let span = record.span();
+                let last = up.cell.last_index();
                 up.jobs.push_back(JournalJob::Write { seq, record: record.to_bytes(), span, last });
                 self.oracle.logs.on_write(up.id, &record.view())?;
             }
@@ -424,8 +426,8 @@ impl World {
             CellOutput::KeepJournal { from } => up.segments.keep_from(from),
             CellOutput::ReadJournal { to, from, upto } => {
                 up.journal_reads.push_back((to, up.segments.plan(from, upto)));
-                let (incarnation, took) =
-                    (self.machines[node].incarnation, 100 + self.rng.below(READ_US_MAX / 4));
+                let incarnation = self.machines[node].incarnation;
+                let took = 100 + self.rng.below(READ_US_MAX / 4);
                 self.schedule_in(took, Event::JournalRead { node, incarnation });
             }
             CellOutput::Send { to, message } => self.send(node, to, &message),
@@ -433,7 +435,8 @@ impl World {
                 self.dispatch_response(node, ticket, result)?
             }
             CellOutput::Revisions(revisions) => {
-                let (id, hash) = (up.id, up.milestone_hash(&revisions)?);
+                let id = up.id;
+                let hash = up.milestone_hash(&revisions)?;
                 let listed: Vec<_> = revisions.iter().map(|r| self.oracle.list_events(r)).collect();
                 self.oracle.check_revisions(id, &listed)?;
                 if let Some(hash) = hash {
@@ -445,23 +448,23 @@ impl World {
             CellOutput::SyncState { index } => {
                 let Some(state) = up.cell.state() else { return Ok(()) };
                 up.syncing = Some((index, synod_kv_state::Store::syncer(state.store())));
-                let (incarnation, took) =
-                    (self.machines[node].incarnation, 2_000 + self.rng.below(30_000));
+                let incarnation = self.machines[node].incarnation;
+                let took = 2_000 + self.rng.below(30_000);
                 self.schedule_in(took, Event::Synced { node, incarnation });
             }
             CellOutput::BackgroundApply => {
                 up.background_apply = up.cell.take_background_apply();
                 let rare = self.rng.one_in(RARE_WORK_ODDS);
                 let max_us = if rare { RARE_WORK_US_MAX } else { WORK_US_MAX };
-                let (incarnation, took) =
-                    (self.machines[node].incarnation, 100 + self.rng.below(max_us));
+                let incarnation = self.machines[node].incarnation;
+                let took = 100 + self.rng.below(max_us);
                 self.schedule_in(took, Event::WorkDone { node, incarnation });
             }
             CellOutput::CountKeys(count) => self.input(node, CellInput::KeysCounted(count.run())),
             CellOutput::ReadSnapshot(job) => {
                 up.pending_chunks.push_back(job.run());
-                let (incarnation, took) =
-                    (self.machines[node].incarnation, 100 + self.rng.below(READ_US_MAX - 100));
+                let incarnation = self.machines[node].incarnation;
+                let took = 100 + self.rng.below(READ_US_MAX - 100);
                 self.schedule_in(took, Event::SnapshotRead { node, incarnation });
             }
             CellOutput::Members(_) | CellOutput::Hash { .. } => {}
@@ -535,7 +538,8 @@ impl World {
 
     fn start_sync(&mut self, node: usize) {
         let machine = &self.machines[node];
-        let (incarnation, min_us) = (machine.incarnation, machine.sync_us);
+        let incarnation = machine.incarnation;
+        let min_us = machine.sync_us;
         let duration_us = 100 + self.rng.below(300) + min_us;
         self.schedule_in(duration_us, Event::Written { node, incarnation });
     }

@@ -14,7 +14,8 @@ const EACH: [Protocol; 3] = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 fn cross_shard_transactions_are_strictly_serializable() {
     let seeds: u64 = std::env::var("SYNOD_SEEDS").map_or(12, |n| n.parse().unwrap());
     let sweep = |protocol: Protocol| {
-        let (mut answered, mut unknown) = (0, 0);
+        let mut answered = 0;
+        let mut unknown = 0;
         for seed in 0..seeds {
             let report = run_multi_cell(protocol, seed);
             assert_eq!(report.violation, None, "{protocol}, seed {seed}");

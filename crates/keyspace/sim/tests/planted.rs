@@ -180,7 +180,9 @@ fn every_planted_bug_is_found() {
     let mut table = format!("{TABLE_HEADER}\n|---|---|---|---|\n");
     let mut missed = Vec::new();
     for (bug, seen) in results {
-        let (mut cells, mut needed, mut rules) = (Vec::new(), Vec::new(), Vec::new());
+        let mut cells = Vec::new();
+        let mut needed = Vec::new();
+        let mut rules = Vec::new();
         for (protocol, found) in seen {
             match found {
                 Some((0, why)) => missed.push(format!("{bug}: {why}")),
@@ -194,7 +196,9 @@ fn every_planted_bug_is_found() {
                 None => missed.push(format!("{bug}: {protocol}")),
             }
         }
-        let (cells, needed, rules) = (cells.join(", "), needed.join(", "), rules.join("; "));
+        let cells = cells.join(", ");
+        let needed = needed.join(", ");
+        let rules = rules.join("; ");
         let _ = writeln!(table, "| {bug} | {cells} | {needed} | {rules} |");
     }
     println!("{table}");

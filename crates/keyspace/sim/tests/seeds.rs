@@ -30,7 +30,8 @@ fn check(protocol: Protocol, seed: u64) -> u64 {
 }
 
 fn check_scenario(scenario: Scenario) -> Report {
-    let (protocol, seed) = (scenario.protocol, scenario.seed);
+    let protocol = scenario.protocol;
+    let seed = scenario.seed;
     let report = run(&scenario);
     if let Some(violation) = &report.violation {
         let (small, why) = shrink(&scenario, 60).unwrap();
@@ -232,7 +233,8 @@ fn members_are_removed_and_rejoin() {
 #[test]
 fn member_with_rolled_back_data_is_detected() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
-        let (mut put_back, mut noticed) = (0, 0);
+        let mut put_back = 0;
+        let mut noticed = 0;
         for seed in 0..seed_count(12) {
             let faults = "old-copy,crash,cut,transfer".parse().expect("the input is valid");
             let nodes = [3, 5][seed as usize % 2];
@@ -267,7 +269,9 @@ fn connection_faults_occur_in_selected_seeds() {
 /// From three machines to five and back, or from five to seven.
 #[test]
 fn clusters_grow_and_shrink() {
-    let (mut joined, mut left, mut runs) = (0, 0, 0);
+    let mut joined = 0;
+    let mut left = 0;
+    let mut runs = 0;
     // The quick test level runs half of the seeds.
     let step = if number("SYNOD_SEEDS").is_some() { 3 } else { 6 };
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {

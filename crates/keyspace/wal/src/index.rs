@@ -170,12 +170,14 @@ mod tests {
     fn damaged_or_missing_segment_fails_the_read() {
         let options = JournalOptions { segment_bytes: 32 << 10, ..JournalOptions::default() };
         let (mut journal, _) = Journal::open(MemDisk::default(), 7, options).unwrap();
-        let (mut index, payload) = (SegmentIndex::default(), [1_u8; 2_000]);
+        let mut index = SegmentIndex::default();
+        let payload = [1_u8; 2_000];
         for _ in 0..2 {
             let segment = journal.append([(1, &payload[..])].into_iter()).unwrap();
             index.register(segment, Some((1, 1)));
         }
-        let (plan, file) = (index.plan(1, 1), segment_name(journal.segment()));
+        let plan = index.plan(1, 1);
+        let file = segment_name(journal.segment());
         let mut disk = journal.into_disk();
         assert_eq!(plan.read(&mut disk, 7).expect("the file is readable").len(), 2);
         assert!(plan.read(&mut disk, 8).is_err(), "another node's");

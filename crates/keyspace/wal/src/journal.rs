@@ -217,7 +217,8 @@ impl<D: Disk> Journal<D> {
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;
         let sectors = Sectors::read(&bytes);
         let segment_id = SegmentId { node: self.node, segment };
-        let (mut pos, mut later) = (SEGMENT_HEADER_LEN, false);
+        let mut pos = SEGMENT_HEADER_LEN;
+        let mut later = false;
         while pos < sectors.data.len() {
             match segment_id.read_record_since(&sectors.data, pos, 1) {
                 Some(raw) => {
@@ -395,7 +396,8 @@ impl<D: Disk> Journal<D> {
             self.buffer.extend_from_slice(&header.encode());
             self.last_version = self.version;
         }
-        let (mut count, mut chain) = (0u32, self.last_crc);
+        let mut count = 0u32;
+        let mut chain = self.last_crc;
         for (cell, payload) in records {
             chain = segment_id.append_record(
                 &mut self.buffer,

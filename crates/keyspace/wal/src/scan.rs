@@ -115,7 +115,8 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
 
 /// Reads one batch at `scan.end`. Returns false if there is no complete batch.
 fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> bool {
-    let (mut pos, mut chain) = (scan.end, scan.last_crc);
+    let mut pos = scan.end;
+    let mut chain = scan.last_crc;
     let mut records = Vec::new();
     loop {
         let Some(raw) = segment_id.read_record(bytes, pos) else {

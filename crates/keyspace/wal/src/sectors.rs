@@ -77,8 +77,8 @@ impl Sectors {
     /// Returns whether `batch` or its successor wrote every sector in the logical range `from..to`
     /// (at least one sector).
     pub fn all_written(&self, from: usize, to: usize, batch: u64) -> bool {
-        let (first, last) =
-            (from / SECTOR_DATA_BYTES, to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES);
+        let first = from / SECTOR_DATA_BYTES;
+        let last = to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES;
         let is_from_batch = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
         self.stamps.get(first..=last).is_some_and(|stamps| stamps.iter().all(is_from_batch))
     }

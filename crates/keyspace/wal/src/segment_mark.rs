@@ -87,7 +87,8 @@ impl SegmentMark {
     pub fn check(&self, segments: &[u64]) -> Result<(), JournalError> {
         let needed =
             [self.first, self.reached].map(|n| (n > 0 && self.has_reached(n)).then_some(n));
-        let (first, last) = (segments.first().copied(), segments.last().copied());
+        let first = segments.first().copied();
+        let last = segments.last().copied();
         match needed {
             [Some(n), _] if first.is_none_or(|first| first > n) => Err(missing_segment_error(n)),
             [_, Some(n)] if last.is_none_or(|last| last < n) => Err(missing_segment_error(n)),

@@ -68,7 +68,8 @@ fn another_nodes_journal_is_refused() {
 
 #[test]
 fn journal_survives_format_upgrade_and_downgrade() {
-    let (mut disk, mut all) = (MemDisk::default(), Vec::new());
+    let mut disk = MemDisk::default();
+    let mut all = Vec::new();
     for life in 0..6 {
         let version = [VERSION, VERSION_OLDEST][life / 2 % 2];
         let (mut journal, found) = open(disk).unwrap();
@@ -433,7 +434,8 @@ proptest! {
     fn syncs_fail_over_many_lives(seed: u64) {
         let mut rng = Rng::new(seed);
         let disk = Shared::default();
-        let (mut acked, mut next) = (Vec::new(), 0u64);
+        let mut acked = Vec::new();
+        let mut next = 0u64;
         for _ in 0..12 {
             disk.fail_after(rng.one_in(2).then(|| rng.below(6)));
             let opened = Journal::open(disk.clone(), NODE, small_options());

@@ -42,7 +42,8 @@ impl Scope {
     }
 
     fn apply_between(&self, mut rest: &str, open: &str, close: char) -> String {
-        let (mut scoped, start) = (String::new(), format!("{open}synod "));
+        let mut scoped = String::new();
+        let start = format!("{open}synod ");
         while let Some((before, after)) = rest.split_once(&start)
             && let Some((line, after)) = after.split_once(close)
         {

@@ -125,7 +125,8 @@ impl Dashboard {
 
     /// Returns the panels, including rows and the panels within them.
     fn panels(&self) -> Vec<&Value> {
-        let (top, rows) = (items(&self.0, "panels"), items(&self.0, "rows"));
+        let top = items(&self.0, "panels");
+        let rows = items(&self.0, "rows");
         let nested = top.iter().chain(rows).flat_map(|row| items(row, "panels"));
         top.iter().chain(nested).collect()
     }
@@ -189,7 +190,8 @@ impl Dashboard {
 
     /// Serializes the dashboard for storage. Fails if it exceeds the limits.
     pub fn encode(&self) -> Result<String, DashboardError> {
-        let (text, panels) = (self.0.to_string(), self.summary("").panels);
+        let text = self.0.to_string();
+        let panels = self.summary("").panels;
         if text.len() > DASHBOARD_BYTES_MAX {
             Err(DashboardError::TooLarge(text.len()))
         } else if panels > PANELS_MAX {

@@ -29,7 +29,9 @@ pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
 pub fn format_timestamp_ms(ms: u64) -> String {
     let ms = ms.min(TIME_MS_MAX);
     let (year, month, day) = civil_from_days((ms / 86_400_000) as i64);
-    let (hour, minute, second) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1_000 % 60);
+    let hour = ms / 3_600_000 % 24;
+    let minute = ms / 60_000 % 60;
+    let second = ms / 1_000 % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)
 }
 
@@ -45,7 +47,8 @@ pub fn parse_duration_ns(text: &str) -> Option<u64> {
         return Some(0);
     }
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut nanos, mut rest) = (0.0, text);
+    let mut nanos = 0.0;
+    let mut rest = text;
     loop {
         let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
         let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));

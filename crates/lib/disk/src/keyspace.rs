@@ -36,14 +36,16 @@ impl KeyspaceGauge {
     /// Takes a measurement, and returns the pressure.
     pub fn update(&mut self, space: DiskSpace, keyspace_bytes: u64) -> KeyspacePressure {
         use KeyspacePressure::{Full, Low, None};
-        let (reserve, merge) = (reserve(space.total), keyspace_bytes.min(MERGE_BYTES_MAX));
+        let reserve = reserve(space.total);
+        let merge = keyspace_bytes.min(MERGE_BYTES_MAX);
         let step = reserve / 32;
         // Leaving a level takes more space than entering it, so that the result does not flap.
         let is_below = |level: KeyspacePressure, floor: u64| {
             let margin = if self.pressure >= level { step } else { 0 };
             space.total > 0 && space.free < floor + merge + margin
         };
-        let (is_low, is_full) = (is_below(Low, reserve / 2), is_below(Full, reserve / 3));
+        let is_low = is_below(Low, reserve / 2);
+        let is_full = is_below(Full, reserve / 3);
         let grown = keyspace_bytes.saturating_sub(self.baseline);
         // The state frees deleted data only when later writes make it merge its tables.
         let has_shrunk = keyspace_bytes + step < self.baseline;

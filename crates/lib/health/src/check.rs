@@ -150,10 +150,8 @@ mod tests {
     #[tokio::test]
     async fn consul_checks_follow_redirects_and_can_warn() {
         let address = server().await;
-        let (follows, stays) = (
-            CheckRules::Consul { follow_redirects: true },
-            CheckRules::Consul { follow_redirects: false },
-        );
+        let follows = CheckRules::Consul { follow_redirects: true };
+        let stays = CheckRules::Consul { follow_redirects: false };
         for (path, rules, wanted) in [
             ("/302/503", CheckRules::Synod, "passes"),
             ("/429", CheckRules::Synod, "fails"),

@@ -82,8 +82,9 @@ impl HttpTarget {
         let client = http_client(self, rules)?;
         let follows_redirects = rules == CheckRules::Consul { follow_redirects: true };
         let original_uri = self.url.parse::<Uri>().map_err(|reason| reason.to_string())?;
-        let (mut uri, mut method, mut body) =
-            (original_uri.clone(), self.method.as_str(), &*self.body);
+        let mut uri = original_uri.clone();
+        let mut method = self.method.as_str();
+        let mut body = &*self.body;
         for _ in 0..REDIRECTS_MAX {
             let mut request = Request::builder().method(method).uri(uri.clone());
             // The headers may hold credentials, which must not be sent to other hosts.

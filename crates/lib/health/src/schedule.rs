@@ -92,10 +92,12 @@ impl CheckFlags {
         command_running: Option<watch::Receiver<bool>>,
     ) -> mpsc::Receiver<CheckResult> {
         let (tx, rx) = mpsc::channel(1);
-        let (checks, interval) = (self.check.clone(), Duration::from_millis(self.every.max(10)));
+        let checks = self.check.clone();
+        let interval = Duration::from_millis(self.every.max(10));
         let mut schedule = CheckSchedule::new(interval, self.fixed_timeout, self.health());
         // Ports that respond before the command starts belong to another process, and must stay up.
-        let (mut ran, mut foreign_ports) = (false, command_running.is_none());
+        let mut ran = false;
+        let mut foreign_ports = command_running.is_none();
         let rules = self.rules;
         synod_task::spawn(async move {
             let is_running = || command_running.as_ref().is_some_and(|runs| *runs.borrow());

@@ -161,7 +161,9 @@ const HUFFMAN_TABLE: [(u32, u32, &[u8]); 5] = [
 
 /// Decodes a Huffman-coded string, or returns `None` if it has other characters.
 fn decode_huffman(encoded: &[u8]) -> Option<Vec<u8>> {
-    let (mut out, mut code, mut length) = (Vec::new(), 0, 0);
+    let mut out = Vec::new();
+    let mut code = 0;
+    let mut length = 0;
     for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |n| u32::from(byte >> n & 1))) {
         code = code << 1 | bit;
         length += 1;
@@ -211,7 +213,9 @@ mod tests {
     }
 
     fn run_filter(sent: &[u8], piece: usize) -> Vec<u8> {
-        let (mut beginning, mut out, mut ended) = (AuthorityFilter::default(), Vec::new(), false);
+        let mut beginning = AuthorityFilter::default();
+        let mut out = Vec::new();
+        let mut ended = false;
         for bytes in sent.chunks(piece) {
             match ended {
                 true => out.extend_from_slice(bytes),

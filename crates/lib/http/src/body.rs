@@ -189,7 +189,8 @@ pub async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes, Bo
         drain_body(body).await;
         return Err(BodyError::TooLarge(max_bytes));
     }
-    let (mut first, mut buffer) = (Bytes::new(), BytesMut::new());
+    let mut first = Bytes::new();
+    let mut buffer = BytesMut::new();
     let mut progress = BodyProgress::default();
     while let Some(frame) = progress.next(&mut body).await? {
         let Ok(data) = frame.into_data() else { continue };

@@ -186,7 +186,8 @@ mod tests {
         let (mut stream, flusher) = coalesce_writes(near);
         let sent: Vec<u8> = (0..500_000u32).map(|i| (i % 251) as u8).collect();
         let connection = async {
-            let (mut rest, mut sizes) = (&sent[..], [7, 9_000, 300, 15_000, 40_000].iter().cycle());
+            let mut rest = &sent[..];
+            let mut sizes = [7, 9_000, 300, 15_000, 40_000].iter().cycle();
             while let Some(&size) = sizes.next().filter(|_| !rest.is_empty()) {
                 let chunk = rest.split_off(..size.min(rest.len())).expect("in range");
                 stream.write_all(chunk).await.unwrap();

@@ -119,7 +119,8 @@ impl InProcess {
         let (client_end, other) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
         let router = self.0.clone();
         let service = service_fn(move |request| {
-            let (router, caller) = (router.clone(), caller.clone());
+            let router = router.clone();
+            let caller = caller.clone();
             async move { Ok::<_, Infallible>(router.dispatch(ServedPaths::All, request, caller).await) }
         });
         synod_task::spawn(async move {
@@ -159,7 +160,8 @@ impl ServerHandle {
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_stale) {
             std::fs::remove_file(path)?;
         }
-        let (socket, router) = (UnixListener::bind(path)?, self.router.clone());
+        let socket = UnixListener::bind(path)?;
+        let router = self.router.clone();
         let listener = Listener {
             router,
             tls: None,
@@ -214,7 +216,8 @@ impl Router {
     ) -> io::Result<ServerHandle> {
         self.stats.set_limits(limits.connections, limits.connections_per_address);
         let router = Arc::new(self);
-        let (stats, shared_router) = (router.stats.clone(), router.clone());
+        let stats = router.stats.clone();
+        let shared_router = router.clone();
         let mut serving =
             ServerHandle { tasks: Vec::new(), stats, router: shared_router, addresses: Vec::new() };
         for listen @ ListenConfig { address, tls, setting, served_paths: serves } in addresses {
@@ -248,7 +251,9 @@ impl Router {
             if let Some(tls) = tls {
                 router.stats.set_tls(tls);
             }
-            let (router, tls, streams) = (router.clone(), tls.clone(), limits.streams);
+            let router = router.clone();
+            let tls = tls.clone();
+            let streams = limits.streams;
             let settings = Listener {
                 router,
                 tls,
@@ -309,7 +314,8 @@ async fn accept(socket: Socket, listener: Listener) {
         let Some(open) = stats.admit(address.ip()) else {
             if last_logged.is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL) {
                 last_logged = Some(tokio::time::Instant::now());
-                let (count, from) = (stats.open(), address.ip());
+                let count = stats.open();
+                let from = address.ip();
                 tracing::warn!(
                     count,
                     address = %from,
@@ -387,7 +393,8 @@ async fn serve_connection(
     guard: ConnectionGuard,
     mut listener: Listener,
 ) {
-    let (stats, origin) = (listener.router.stats.clone(), Arc::new(origin_of(&stream, address)));
+    let stats = listener.router.stats.clone();
+    let origin = Arc::new(origin_of(&stream, address));
     let drain_deadline = async {
         stats.on_drain().await;
         tokio::time::sleep(FIRST_REQUEST_GRACE).await;
@@ -412,7 +419,9 @@ async fn serve_connection(
         job: None,
     };
     let service = service_fn(move |request| {
-        let (router, mut caller, origin) = (router.clone(), caller.clone(), origin.clone());
+        let router = router.clone();
+        let mut caller = caller.clone();
+        let origin = origin.clone();
         async move {
             caller.job = router.stats.usage().job_of(&origin).await;
             Ok::<_, Infallible>(router.dispatch(serves, request, caller).await)

@@ -48,7 +48,8 @@ pub struct LoadKey {
 impl LoadKey {
     /// Creates the aggregation key of a request. For plain HTTP, `call` is the path.
     pub fn new(from: IpAddr, user: Option<Arc<str>>, call: &str, key: &[u8]) -> LoadKey {
-        let (call, keys) = (leading_segments(call.as_bytes(), 3), key_prefix(key).to_vec());
+        let call = leading_segments(call.as_bytes(), 3);
+        let keys = key_prefix(key).to_vec();
         LoadKey { from, user, call: String::from_utf8_lossy(call).into_owned(), keys }
     }
 }
@@ -154,7 +155,8 @@ impl LoadTracker {
     /// in flight.
     pub fn heaviest(&self, count: usize) -> (Vec<ClientLoad>, f64, f64) {
         let windows = self.windows();
-        let (mut sums, mut total) = (HashMap::new(), Sum::default());
+        let mut sums = HashMap::new();
+        let mut total = Sum::default();
         let since = windows.1.as_ref().unwrap_or(&windows.0).started;
         for window in [Some(&windows.0), windows.1.as_ref()].into_iter().flatten() {
             total.add(window.total);
@@ -223,7 +225,8 @@ mod tests {
     #[test]
     fn busiest_client_is_listed_first() {
         let demand = LoadTracker::default();
-        let (one, other) = ([10, 0, 0, 7].into(), [10, 0, 0, 8].into());
+        let one = [10, 0, 0, 7].into();
+        let other = [10, 0, 0, 8].into();
         let user: Option<Arc<str>> = Some("ann".into());
         for i in 0..1_300 {
             let key = format!("/jobs/all/{i}");
@@ -262,7 +265,8 @@ mod tests {
     fn client_is_stalled_while_any_stream_is_stalled() {
         let demand = Arc::<LoadTracker>::default();
         let from = [10, 0, 0, 7].into();
-        let (a, b) = (demand.mark_stalled(from), demand.mark_stalled(from));
+        let a = demand.mark_stalled(from);
+        let b = demand.mark_stalled(from);
         assert_eq!(demand.stalled_clients(), [(from, 2)]);
         drop(a);
         assert_eq!(demand.stalled_clients(), [(from, 1)]);

@@ -293,7 +293,8 @@ impl Router {
             Admission::Reject(rejection) => Some(rejection),
             Admission::Deferred(found) => found.await.map(|id| caller.identity = id).err(),
         };
-        let (from, api) = (caller.address.ip(), route.map_or("", |route| &route.prefix));
+        let from = caller.address.ip();
+        let api = route.map_or("", |route| &route.prefix);
         // Browsers first try without credentials, which does not count as a failed login.
         let has_credentials =
             !is_grpc && request.headers().contains_key(http::header::AUTHORIZATION);
@@ -356,7 +357,8 @@ impl Router {
     ) -> Response<Body> {
         let started = Instant::now();
         let gzip_accepted = compress && accepts_gzip(request.headers());
-        let (from, user) = (caller.address.ip(), caller.identity.user().cloned());
+        let from = caller.address.ip();
+        let user = caller.identity.user().cloned();
         let path = request.uri().path().to_owned();
         let response = route.api.handle(request, caller).await;
         let idle = response.extensions().get::<IdleTime>().map_or(Duration::ZERO, |idle| idle.0);
@@ -365,7 +367,8 @@ impl Router {
         let api = format!("{}{}", self.name, route.prefix);
         self.stats.record_response(&api, response.status().as_u16(), us);
         if us >= SLOW_US {
-            let (seconds, address) = (us as f64 / 1e6, from);
+            let seconds = us as f64 / 1e6;
+            let address = from;
             tracing::info!(target: "synod::slow", api, seconds, %address, "slow request");
         }
         if compress { compress_response(gzip_accepted, response).await } else { response }

@@ -51,7 +51,8 @@ pub struct SlowRequest {
 
 impl std::fmt::Display for SlowRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (label, seconds) = (self.id.label, self.duration.as_secs_f64());
+        let label = self.id.label;
+        let seconds = self.duration.as_secs_f64();
         write!(f, "slow request: {} took {seconds:.3} s ({})", self.method, self.code)?;
         if !self.key.is_empty() {
             write!(f, ", key \"{}\"", self.key)?;
@@ -167,7 +168,10 @@ fn trace_id(value: &[u8]) -> Option<String> {
         let digits = |part: &&str| part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         parts.next().filter(|part| part.len() == length).filter(digits)
     };
-    let (version, trace, span, _flags) = (part(2)?, part(32)?, part(16)?, part(2)?);
+    let version = part(2)?;
+    let trace = part(32)?;
+    let span = part(16)?;
+    let _flags = part(2)?;
     let is_zero = |text: &str| text.bytes().all(|b| b == b'0');
     let has_extra = parts.next().is_some();
     if version == "ff" || version == "00" && has_extra || is_zero(trace) || is_zero(span) {
@@ -224,7 +228,8 @@ mod tests {
     #[test]
     fn slow_request_log_includes_request_details() {
         let slow = SlowLog::from_ms(1, Arc::default());
-        let (seconds, range) = (Histogram::default(), "/etcdserverpb.KV/Range");
+        let seconds = Histogram::default();
+        let range = "/etcdserverpb.KV/Range";
         let trace =
             HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00");
         let target = RequestTarget { key: Bytes::from_static(b"a\xff"), revision: 7 };

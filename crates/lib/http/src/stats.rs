@@ -134,7 +134,8 @@ impl ServerStats {
     /// Creates counters for another router of the same node, sharing the request statistics of
     /// `other`.
     pub fn sharing_with(other: &ServerStats) -> ServerStats {
-        let (load, request_totals) = (other.load.clone(), other.request_totals.clone());
+        let load = other.load.clone();
+        let request_totals = other.request_totals.clone();
         ServerStats {
             load,
             request_totals,

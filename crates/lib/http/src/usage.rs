@@ -167,7 +167,8 @@ fn labels(client: &Client, Target { resource, name, operation }: &Target) -> Str
         Client::Job(job) => ("service", escape(job)),
         Client::User(user) => ("user", escape(user)),
     };
-    let (resource, name) = (resource.label(), escape(&String::from_utf8_lossy(name)));
+    let resource = resource.label();
+    let name = escape(&String::from_utf8_lossy(name));
     format!(r#"{label}="{client}",resource="{resource}",name="{name}",operation="{operation}""#)
 }
 

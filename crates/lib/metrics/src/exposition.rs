@@ -137,7 +137,9 @@ impl MetricsPage {
             None => count.to_string(),
             Some(e) => {
                 let timestamp = e.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-                let (name, id, seconds) = (e.label, e.id, e.us as f64 / 1e6);
+                let name = e.label;
+                let id = e.id;
+                let seconds = e.us as f64 / 1e6;
                 format!("{count} # {{{name}=\"{id}\"}} {seconds} {timestamp:.3}")
             }
         };

@@ -66,7 +66,8 @@ pub fn render(rows: &[(String, Tally)]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let (mut requests, mut latencies) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut latencies = Vec::new();
     for (labels, tally) in rows {
         for (class, count) in CLASSES.iter().zip(tally.classes).filter(|(_, count)| *count > 0) {
             requests.push((format!("{labels},code_class=\"{class}\""), count));
@@ -88,7 +89,8 @@ mod tests {
 
     #[test]
     fn opaque_requests_have_no_latency() {
-        let (mut http, mut opaque) = (Tally::default(), Tally::default());
+        let mut http = Tally::default();
+        let mut opaque = Tally::default();
         http.record(503, 2_000);
         opaque.record_opaque();
         let page = render(&[("a=\"http\"".into(), http), ("a=\"tcp\"".into(), opaque)]);

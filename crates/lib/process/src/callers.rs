@@ -56,7 +56,8 @@ impl CallerSlot {
     pub fn set_addresses(&self, client: SocketAddr, server: SocketAddr) {
         let canonical =
             |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        let (client, server) = (canonical(client), canonical(server));
+        let client = canonical(client);
+        let server = canonical(server);
         if client.ip().is_loopback() || client.ip() == server.ip() {
             let accepted = Instant::now();
             let _ = self.connection.set(LocalConnection { client, server, accepted });
@@ -125,7 +126,8 @@ impl Callers {
 
     async fn search(&self, connection: LocalConnection) -> Option<String> {
         let _place = self.queue.try_acquire().ok()?;
-        let (mut tasks, budget) = (self.tasks.clone().lock_owned().await, self.budget.clone());
+        let mut tasks = self.tasks.clone().lock_owned().await;
+        let budget = self.budget.clone();
         synod_task::spawn_blocking(move || tasks.owner_of(connection, &budget)).await.ok()?
     }
 }
@@ -133,7 +135,8 @@ impl Callers {
 /// Measures CPU time, because on a busy machine most of the elapsed time is spent waiting.
 fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let (started, result) = (now(), work());
+    let started = now();
+    let result = work();
     (result, now().saturating_sub(started))
 }
 
@@ -223,7 +226,8 @@ impl TaskProcesses {
 /// Lists the shims, which carry their containers' connections, and those of their descendants that
 /// are in this network namespace.
 fn scan() -> Vec<TaskProcess> {
-    let (mut children, mut pending) = (BTreeMap::<u32, Vec<u32>>::new(), Vec::new());
+    let mut children = BTreeMap::<u32, Vec<u32>>::new();
+    let mut pending = Vec::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
@@ -275,7 +279,8 @@ mod tests {
 
     #[test]
     fn connection_is_traced_to_the_process_that_holds_it() {
-        let (listener, budget) = (TcpListener::bind("127.0.0.1:0").unwrap(), Budget::default());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let budget = Budget::default();
         let (_stream, connection) = connect(&listener);
         let all = vec![(u32::MAX, "gone".into()), (std::process::id(), "web".into())];
         let mut tasks = TaskProcesses { all, ..TaskProcesses::default() };
@@ -286,7 +291,8 @@ mod tests {
 
     #[test]
     fn known_caller_is_found_after_other_clients_have_spent_their_budget() {
-        let (listener, budget) = (TcpListener::bind("127.0.0.1:0").unwrap(), Budget::default());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let budget = Budget::default();
         let ((_a, first), (_b, second)) = (connect(&listener), connect(&listener));
         let all = vec![(std::process::id(), "web".into())];
         let mut tasks = TaskProcesses { all, ..TaskProcesses::default() };

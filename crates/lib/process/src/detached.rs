@@ -126,8 +126,8 @@ fn has_exited(child: WaitId<'_>) -> io::Result<bool> {
 }
 
 fn reap_orphans_except(main: Pid) {
-    let (descendants, started) =
-        (process_tree::descendants(getpid()), process_tree::started_pids());
+    let descendants = process_tree::descendants(getpid());
+    let started = process_tree::started_pids();
     for Process { pid, parent, .. } in descendants {
         if parent == getpid().as_raw_pid() && pid != main && !started.contains(&pid) {
             let _ = waitpid(Some(pid), WaitOptions::NOHANG);

@@ -87,8 +87,10 @@ impl OpenFiles {
     /// Parses a line of the form `RANGE PERMISSIONS OFFSET DEVICE INODE PATH`.
     fn add_mapping(&mut self, dir: &Path, line: &str) -> Option<()> {
         let mut fields = line.split_whitespace();
-        let (range, permissions) = (fields.next()?, fields.next().filter(|p| p.ends_with('s'))?);
-        let (inode, path) = (fields.nth(2)?.parse().ok()?, fields.next());
+        let range = fields.next()?;
+        let permissions = fields.next().filter(|p| p.ends_with('s'))?;
+        let inode = fields.nth(2)?.parse().ok()?;
+        let path = fields.next();
         self.has_aio |= path == Some("/[aio]");
         self.has_ring |= path == Some(RING);
         if permissions.contains('w') {

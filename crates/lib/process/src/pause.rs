@@ -26,8 +26,8 @@ impl Pause {
     /// Stops all descendants of `roots`, and waits until their system calls have returned. Fails with
     /// [`io::ErrorKind::TimedOut`] at the deadline.
     pub fn new(roots: &[Pid], deadline: Instant) -> io::Result<Pause> {
-        let (mut pause, mut signaled) =
-            (Pause { resumers: Vec::new(), busy_roots: Vec::new() }, BTreeSet::new());
+        let mut pause = Pause { resumers: Vec::new(), busy_roots: Vec::new() };
+        let mut signaled = BTreeSet::new();
         // A process may fork after a scan has listed the others, and then stop.
         let mut stopped = BTreeSet::new();
         loop {

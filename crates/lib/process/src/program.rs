@@ -79,9 +79,11 @@ impl Program {
             command.process_group(0);
         }
         let mut child = process_tree::spawn(command)?;
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (pid, state) = (Pid::from_child(&child), Mutex::default());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+        let pid = Pid::from_child(&child);
+        let state = Mutex::default();
         Ok(Program { stdin, stdout, stderr, pid, tracking, inherited, state })
     }
 

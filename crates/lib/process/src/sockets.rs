@@ -135,12 +135,14 @@ fn parse_socket(message: &[u8]) -> Option<TcpSocket> {
     let quiet_ms = exchange.map_or(u32::MAX, |one| one.data_sent.min(one.data_received));
     let is_asked = exchange.is_some_and(|exchange| exchange.is_asked());
 
-    let (local, remote) = (address(4, 8)?, address(6, 24)?);
+    let local = address(4, 8)?;
+    let remote = address(6, 24)?;
     Some(TcpSocket { local, remote, inode, activity, backlog, quiet_ms, is_asked })
 }
 
 fn open() -> io::Result<OwnedFd> {
-    let (domain, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
+    let domain = AddressFamily::NETLINK;
+    let protocol = Some(netlink::SOCK_DIAG);
     Ok(rustix::net::socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?)
 }
 
@@ -201,7 +203,8 @@ pub(crate) fn find(local: SocketAddr, remote: SocketAddr) -> Option<TcpSocket> {
 
 /// Lists the listening and the connected sockets of this process's network namespace.
 pub fn list() -> io::Result<Vec<TcpSocket>> {
-    let (mut sockets, mut buffer) = (Vec::new(), vec![0; BUFFER_BYTES]);
+    let mut sockets = Vec::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
     for family in [libc::AF_INET, libc::AF_INET6] {
         let socket = open()?;
         send_request(&socket, family, None)?;
@@ -256,7 +259,8 @@ mod tests {
             })
         };
         let mut pass = |is_request: bool| {
-            let (a, b) = (&mut client, &mut server);
+            let a = &mut client;
+            let b = &mut server;
             let (sender, receiver) = if is_request { (a, b) } else { (b, a) };
             sender.write_all(b"x").and_then(|()| receiver.read_exact(&mut [0])).unwrap();
         };

@@ -32,7 +32,8 @@ pub fn wait_for<T, E: Display>(
     timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let (started, timeout) = (Instant::now(), scaled(timeout));
+    let started = Instant::now();
+    let timeout = scaled(timeout);
     loop {
         match probe() {
             Ok(value) => return value,

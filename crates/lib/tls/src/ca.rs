@@ -179,7 +179,8 @@ impl ClusterCa {
     /// Returns a client configuration that authenticates as `user`, with certificates issued by the
     /// CA in `file`.
     pub fn client_tls(file: &Path, user: &str) -> Result<ClientTls, String> {
-        let (file, user) = (file.to_owned(), user.to_owned());
+        let file = file.to_owned();
+        let user = user.to_owned();
         ClientTls::with_builder(vec![file.clone()], move || {
             let authority = ClusterCa::open(&file)?;
             let CertPair { cert, key } = authority.issue(&user, Vec::new(), CLIENT_LIFETIME)?;

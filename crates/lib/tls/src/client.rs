@@ -80,7 +80,8 @@ impl ClientTls {
         let versions = versions(&files);
         let first =
             CachedConfig { built_at: SystemTime::now(), versions, config: Arc::new(build()?) };
-        let (files, cached) = (files.into(), Arc::new(Mutex::new(first)));
+        let files = files.into();
+        let cached = Arc::new(Mutex::new(first));
         Ok(ClientTls { build: Arc::new(build), files, cached })
     }
 
@@ -139,7 +140,8 @@ pub(crate) fn config(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<Clie
     Ok(match identity {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
-            let (cert, secret) = (parse_certificates(cert)?, crate::pem::parse_private_key(key)?);
+            let cert = parse_certificates(cert)?;
+            let secret = crate::pem::parse_private_key(key)?;
             let certified_key = crate::pem::certified_key(cert, &secret);
             config.with_client_cert_resolver(
                 certified_key.map_err(|e| crate::pem::explain_mismatch(&e).to_owned())?,

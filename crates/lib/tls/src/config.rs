@@ -60,7 +60,8 @@ impl Tls {
     /// in use. The error names the faulty file and the problem.
     pub fn open(options: TlsOptions) -> Result<Arc<Tls>, String> {
         let loaded = RwLock::new(load(&options, read_files(&options)?)?);
-        let (reloads, failures) = (watch::Sender::new(()), Mutex::default());
+        let reloads = watch::Sender::new(());
+        let failures = Mutex::default();
         let tls = Arc::new(Tls {
             options,
             loaded,

@@ -225,7 +225,8 @@ mod tests {
 
     #[test]
     fn signatures_verify_only_for_signed_message() {
-        let (cert, key) = (pem("server.pem"), pem("server.key"));
+        let cert = pem("server.pem");
+        let key = pem("server.key");
         let pair = JwtSigner::open("ES256", Some(&cert), Some(&key)).unwrap();
         let public = JwtSigner::open("ES256", Some(&cert), None).expect("the key files are valid");
         let secret = JwtSigner::open("HS512", None, Some(&key)).expect("any file will do");
@@ -243,7 +244,8 @@ mod tests {
     fn p521_key_signs_and_verifies() {
         let fixture =
             |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl").join(name);
-        let (cert, key) = (fixture("node.pem"), fixture("node.key"));
+        let cert = fixture("node.pem");
+        let key = fixture("node.key");
         let pair = JwtSigner::open("ES512", Some(&cert), Some(&key)).expect("a pair on P-521");
         for _ in 0..50 {
             let signature = pair.sign(b"message").unwrap();
@@ -272,7 +274,9 @@ mod tests {
         let refused = |method: &str, public: Option<&Path>, private: Option<&Path>| {
             JwtSigner::open(method, public, private).err().unwrap()
         };
-        let (cert, key, other) = (pem("server.pem"), pem("server.key"), pem("client.pem"));
+        let cert = pem("server.pem");
+        let key = pem("server.key");
+        let other = pem("client.pem");
         assert!(refused("none", None, None).contains("unknown signing method \"none\""));
         assert!(refused("ES256", None, None).contains("priv-key"));
         assert!(refused("HS256", Some(&cert), None).contains("priv-key"));

@@ -60,7 +60,8 @@ pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
 /// Reads a file from its beginning. On macOS, all who open `/dev/fd/N` share one offset, so a second
 /// `std::fs::read` would find the file empty.
 pub fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
+    let mut file = std::fs::File::open(path)?;
+    let mut bytes = Vec::new();
     let metadata = file.metadata()?;
     if path.starts_with("/dev/fd") && metadata.is_file() {
         bytes.resize(metadata.len() as usize, 0);
@@ -84,7 +85,8 @@ mod tests {
         assert!(error_of("hello").contains("no PEM private key"), "{}", error_of("hello"));
         let pair =
             |name: &str| crate::self_signed(vec![name.into()], std::time::Duration::from_secs(60));
-        let (a, b) = (pair("a").unwrap(), pair("b").unwrap());
+        let a = pair("a").unwrap();
+        let b = pair("b").unwrap();
         let identity = Some((a.cert.as_bytes(), b.key.as_bytes()));
         let error = crate::client::config(a.cert.as_bytes(), identity).expect_err("no pair");
         assert!(error.ends_with("the key belongs to another certificate"), "{error}");

@@ -41,7 +41,8 @@ fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate
 
 /// Returns whether `now` is within the certificate's validity period.
 fn is_valid_at(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
-    let (validity, now) = (certificate.validity(), now.as_secs() as i64);
+    let validity = certificate.validity();
+    let now = now.as_secs() as i64;
     (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
 }
 

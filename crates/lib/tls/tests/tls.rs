@@ -61,7 +61,8 @@ impl Files {
     }
 
     fn caller(&self, name: &str) -> ClientTls {
-        let (cert, key) = (self.path(&format!("{name}.pem")), self.path(&format!("{name}.key")));
+        let cert = self.path(&format!("{name}.pem"));
+        let key = self.path(&format!("{name}.key"));
         let identity = (!name.is_empty()).then_some((&*cert, &*key));
         ClientTls::open(&self.path("cluster.pem"), identity).unwrap()
     }
@@ -76,7 +77,8 @@ impl Files {
         params.distinguished_name.push(DnType::CommonName, "another");
         params.key_usages = vec![KeyUsagePurpose::CrlSign];
         let issuer = Issuer::new(params, KeyPair::generate().unwrap());
-        let (then, now) = (SystemTime::now() - 2 * DAY, SystemTime::now() - DAY);
+        let then = SystemTime::now() - 2 * DAY;
+        let now = SystemTime::now() - DAY;
         let list = CertificateRevocationListParams {
             this_update: then.into(),
             next_update: now.into(),
@@ -228,7 +230,8 @@ async fn plaintext_is_accepted_only_when_allowed() {
 
 #[tokio::test]
 async fn client_uses_replaced_cluster_file_immediately() {
-    let (old, new) = (Files::new(), Files::new());
+    let old = Files::new();
+    let new = Files::new();
     let caller = ClusterCa::client_tls(&old.path("cluster.pem"), "ann").unwrap();
     let node = Tls::open(new.options()).expect("the key files are valid");
     std::fs::copy(new.path("cluster.pem"), old.path("next.pem")).unwrap();
@@ -239,7 +242,8 @@ async fn client_uses_replaced_cluster_file_immediately() {
 
 #[tokio::test]
 async fn failed_handshake_makes_a_listener_reload() {
-    let (old, new) = (Files::new(), Files::new());
+    let old = Files::new();
+    let new = Files::new();
     let node = Tls::open(old.options()).expect("the key files are valid");
     let started = std::time::Instant::now();
     for file in ["cluster.pem", "server.pem", "server.key"] {
@@ -257,9 +261,11 @@ async fn failed_handshake_makes_a_listener_reload() {
 
 #[tokio::test]
 async fn nodes_stay_connected_during_ca_rotation() {
-    let (old, new) = (Files::new(), Files::new());
+    let old = Files::new();
+    let new = Files::new();
     let read = |files: &Files| std::fs::read_to_string(files.path("cluster.pem")).unwrap();
-    let (first, last) = (read(&old), read(&new));
+    let first = read(&old);
+    let last = read(&new);
     // Builds a node's certificate and trust roots from this cluster file content.
     let node = |content: &str| {
         let mut files = Files::new();
@@ -318,7 +324,8 @@ async fn certificates_accepted_by_go_are_accepted() {
             let mut options = listens(node, ca);
             options.cipher_policy.max = version.into();
             let tls = Tls::open(options).expect("the key files are valid");
-            let (cert, key) = (path_of(&format!("{user}.pem")), path_of(&format!("{user}.key")));
+            let cert = path_of(&format!("{user}.pem"));
+            let key = path_of(&format!("{user}.key"));
             let caller = ClientTls::open(&path_of(ca), Some((&cert, &key))).unwrap();
             let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
             let (accepted, exchanged) = handshake_with(&tls, dial).await;

@@ -160,7 +160,8 @@ pub fn read(
         buffer: vec![0; READ_BUFFER_BYTES],
         lines: Vec::new(),
     };
-    let (mut next, mut ahead) = (pieces.iter(), VecDeque::new());
+    let mut next = pieces.iter();
+    let mut ahead = VecDeque::new();
     loop {
         ahead.extend(
             next.by_ref().take(PREFETCH_FILES - ahead.len()).map(|p| (p, open_range(p, s3))),

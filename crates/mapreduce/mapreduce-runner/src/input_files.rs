@@ -15,14 +15,16 @@ pub fn resolve_inputs(
     request: &JobRequest,
     s3: Option<&S3Client>,
 ) -> Result<Vec<InputFile>, JobError> {
-    let (mut found_objects, mut dir) = (Vec::new(), DirCache::default());
+    let mut found_objects = Vec::new();
+    let mut dir = DirCache::default();
     for pattern in &request.input {
         if pattern.contains("**") {
             let reason = "** is not supported; set recursive = true to read subdirectories";
             return Err(JobError::Input(format!("{pattern:?}: {reason}")));
         }
         if let (Some(url), Some(s3)) = (S3Url::parse(pattern), s3) {
-            let (mut objects, recursive) = (Vec::new(), request.recursive);
+            let mut objects = Vec::new();
+            let recursive = request.recursive;
             BucketWalker { s3, bucket: &url.bucket, recursive }.find(&url, &mut objects)?;
             for ObjectInfo { key, size, etag } in objects {
                 let path = S3Url { bucket: url.bucket.clone(), key }.to_string();
@@ -114,7 +116,8 @@ struct DirCache {
 impl DirCache {
     fn input_file(&mut self, path: &Path) -> Result<InputFile, JobError> {
         let mut metadata = fs::symlink_metadata(path).map_err(io_error_at(path))?;
-        let (dir, name) = (path.parent(), path.file_name());
+        let dir = path.parent();
+        let name = path.file_name();
         let canonical = match dir.zip(name).filter(|_| !metadata.is_symlink()) {
             Some((dir, name)) => {
                 if self.path != dir {

@@ -14,7 +14,9 @@ fn split_offsets(
     lines: u32,
     s3: Option<&S3Client>,
 ) -> Result<Vec<u64>, JobError> {
-    let (mut starts, mut seen, mut begins) = (Vec::new(), 0_u64, true);
+    let mut starts = Vec::new();
+    let mut seen = 0_u64;
+    let mut begins = true;
     let mut on_chunk = |text: &[u8]| {
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             if begins && seen % u64::from(lines) == 0 {

@@ -46,8 +46,10 @@ impl LocalRunner<'_> {
         let log = |task: TaskId, line: &[u8]| self.observer.on_log(task, line);
         let read = |task: TaskId, bytes: u64| self.observer.on_read(task, bytes);
         let maps = || tasks.lock().unwrap_or_else(PoisonError::into_inner).map_outputs();
-        let (suffix, shared) = (String::new(), &SharedStore::for_plan(plan, self.s3));
-        let (s3, cancel) = (self.s3, self.cancel);
+        let suffix = String::new();
+        let shared = &SharedStore::for_plan(plan, self.s3);
+        let s3 = self.s3;
+        let cancel = self.cancel;
         let context = &TaskContext {
             plan,
             shared,

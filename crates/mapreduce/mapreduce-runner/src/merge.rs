@@ -74,7 +74,8 @@ impl Merger {
 
     /// Replays a source's matches from its leaf to the root.
     fn replay(&mut self, source: usize) {
-        let (mut winner, mut node) = (source, (source + self.sources.len()) / 2);
+        let mut winner = source;
+        let mut node = (source + self.sources.len()) / 2;
         while node > 0 {
             if self.sorts_before(self.tree[node], winner) {
                 std::mem::swap(&mut winner, &mut self.tree[node]);

@@ -142,7 +142,8 @@ impl PreparedJob {
         &self,
         outputs: impl Iterator<Item = &'a TaskOutputs>,
     ) -> Result<(), JobError> {
-        let (uid, group) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
+        let uid = rustix::process::getuid().as_raw();
+        let group = rustix::process::getgid().as_raw();
         for outputs in outputs {
             let parts = self.work_dir.parts_dir().join(&outputs.name);
             for (name, path) in list_files(&parts).map_err(io_error_at(&parts))? {

@@ -208,7 +208,8 @@ fn collect_files(request: &JobRequest) -> Result<BTreeMap<PathBuf, PathBuf>, Job
         }
     }
     for arg in [&job.mapper, &job.combiner, &job.reducer].into_iter().flatten() {
-        let (name, path) = (Path::new(arg), request.base.join(arg));
+        let name = Path::new(arg);
+        let path = request.base.join(arg);
         if is_contained(name) && path.is_file() {
             by_name.entry(name.components().collect()).or_insert(path);
         }

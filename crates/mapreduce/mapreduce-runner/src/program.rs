@@ -150,7 +150,8 @@ impl Program<'_> {
         let started = self.spawn(cancel).map_err(|e| self.spawn_error(&e))?;
         let (program, stdin, mut stdout, stderr) = started.ok_or_else(interrupted)?;
         let _ = rustix::pipe::fcntl_setpipe_size(&stdout, PIPE_BYTES);
-        let (activity, program) = (&Activity::new(), &*program);
+        let activity = &Activity::new();
+        let program = &*program;
         let timed_out = &AtomicBool::new(false);
         std::thread::scope(|threads| {
             let (over, ended) = channel::<()>();
@@ -227,7 +228,8 @@ impl Program<'_> {
         bytes_fed: u64,
         record: Option<BadRecord>,
     ) -> FailureCause {
-        let (role, command) = (self.role.to_owned(), self.args.to_vec());
+        let role = self.role.to_owned();
+        let command = self.args.to_vec();
         FailureCause::Program(Box::new(ProgramFailure {
             role,
             command,

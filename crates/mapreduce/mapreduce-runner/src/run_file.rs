@@ -68,7 +68,9 @@ impl RunWriter {
     /// Creates a file with `reduces` parts per run.
     pub fn create(path: &Path, reduces: u32) -> io::Result<RunWriter> {
         let file = BufWriter::with_capacity(256 << 10, File::create(path)?);
-        let (frame, compressed, offsets) = (Vec::new(), Vec::new(), Vec::new());
+        let frame = Vec::new();
+        let compressed = Vec::new();
+        let offsets = Vec::new();
         Ok(RunWriter { file, offset: 0, frame, compressed, reduces, offsets, runs: 0 })
     }
 
@@ -210,7 +212,8 @@ pub fn open_partition(
     let read = |buffer: &mut [u8], offset| file.read_exact_at(buffer, offset);
     let index = RunIndex::read(file.metadata()?.len(), reduces, &read)?;
     let open = |(offset, end)| {
-        let (frame, compressed) = (Vec::new(), Vec::new());
+        let frame = Vec::new();
+        let compressed = Vec::new();
         PartitionReader {
             file: file.clone(),
             offset,
@@ -261,7 +264,8 @@ impl PartitionReader {
     }
 
     fn varint(&self, mut offset: usize) -> io::Result<(usize, usize)> {
-        let (mut value, mut shift) = (0, 0);
+        let mut value = 0;
+        let mut shift = 0;
         while let Some(byte) = self.frame.get(offset).filter(|_| shift < 35) {
             value |= usize::from(byte & 0x7f) << shift;
             offset += 1;
@@ -277,7 +281,8 @@ impl PartitionReader {
         let mut head = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut head, self.offset)?;
         let [size, compressed, sum] = [0, 4, 8].map(|offset| read_u32(&head[offset..offset + 4]));
-        let (size, compressed) = (size as usize, compressed as usize);
+        let size = size as usize;
+        let compressed = compressed as usize;
         if size > FRAME_MAX || compressed > lz4_flex::block::get_maximum_output_size(size) {
             return Err(corrupt_error("a frame", self.offset));
         }

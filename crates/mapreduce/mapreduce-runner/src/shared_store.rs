@@ -113,7 +113,8 @@ impl SharedStore {
 
     /// Reads and removes a task's outcome, since the task may run again.
     pub fn take_outcome<T: DeserializeOwned>(&self, task: TaskId, failed: bool) -> io::Result<T> {
-        let (name, value) = (outcome_path(task, failed), self.read_outcome(task, failed)?);
+        let name = outcome_path(task, failed);
+        let value = self.read_outcome(task, failed)?;
         match self {
             SharedStore::Dir(dir) => fs::remove_file(dir.join(name))?,
             SharedStore::Bucket(s3, url) => {
@@ -220,7 +221,8 @@ impl SharedStore {
             SharedStore::Bucket(s3, url) => (s3, url.join("maps")),
         };
         let path = |number: usize| dir.join(format!("m-{number:05}"));
-        let (next, bad) = (&AtomicUsize::new(0), &Mutex::new(None));
+        let next = &AtomicUsize::new(0);
+        let bad = &Mutex::new(None);
         std::thread::scope(|threads| {
             for _ in 0..MAX_PARALLEL_FETCHES.min(maps.len()) {
                 threads.spawn(|| {
@@ -302,7 +304,8 @@ pub(crate) fn list_files(dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         // Do not follow symlinks, which may point to another user's files.
         if entry.file_type()?.is_dir() {
             let inner = list_files(&path)?.into_iter();

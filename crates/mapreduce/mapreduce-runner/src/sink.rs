@@ -29,11 +29,13 @@ impl PartWriter {
     /// Creates a part file for lines with the given key format.
     pub fn create(path: &Path, keys: Option<&KeyFormat>) -> io::Result<PartWriter> {
         let file = File::create(path).map_err(with_path(path))?;
-        let (file, path) = (BufWriter::with_capacity(256 << 10, file), path.to_owned());
+        let file = BufWriter::with_capacity(256 << 10, file);
+        let path = path.to_owned();
         let keys = keys.filter(|keys| !keys.is_default_format()).cloned();
         let keys = keys.map(|keys| (keys, LineSplitter::default()));
-        let (formatter, lines, report) =
-            (OutputFormatter::default(), Vec::new(), TaskReport::default());
+        let formatter = OutputFormatter::default();
+        let lines = Vec::new();
+        let report = TaskReport::default();
         Ok(PartWriter { path, file, formatter, keys, lines, report })
     }
 
@@ -132,7 +134,8 @@ impl<'a> MapOutputSink<'a> {
 
     /// Consumes a chunk of mapper output.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), FailureCause> {
-        let (sorter, combine) = (&mut self.sorter, &mut self.combine);
+        let sorter = &mut self.sorter;
+        let combine = &mut self.combine;
         split_lines(&mut self.lines, bytes, "mapper", &mut |line| add_line(sorter, combine, line))
     }
 
@@ -146,7 +149,8 @@ impl<'a> MapOutputSink<'a> {
         {
             run_combiner(&mut self.sorter, buffer, *combine)?;
         }
-        let (lines, written) = (self.sorter.lines, self.sorter.bytes);
+        let lines = self.sorter.lines;
+        let written = self.sorter.bytes;
         let runs = self.sorter.finish().map_err(sort_error)?;
         let times = TaskTimings { runs, ..TaskTimings::default() };
         Ok(TaskReport { lines, written, times, ..TaskReport::default() })

@@ -43,7 +43,8 @@ impl SortBuffer {
         // Offsets have 32 bits, and must leave room for a last line of maximum length.
         let max = (u32::MAX as usize) - 8 * LINE_MAX;
         let limit = usize::try_from(memory).unwrap_or(max).min(max);
-        let (reduces, keys) = (job.reduces, job.keys.clone());
+        let reduces = job.reduces;
+        let keys = job.keys.clone();
         SortBuffer { bytes: Vec::new(), index: Vec::new(), limit, reduces, keys }
     }
 
@@ -65,7 +66,8 @@ impl SortBuffer {
     }
 
     fn add_pair(&mut self, (key, value): (&[u8], &[u8])) -> usize {
-        let (partition, offset) = (self.keys.partition_of(key, self.reduces), self.bytes.len());
+        let partition = self.keys.partition_of(key, self.reduces);
+        let offset = self.bytes.len();
         self.bytes.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
         self.keys.append_sort_key(key, &mut self.bytes);
         let line_start = self.bytes.len();
@@ -139,7 +141,8 @@ impl ExternalSorter {
     /// Creates a sorter that writes to `path` and uses about `memory` bytes.
     pub fn new(path: &Path, job: &Job, memory: u64) -> io::Result<ExternalSorter> {
         let writer = RunWriter::create(path, job.reduces).map_err(with_path(path))?;
-        let (buffer, path) = (SortBuffer::new(job, memory), path.to_owned());
+        let buffer = SortBuffer::new(job, memory);
+        let path = path.to_owned();
         Ok(ExternalSorter { buffer, writer, path, runs: 0, lines: 0, bytes: 0 })
     }
 

@@ -73,7 +73,9 @@ impl StdinWriter<'_> {
                 fed.saturating_add(SEARCH_MARGIN_BYTES),
             )
         });
-        let (partial, lines, last) = (Vec::new(), 0, None);
+        let partial = Vec::new();
+        let lines = 0;
+        let last = None;
         StdinWriter {
             pipe,
             activity,

@@ -105,7 +105,8 @@ impl TaskContext<'_> {
     ) -> Result<T, TaskFailure> {
         let job_dir = WorkDir::for_plan(self.plan);
         let attempt_dir = job_dir.attempt_dir(attempt, &self.suffix);
-        let (stats, counters) = (AttemptStats::new(), RefCell::default());
+        let stats = AttemptStats::new();
+        let counters = RefCell::default();
         let work =
             RunningAttempt { context: self, attempt, job_dir, dir: &attempt_dir, stats, counters };
         let result = work.prepare().and_then(|()| action(&work));
@@ -184,7 +185,8 @@ impl AttemptInput<'_> {
         &self,
         sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
     ) -> Result<(), FeedError> {
-        let (started, mut taken) = (Instant::now(), Duration::ZERO);
+        let started = Instant::now();
+        let mut taken = Duration::ZERO;
         let result = self.produce(&mut |bytes| {
             if self.context.cancel.is_cancelled() {
                 return Err(FeedError::Failed(interrupted()));
@@ -202,7 +204,8 @@ impl AttemptInput<'_> {
         &self,
         sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
     ) -> Result<(), FeedError> {
-        let (plan, task) = (self.context.plan, self.attempt.task);
+        let plan = self.context.plan;
+        let task = self.attempt.task;
         let on_read = |bytes: u64| {
             self.stats.read.fetch_add(bytes, Ordering::Relaxed);
             (self.context.on_read)(task, bytes);
@@ -215,7 +218,8 @@ impl AttemptInput<'_> {
             let sink = &mut |lines: &[u8]| pairs.feed(lines, sink);
             return input::read(self.pieces, false, self.context.s3, &on_read, sink);
         }
-        let (maps, groups) = (self.dir.join("maps"), self.dir.join("groups"));
+        let maps = self.dir.join("maps");
+        let groups = self.dir.join("groups");
         let created =
             fs::create_dir(&maps).and_then(|()| fs::create_dir(&groups)).map_err(with_path(&maps));
         created.map_err(|e| FeedError::Failed(write_error(e)))?;
@@ -224,7 +228,8 @@ impl AttemptInput<'_> {
             self.context.shared.fetch_partitions(&(self.context.map_outputs)(), part, &maps);
         let merged = sorted.and_then(|sorted| merge(&sorted, &groups));
         let mut merged = merged.map_err(merge_failure)?;
-        let (mut piece, mut keys) = (Vec::with_capacity(2 * CHUNK_BYTES), HotKeySampler::default());
+        let mut piece = Vec::with_capacity(2 * CHUNK_BYTES);
+        let mut keys = HotKeySampler::default();
         loop {
             let line = merged.next_line().map_err(merge_failure)?;
             if let Some(line) = line {
@@ -344,7 +349,8 @@ impl RunningAttempt<'_> {
         feed: impl FnOnce(&mut StdinWriter) -> Result<(), FeedError> + Send,
         sink: StdoutSink,
     ) -> Result<(), FailureCause> {
-        let (env, work_dir) = (self.environment(pieces), self.program_dir());
+        let env = self.environment(pieces);
+        let work_dir = self.program_dir();
         let idle_timeout = Some(Duration::from_secs(self.context.plan.job.idle_timeout_s))
             .filter(|q| !q.is_zero());
         let program = Program { role, args, env: &env, dir: &work_dir, idle_timeout, retry };
@@ -417,9 +423,11 @@ impl RunningAttempt<'_> {
         retry: &RetryHints,
         sink: StdoutSink,
     ) -> Result<(), FailureCause> {
-        let (mut bytes, mut lines) = (0, 0);
+        let mut bytes = 0;
+        let mut lines = 0;
         for piece in pieces {
-            let (ranges, mut last) = (std::slice::from_ref(piece), b'\n');
+            let ranges = std::slice::from_ref(piece);
+            let mut last = b'\n';
             let result =
                 self.run_once(program, ranges, &retry.rebase(bytes, lines), &mut |printed| {
                     last = printed.last().copied().unwrap_or(last);
@@ -498,7 +506,8 @@ impl RunningAttempt<'_> {
 
     /// Stages the attempt's output, all or nothing. The job commits it when all tasks are done.
     fn stage_output(&self) -> Result<TaskOutputs, FailureCause> {
-        let (name, output) = (self.name(), self.output_dir());
+        let name = self.name();
+        let output = self.output_dir();
         let failed = |e| retryable("committing the output", &e);
         let Some((url, s3)) = self.context.plan.bucket.as_deref().zip(self.context.s3) else {
             self.context.shared.store_output(&name, &output).map_err(failed)?;

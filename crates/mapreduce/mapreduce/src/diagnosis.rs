@@ -155,7 +155,8 @@ impl JobSummary {
 
     /// Returns the causes of slowness; empty if nothing stands out.
     pub fn diagnose(&self) -> Vec<SlowCause> {
-        let (maps, reduces) = (self.tasks_in_phase(Phase::Map), self.tasks_in_phase(Phase::Reduce));
+        let maps = self.tasks_in_phase(Phase::Map);
+        let reduces = self.tasks_in_phase(Phase::Reduce);
         let mut causes = Vec::new();
         self.find_stragglers(&maps, &mut causes);
         self.find_stragglers(&reduces, &mut causes);
@@ -191,7 +192,8 @@ impl JobSummary {
             median_of(tasks.iter().map(|completed| completed.report.times.total_ms).collect());
         let is_only_task = tasks.len() == 1;
         for completed in tasks {
-            let (task, times) = (completed.task, &completed.report.times);
+            let task = completed.task;
+            let times = &completed.report.times;
             let ms = times.total_ms;
             if ms < MIN_REPORTED_MS || (!is_only_task && ms < STRAGGLER_FACTOR * median_ms) {
                 continue;
@@ -229,8 +231,8 @@ fn slow_nodes(maps: &[&CompletedTask]) -> Vec<SlowCause> {
     let slow = rates.iter().filter_map(|(node, node_rates)| {
         let other_rates =
             rates.iter().filter(|(other, _)| *other != node).flat_map(|(_, rates)| rates);
-        let (rate, median) =
-            (median_of(node_rates.clone()), median_of(other_rates.copied().collect()));
+        let rate = median_of(node_rates.clone());
+        let median = median_of(other_rates.copied().collect());
         (rate < median / STRAGGLER_FACTOR).then(|| SlowCause::SlowNode {
             node: (*node).into(),
             rate,
@@ -245,7 +247,8 @@ fn dominant_cost((phase, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCaus
     let sum = |part: fn(&TaskReport) -> u64| {
         all.iter().map(|completed| part(&completed.report)).sum::<u64>()
     };
-    let (time, input) = (sum(|r| r.times.total_ms), sum(|r| r.times.input_ms));
+    let time = sum(|r| r.times.total_ms);
+    let input = sum(|r| r.times.input_ms);
     let output = sum(|r| r.times.output_ms);
     if time < MIN_REPORTED_MS || input + output == 0 {
         return None;

@@ -28,7 +28,8 @@ pub fn task_environment(
     piece: Option<&FileRange>,
 ) -> BTreeMap<String, String> {
     let job = &plan.job;
-    let (task, number) = (attempt.task, attempt.task.number);
+    let task = attempt.task;
+    let number = attempt.task.number;
     let is_map = task.kind == Phase::Map;
     let letter = if is_map { 'm' } else { 'r' };
     let id = plan.id.strip_prefix("job_").unwrap_or(&plan.id);

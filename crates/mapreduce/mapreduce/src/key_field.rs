@@ -98,8 +98,8 @@ pub fn parse_fields(options: &str) -> Result<Vec<KeyField>, String> {
              supported"
         )
     };
-    let (mut fields, mut defaults) =
-        (Vec::new(), KeyField { start: (1, 1), ..KeyField::default() });
+    let mut fields = Vec::new();
+    let mut defaults = KeyField { start: (1, 1), ..KeyField::default() };
     let mut args = options.split_whitespace();
     while let Some(word) = args.next() {
         match word.strip_prefix("-k") {

@@ -85,7 +85,8 @@ impl LineSplitter {
             self.scanned = self.buffer.len();
             return None;
         };
-        let (from, to) = (self.consumed, self.scanned + pos);
+        let from = self.consumed;
+        let to = self.scanned + pos;
         self.consumed = to + 1;
         self.scanned = self.consumed;
         Some(&self.buffer[from..to])
@@ -170,7 +171,8 @@ impl SplitReader {
     /// Works like `feed`, but prefixes each line with its file offset and a tab.
     pub fn feed_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         for line in bytes.split_inclusive(|byte| matches!(byte, b'\r' | b'\n')) {
-            let (begins, from) = ((!self.in_line).then_some(self.offset), out.len());
+            let begins = (!self.in_line).then_some(self.offset);
+            let from = out.len();
             self.feed(line, out);
             // The first line's offset is 0, even after a BOM.
             let reported_offset =
@@ -324,7 +326,9 @@ mod tests {
     /// A simple, slow reference implementation of line splitting.
     fn naive(text: &[u8]) -> Vec<Vec<u8>> {
         let text = text.strip_prefix(UTF8_BOM).unwrap_or(text);
-        let (mut lines, mut line, mut pos) = (Vec::new(), Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut line = Vec::new();
+        let mut pos = 0;
         while pos < text.len() {
             match text[pos] {
                 b'\r' if text.get(pos + 1) == Some(&b'\n') => {}
@@ -379,7 +383,8 @@ mod tests {
 
         #[test]
         fn offsets_are_where_lines_begin(text in texts(), size in 1..9u64, piece in 3..7usize) {
-            let (mut collected, total_len) = (Vec::new(), text.len() as u64);
+            let mut collected = Vec::new();
+            let total_len = text.len() as u64;
             for start in (0..total_len).step_by(size as usize) {
                 let mut reader = SplitReader::new(start, (start + size).min(total_len));
                 for bytes in text[reader.offset() as usize..].chunks(piece) {
@@ -400,9 +405,12 @@ mod tests {
         fn lines_and_tabs_do_not_depend_on_pieces(text in texts(), piece in 1..7usize) {
             // A byte order mark in a stream is program output, so it is kept.
             let reference = naive(&[&b"x\n"[..], &text].concat())[1..].to_vec();
-            let (mut lines, mut received) = (LineSplitter::default(), Vec::new());
-            let (mut tabs, mut out) = (OutputFormatter::default(), Vec::new());
-            let (mut piecewise, mut expected) = (LineSplitter::default(), Vec::new());
+            let mut lines = LineSplitter::default();
+            let mut received = Vec::new();
+            let mut tabs = OutputFormatter::default();
+            let mut out = Vec::new();
+            let mut piecewise = LineSplitter::default();
+            let mut expected = Vec::new();
             for bytes in text.chunks(piece) {
                 let mut take = |line: &[u8]| {
                     expected.push(line.to_vec());

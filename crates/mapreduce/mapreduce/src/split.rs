@@ -131,7 +131,9 @@ impl PackLimits {
 
     /// Packs consecutive pieces into splits. Returns `None` if that exceeds [`MAPS_MAX`].
     fn pack(&self, pieces: impl Iterator<Item = FileRange>) -> Option<Vec<InputSplit>> {
-        let (mut splits, mut bytes, mut weight) = (Vec::<InputSplit>::new(), 0u64, 0u64);
+        let mut splits = Vec::<InputSplit>::new();
+        let mut bytes = 0u64;
+        let mut weight = 0u64;
         for piece in pieces {
             bytes = bytes.saturating_add(piece.bytes());
             weight = weight.saturating_add(piece.bytes()).saturating_add(self.file_weight);

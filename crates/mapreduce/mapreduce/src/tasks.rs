@@ -132,7 +132,8 @@ pub struct TaskTracker {
 impl TaskTracker {
     /// Creates the tasks of a plan.
     pub fn from_plan(plan: &Plan) -> TaskTracker {
-        let (job, maps) = (&plan.job, plan.maps());
+        let job = &plan.job;
+        let maps = plan.maps();
         TaskTracker {
             sizes: plan.splits.iter().map(InputSplit::bytes).collect(),
             skips_left: job.skip_bad,
@@ -294,8 +295,10 @@ mod tests {
 
     fn program(task: TaskId, line: Option<u64>) -> Result<TaskReport, TaskFailure> {
         let record = line.map(|line| BadRecord { text: "r".into(), line });
-        let (role, end) = ("mapper".into(), "exit code 1".into());
-        let (command, stderr) = (Vec::new(), Vec::new());
+        let role = "mapper".into();
+        let end = "exit code 1".into();
+        let command = Vec::new();
+        let stderr = Vec::new();
         let program_failure =
             ProgramFailure { role, command, exit_reason: end, stderr, bytes_fed: 99, record };
         failure(task, FailureCause::Program(Box::new(program_failure)))

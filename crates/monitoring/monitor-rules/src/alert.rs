@@ -126,7 +126,8 @@ impl AlertSet {
                 }
             }
         }
-        let (for_ms, keep_firing_ms) = (self.for_ms, self.keep_firing_ms);
+        let for_ms = self.for_ms;
+        let keep_firing_ms = self.keep_firing_ms;
         self.by_labels.retain(|labels, alert| {
             if seen.contains(labels) {
                 alert.keep_firing_since = None;

@@ -178,7 +178,8 @@ impl RuleFile {
     pub fn parse(text: &str) -> Result<RuleFile, Vec<FileError>> {
         let raw: Option<RawFile> = yaml(text).map_err(|e| vec![e])?;
         let mut validator = Validator { errors: Vec::new() };
-        let (mut groups, mut names) = (Vec::new(), BTreeSet::new());
+        let mut groups = Vec::new();
+        let mut names = BTreeSet::new();
         for group in raw.and_then(|f| f.groups).unwrap_or_default() {
             let position = Some(position_of(&group));
             let name = group.value.name.clone().unwrap_or_default();
@@ -226,14 +227,15 @@ impl Validator {
         let position = position_of(&rule);
         let raw = rule.value;
         let non_empty = |n: Option<Spanned<String>>| n.filter(|n| !n.value.is_empty());
-        let (record, alert) = (non_empty(raw.record), non_empty(raw.alert));
+        let record = non_empty(raw.record);
+        let alert = non_empty(raw.alert);
         let is_alert = alert.is_some();
         if record.is_some() && alert.is_some() {
             self.fail(Some(position), "only one of 'record' and 'alert' must be set");
         }
         let expr = self.expression(raw.expr, position);
-        let (for_ms, keep) =
-            (self.duration(raw.for_duration.as_ref()), self.duration(raw.keep_firing_for.as_ref()));
+        let for_ms = self.duration(raw.for_duration.as_ref());
+        let keep = self.duration(raw.keep_firing_for.as_ref());
         let annotations = label_pairs(raw.annotations);
         for (name, _) in &annotations {
             if name.is_empty() {
@@ -370,7 +372,8 @@ pub fn utf8_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<Stri
 
 /// Returns the name and labels of each duplicated rule, once.
 pub fn duplicates<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<(String, Labels)> {
-    let (mut seen, mut duplicated) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut duplicated = BTreeSet::new();
     for rule in files.into_iter().flat_map(|f| &f.groups).flat_map(|g| &g.rules) {
         let labels = Labels::new(rule.labels.iter().map(|(n, t)| (n.as_str(), t.text())));
         let key = (rule.name().to_owned(), labels);

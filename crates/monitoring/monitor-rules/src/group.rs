@@ -190,7 +190,8 @@ impl RuleGroup {
                 continue;
             };
             let previous = old.rules.swap_remove(position);
-            let (for_ms, keep) = (rule.alerts.for_ms, rule.alerts.keep_firing_ms);
+            let for_ms = rule.alerts.for_ms;
+            let keep = rule.alerts.keep_firing_ms;
             rule.health = previous.health;
             rule.error = previous.error;
             rule.last_eval = previous.last_eval;
@@ -232,7 +233,8 @@ impl RuleGroup {
     /// Evaluates one rule. Its results are in the store when this returns.
     pub fn eval_rule(&mut self, index: usize, eval_ms: i64, store: &dyn RuleStorage) {
         let environment = self.environment.clone();
-        let (limit, offset) = (self.limit, self.offset);
+        let limit = self.limit;
+        let offset = self.offset;
         let Some(rule) = self.rules.get_mut(index) else { return };
         rule.last_eval = Some(eval_ms);
         let produced = match &rule.spec.kind {
@@ -255,7 +257,8 @@ impl RuleGroup {
         (rule.health, rule.error) = (RuleHealth::Succeeded, String::new());
         let labels: BTreeSet<Labels> = produced.iter().map(|(l, _)| l.clone()).collect();
         let stale_markers = rule.last_series.difference(&labels).map(|l| (l.clone(), STALE));
-        let (mut numbers, mut histograms) = (Vec::with_capacity(produced.len()), Vec::new());
+        let mut numbers = Vec::with_capacity(produced.len());
+        let mut histograms = Vec::new();
         for (labels, observed) in produced {
             match observed {
                 SampleValue::Number(value) => numbers.push((labels, value)),
@@ -292,7 +295,8 @@ impl RuleGroup {
 
     /// Returns the alerts due for sending, including those last sent more than `resend_ms` ago.
     pub fn take_due(&mut self, eval_ms: i64, resend_ms: i64) -> Vec<(usize, Alert)> {
-        let (mut out, interval) = (Vec::new(), self.interval);
+        let mut out = Vec::new();
+        let interval = self.interval;
         for (index, rule) in self.rules.iter_mut().enumerate() {
             let alerts = rule.alerts.take_due(eval_ms, resend_ms, interval);
             out.extend(alerts.into_iter().map(|a| (index, a)));

@@ -92,7 +92,8 @@ fn describe_error(e: &Error) -> String {
 /// Returns a YAML file's first document, which is all that Prometheus reads. Many files end with
 /// `---`.
 pub fn first_document(text: &str) -> &str {
-    let (mut pos, mut started) = (0, false);
+    let mut pos = 0;
+    let mut started = false;
     for line in text.split_inclusive('\n') {
         let trimmed = line.trim_end();
         if started && (trimmed == "---" || trimmed == "..." || trimmed.starts_with("--- ")) {

@@ -141,7 +141,8 @@ fn rule_files() -> Vec<String> {
 #[test]
 fn rule_file_validation_matches_promtool() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut right, mut differ) = (0, Vec::new());
+    let mut right = 0;
+    let mut differ = Vec::new();
     for text in rule_files() {
         std::fs::write(dir.path().join("rules.yml"), &text).unwrap();
         let (promtool_ok, argument) =
@@ -276,7 +277,8 @@ fn template_output_matches_promtool() {
         source: &Two,
         limits: Limits::default(),
     };
-    let (mut rules, mut tests) = (String::from("groups:\n- name: g\n  rules:\n"), String::new());
+    let mut rules = String::from("groups:\n- name: g\n  rules:\n");
+    let mut tests = String::new();
     for (i, text) in TEMPLATES.iter().enumerate() {
         let template = Template::new(text).unwrap_or_else(|e| panic!("{text}: {e}"));
         let expanded = template.expand(&context).unwrap_or_else(|e| panic!("{text}: {e}"));
@@ -358,7 +360,9 @@ const TESTS: [&str; 26] = [
 fn unit_test_results_match_promtool() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("rules.yml"), RULES).unwrap();
-    let (mut passed, mut failed, mut differ) = (0, 0, Vec::new());
+    let mut passed = 0;
+    let mut failed = 0;
+    let mut differ = Vec::new();
     for test in TESTS {
         let text = format!(
             "rule_files: [rules.yml]\nevaluation_interval: 1m\n\

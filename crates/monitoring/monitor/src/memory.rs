@@ -67,7 +67,8 @@ pub(crate) fn select_in_budget(
     samples_max: usize,
     select: impl Fn(usize) -> Result<Vec<Series>, SelectError>,
 ) -> Result<Vec<Series>, String> {
-    let (before, mut wanted) = (memory.bytes(), INITIAL_SAMPLES.min(samples_max));
+    let before = memory.bytes();
+    let mut wanted = INITIAL_SAMPLES.min(samples_max);
     loop {
         let granted = memory.grow_at_most(wanted.saturating_mul(SAMPLE_BYTES)) / SAMPLE_BYTES;
         let found = select(granted);
@@ -169,7 +170,8 @@ mod tests {
     #[test]
     fn a_selection_is_retried_up_to_the_limit_on_samples() {
         let attempts = |stored: usize| {
-            let (mut memory, limits) = (Reservation::default(), RefCell::new(Vec::new()));
+            let mut memory = Reservation::default();
+            let limits = RefCell::new(Vec::new());
             let found = select_in_budget(&mut memory, 600_000, |limit| {
                 limits.borrow_mut().push(limit);
                 if stored > limit { Err(SelectError::TooManySamples) } else { Ok(Vec::new()) }

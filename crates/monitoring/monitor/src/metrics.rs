@@ -134,7 +134,8 @@ impl Monitor {
     /// Writes the monitor's own metrics to `page`.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
         page.describe(METRICS);
-        let (stats, metrics) = (self.head().stats(), self.metrics());
+        let stats = self.head().stats();
+        let metrics = self.metrics();
         page.scalar("synod_monitor_series", stats.series);
         page.scalar("synod_monitor_series_limit", self.0.settings.limits.series);
         page.scalar("synod_monitor_chunk_bytes", stats.chunk_bytes);

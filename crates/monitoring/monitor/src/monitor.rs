@@ -316,7 +316,8 @@ impl Monitor {
             self.record_rejected(timestamp_ms, &rejected);
             return rejected;
         }
-        let (mut accepted, mut rejected) = (Vec::with_capacity(samples.len()), Vec::new());
+        let mut accepted = Vec::with_capacity(samples.len());
+        let mut rejected = Vec::new();
         let mut out_of_order = Vec::new();
         let mut head = self.head_mut();
         for &(id, value) in samples {
@@ -367,7 +368,8 @@ impl Monitor {
         let ended: Vec<(SeriesId, f64)> = ended.collect();
         let mut rejected =
             if ended.is_empty() { Vec::new() } else { self.append(timestamp_ms, &ended) };
-        let (before, mut accepted) = (rejected.len(), Vec::with_capacity(histograms.len()));
+        let before = rejected.len();
+        let mut accepted = Vec::with_capacity(histograms.len());
         let mut head = self.head_mut();
         for (id, histogram) in histograms.iter().filter(|(_, h)| !h.is_stale()) {
             match head.append_histogram(*id, timestamp_ms, histogram) {
@@ -520,7 +522,8 @@ impl SeriesSource for Monitor {
 fn read_config(settings: &Settings) -> Result<Config, String> {
     let Some(file) = &settings.config else { return Ok(Config::default()) };
     let config = Config::load(file)?;
-    let (jobs, file) = (config.jobs.len(), file.display());
+    let jobs = config.jobs.len();
+    let file = file.display();
     tracing::info!(%file, count = jobs, "loaded the scrape configuration");
     for field in &config.ignored {
         tracing::warn!(%file, setting = field, "ignoring an unsupported setting");

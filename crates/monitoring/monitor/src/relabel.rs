@@ -219,7 +219,8 @@ impl Rule {
 
     fn replace(&self, labels: Labels, source: &str) -> Labels {
         let Some(captures) = self.pattern.regex.captures(source) else { return labels };
-        let (mut target, mut value) = (String::new(), String::new());
+        let mut target = String::new();
+        let mut value = String::new();
         captures.expand(&self.target, &mut target);
         captures.expand(&self.replacement, &mut value);
         if !is_label_name(&target) {

@@ -60,7 +60,8 @@ impl DurationExpr {
             DurationExpr::Min(a, b) => float_min(a.seconds(query)?, b.seconds(query)?),
             DurationExpr::Max(a, b) => float_max(a.seconds(query)?, b.seconds(query)?),
             DurationExpr::Binary(sign, a, b) => {
-                let (a, b) = (a.seconds(query)?, b.seconds(query)?);
+                let a = a.seconds(query)?;
+                let b = b.seconds(query)?;
                 match sign {
                     '+' => a + b,
                     '-' => a - b,

@@ -262,7 +262,9 @@ pub const UNITS: [(&str, i64); 7] = [
 
 /// Parses a duration such as `1h30m` into ms. Units must be in descending order and not repeat.
 pub fn parse_duration(text: &str) -> Option<i64> {
-    let (mut rest, mut total, mut last) = (text, 0i64, None);
+    let mut rest = text;
+    let mut total = 0i64;
+    let mut last = None;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit())?;
         let number: i64 = rest[..digits].parse().ok()?;

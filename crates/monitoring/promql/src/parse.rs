@@ -573,7 +573,8 @@ fn expect_type(node: &Node, expected: ValueType, context: &str) -> Result<(), Er
     if node.kind() == expected {
         return Ok(());
     }
-    let (expected, got) = (expected.name(), node.kind().name());
+    let expected = expected.name();
+    let got = node.kind().name();
     let reason = format!("expected type {expected} in {context}, got {got}");
     Err(Error::parse(node.span.clone(), reason))
 }
@@ -583,7 +584,8 @@ fn check_args(
     args: &[Node],
     span: Range<usize>,
 ) -> Result<(), Error> {
-    let (min, max) = (function.arg_types.len() - function.optional, function.arg_types.len());
+    let min = function.arg_types.len() - function.optional;
+    let max = function.arg_types.len();
     if function.name == "histogram_quantiles" && args.len() > 2 + QUANTILES_MAX {
         let reason = format!("{:?} takes at most {QUANTILES_MAX} quantiles", function.name);
         return Err(Error::parse(span, reason));
@@ -638,6 +640,7 @@ fn build_binary(
         return Err(Error::parse(op_span, reason));
     }
     let span = left.span.start..right.span.end;
-    let (left, right) = (Box::new(left), Box::new(right));
+    let left = Box::new(left);
+    let right = Box::new(right);
     Ok(Node { expr: Expr::Binary { op, left, right, returns_bool, matching }, span })
 }

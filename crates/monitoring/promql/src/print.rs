@@ -21,7 +21,8 @@ impl Display for Node {
             Expr::Text(text) => f.write_str(&quoted(text)),
             Expr::Vector(s) => write!(f, "{s}{}{}", s.modifier, s.time),
             Expr::Matrix { selector, range, duration_expr } => {
-                let (edges, time) = (selector.modifier, &selector.time);
+                let edges = selector.modifier;
+                let time = &selector.time;
                 write!(
                     f,
                     "{selector}[{}]{edges}{time}",
@@ -95,7 +96,8 @@ impl Display for TimeModifiers {
             Some(AtModifier::Start) => f.write_str(" @ start()")?,
             Some(AtModifier::End) => f.write_str(" @ end()")?,
             Some(AtModifier::Time(ms)) => {
-                let (sign, ms) = (if ms < 0 { "-" } else { "" }, ms.unsigned_abs());
+                let sign = if ms < 0 { "-" } else { "" };
+                let ms = ms.unsigned_abs();
                 write!(f, " @ {sign}{}.{:03}", ms / 1_000, ms % 1_000)?;
             }
         }

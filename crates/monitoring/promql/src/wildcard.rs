@@ -16,7 +16,8 @@ pub(crate) enum WildcardPart {
 /// syntax.
 pub(crate) fn alternatives(pattern: &str) -> Option<Vec<Vec<WildcardPart>>> {
     let inner = pattern.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
-    let (mut alternatives, mut parts) = (Vec::new(), Vec::new());
+    let mut alternatives = Vec::new();
+    let mut parts = Vec::new();
     let mut rest = inner.unwrap_or(pattern).chars().peekable();
     while let Some(c) = rest.next() {
         match c {
@@ -59,7 +60,8 @@ pub(crate) fn literal(parts: &[WildcardPart]) -> Option<&str> {
 
 /// Returns whether an alternative matches the whole value.
 pub(crate) fn is_match(parts: &[WildcardPart], value: &str) -> bool {
-    let (mut next, mut rest) = (0, value);
+    let mut next = 0;
+    let mut rest = value;
     // Backtracking point after the last `AnyString`, advanced one character at a time.
     let mut backtrack: Option<(usize, &str)> = None;
     loop {

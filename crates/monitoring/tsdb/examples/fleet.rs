@@ -105,7 +105,8 @@ fn main() {
         return;
     }
     let mut fleet = Fleet { ids: Vec::new(), values: vec![1.0; count], rng: Rng::new(1) };
-    let (before, started) = (memory(), Watch::start());
+    let before = memory();
+    let started = Watch::start();
     let mut head = Head::new(limits);
     for host in 0..hosts {
         for n in 0..SERIES {
@@ -125,9 +126,12 @@ fn main() {
         "{:.0} lookups of existing series per second (including label construction)",
         per(started.elapsed(), count)
     );
-    let (rounds, head) = (minutes * 4, RwLock::new(head));
+    let rounds = minutes * 4;
+    let head = RwLock::new(head);
     let mut spill = ChunkSpiller::open(&dir.join("head")).expect("a directory");
-    let (mut took, mut spilling, mut chunks) = (Duration::ZERO, Duration::ZERO, 0);
+    let mut took = Duration::ZERO;
+    let mut spilling = Duration::ZERO;
+    let mut chunks = 0;
     for round in 0..rounds {
         let started = Watch::start();
         for n in 0..count {
@@ -176,7 +180,8 @@ fn replay(head: &Head, fleet: &Fleet) {
     let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
     let mut other = Head::new(head.limits());
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut other);
-    let (mut log, mut gather) = (opened.expect("the series log opens").0, LogBuffer::default());
+    let mut log = opened.expect("the series log opens").0;
+    let mut gather = LogBuffer::default();
     for round in 0..20 {
         for host in fleet.ids.chunks(SERIES) {
             let samples: Vec<_> = host.iter().map(|id| (*id, round as f64)).collect();
@@ -195,10 +200,12 @@ fn replay(head: &Head, fleet: &Fleet) {
 /// Measures startup after a crash, with and without the files of full chunks.
 fn measure_restart(dir: &Path, limits: Limits, minutes: usize) {
     let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
-    let (directory, mut fresh) = (dir.join("left"), Head::new(limits));
+    let directory = dir.join("left");
+    let mut fresh = Head::new(limits);
     let mut spill = ChunkSpiller::open(&directory).expect("a directory");
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut fresh);
-    let (mut log, mut gather) = (opened.expect("the series log opens").0, LogBuffer::default());
+    let mut log = opened.expect("the series log opens").0;
+    let mut gather = LogBuffer::default();
     let count = limits.series;
     let mut fleet = Fleet { ids: Vec::new(), values: vec![1.0; count], rng: Rng::new(1) };
     for n in 0..count {
@@ -236,8 +243,10 @@ fn measure_restart(dir: &Path, limits: Limits, minutes: usize) {
     drop((head, spill));
     let disk = log.into_disk();
     for what in ["files", "no files"] {
-        let (disk, mut head) = (disk.clone(), Head::new(limits));
-        let (started, busy) = (Instant::now(), all_busy());
+        let disk = disk.clone();
+        let mut head = Head::new(limits);
+        let started = Instant::now();
+        let busy = all_busy();
         let mut spill = ChunkSpiller::open(&directory).expect("a directory");
         let opened = SeriesLog::open_spilling(disk, options.clone(), &mut head, Some(&mut spill));
         let recovered = opened.expect("the data is intact").1;
@@ -272,7 +281,8 @@ fn measure_cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
         .expect("the lock is not poisoned")
         .append(fleet.ids[0], future_sample)
         .expect("the sample is accepted");
-    let (before, started) = (memory(), Watch::start());
+    let before = memory();
+    let started = Watch::start();
     while blocks.cut(head, 1).expect("the head is cut into blocks").is_some() {}
     let took = started.elapsed();
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();

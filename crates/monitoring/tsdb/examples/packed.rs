@@ -58,7 +58,8 @@ fn busy() -> Duration {
 
 fn main() {
     let mut numbers = std::env::args().skip(1).map(|n| n.parse::<usize>().expect("a number"));
-    let (hosts, hours) = (numbers.next().unwrap_or(1_000), numbers.next().unwrap_or(18));
+    let hosts = numbers.next().unwrap_or(1_000);
+    let hours = numbers.next().unwrap_or(18);
     let dir = std::env::temp_dir().join(format!("packed-{}", std::process::id()));
     let limits = Limits { series: hosts * SERIES, pack_after: 1, ..Limits::default() };
     let message = Box::new(|event| println!("{event}"));

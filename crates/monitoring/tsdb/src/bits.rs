@@ -83,7 +83,8 @@ impl BitWriter {
 
     /// Writes the low `count` bits, most significant first. `count` must be at least 1.
     pub fn put(&mut self, value: u64, count: u32) {
-        let (mut value, mut left) = (value << (64 - count), count);
+        let mut value = value << (64 - count);
+        let mut left = count;
         let free = u32::from(self.free);
         if free > 0
             && let Some(last) = self.bytes.last_mut()
@@ -173,7 +174,8 @@ impl<'a> BitReader<'a> {
 
     /// Reads `count` bits, at most 64.
     pub fn get(&mut self, count: u32) -> Result<u64, CorruptChunk> {
-        let (byte, shift) = (self.position / 8, (self.position % 8) as u32);
+        let byte = self.position / 8;
+        let shift = (self.position % 8) as u32;
         if count > 0
             && shift + count <= 64
             && let Some(next) = self.bytes.get(byte..).and_then(|b| b.first_chunk::<8>())
@@ -186,7 +188,8 @@ impl<'a> BitReader<'a> {
 
     /// Slow path for reads near the end of the data or spanning nine bytes.
     fn get_slow(&mut self, count: u32) -> Result<u64, CorruptChunk> {
-        let (mut value, mut left) = (0u64, count);
+        let mut value = 0u64;
+        let mut left = count;
         while left > 0 {
             let byte = *self.bytes.get(self.position / 8).ok_or(CorruptChunk)?;
             let free = 8 - (self.position % 8) as u32;
@@ -267,7 +270,8 @@ impl<'a> BitReader<'a> {
     /// See [`BitWriter::golomb`].
     #[inline]
     pub fn golomb(&mut self, width: u32) -> Result<u64, CorruptChunk> {
-        let (byte, shift) = (self.position / 8, (self.position % 8) as u32);
+        let byte = self.position / 8;
+        let shift = (self.position % 8) as u32;
         if let Some(next) = self.bytes.get(byte..).and_then(|b| b.first_chunk::<8>()) {
             let word = u64::from_be_bytes(*next) << shift;
             let len = 2 * word.leading_zeros() + 1 + width;

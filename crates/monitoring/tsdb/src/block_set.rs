@@ -77,7 +77,8 @@ impl BlockSet {
         };
         // List everything first, because some entries are renamed below.
         let entries = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
-        let (paths, mut found) = (entries.collect::<io::Result<Vec<PathBuf>>>()?, Vec::new());
+        let paths = entries.collect::<io::Result<Vec<PathBuf>>>()?;
+        let mut found = Vec::new();
         for path in paths {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if name.ends_with(CREATING_SUFFIX) || name.ends_with(DELETING_SUFFIX) {
@@ -160,7 +161,8 @@ impl BlockSet {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 let to = path.with_file_name(format!("damaged-{name}"));
                 let moved = std::fs::rename(path, &to).map(|()| to).map_err(|e| e.to_string());
-                let (block, reason) = (path.to_owned(), error.to_string());
+                let block = path.to_owned();
+                let reason = error.to_string();
                 (self.on_event)(BlockEvent::Quarantined { block, to: moved, reason });
             }
         }
@@ -228,7 +230,8 @@ impl BlockSet {
     /// is packed if any input is, because it would otherwise triple in size and could evict other
     /// blocks. Packed inputs therefore wait until the whole group is old enough to pack.
     fn next_compaction(&self, limits: &Limits) -> Option<(Vec<Arc<Block>>, bool)> {
-        let (blocks, until) = (self.all(), limits.pack_cutoff(self.end()?));
+        let blocks = self.all();
+        let until = limits.pack_cutoff(self.end()?);
         let metas: Vec<_> = blocks.iter().map(|b| b.meta()).collect();
         let has_packed = |group: &[usize]| group.iter().any(|n| blocks[*n].is_packed());
         let is_old = |n: &usize| until.is_some_and(|until| metas[*n].max_time <= until);
@@ -320,7 +323,8 @@ impl BlockSet {
         to: i64,
         mut max: usize,
     ) -> Result<Vec<Vec<Series>>, SelectError> {
-        let (blocks, mut parts) = (self.all(), Vec::new());
+        let blocks = self.all();
+        let mut parts = Vec::new();
         let mut overlapping: Vec<_> = blocks.iter().filter(|b| b.overlaps(from, to)).collect();
         overlapping.sort_by_key(|b| b.meta().oldest_source());
         for block in overlapping {
@@ -387,7 +391,8 @@ impl BlockSet {
 /// Returns whether `block` supersedes `other`, because it was compacted from `other` or from all of
 /// its sources.
 fn supersedes(block: &Block, other: &Block) -> bool {
-    let (merged, part) = (&block.meta().compaction, &other.meta().compaction);
+    let merged = &block.meta().compaction;
+    let part = &other.meta().compaction;
     let name = &other.meta().ulid;
     merged.parents.iter().any(|p| p.ulid == *name)
         || merged.level > part.level

@@ -103,7 +103,8 @@ impl Chunk {
     /// Makes the chunk immutable and frees its spare capacity.
     pub fn seal(mut self) -> SealedChunk {
         self.bits.bytes[..2].copy_from_slice(&self.count.to_be_bytes());
-        let (first, last) = (self.first_at, self.last.timestamp_ms);
+        let first = self.first_at;
+        let last = self.last.timestamp_ms;
         SealedChunk { first, last, data: self.bits.bytes.into_boxed_slice() }
     }
 
@@ -175,7 +176,8 @@ pub fn for_each_sample(data: &[u8], mut visit: impl FnMut(Sample)) -> Result<(),
     let timestamp_ms = reader.varint()?;
     let mut sample = Sample { timestamp_ms, value: f64::from_bits(reader.get(64)?) };
     visit(sample);
-    let (mut delta, mut window) = (0i64, XorState::default());
+    let mut delta = 0i64;
+    let mut window = XorState::default();
     for number in 1..count {
         delta = if number == 1 {
             reader.uvarint()? as i64

@@ -29,7 +29,8 @@ pub(crate) fn plan(
     spans: &[i64],
     allowed: impl Fn(&[usize]) -> bool,
 ) -> Option<Vec<usize>> {
-    let (mut group, mut end) = (Vec::new(), i64::MIN);
+    let mut group = Vec::new();
+    let mut end = i64::MIN;
     for (number, meta) in metas.iter().enumerate() {
         if meta.min_time >= end {
             if group.len() > 1 && allowed(&group) {

@@ -42,9 +42,12 @@ impl HeadCut {
     pub fn new(head: &RwLock<Head>, until: i64) -> HeadCut {
         write(head).raise_floor(until);
         let range = read(head).limits().block_range;
-        let (series, pair_strings, blocks) = (Vec::new(), HashMap::new(), BTreeMap::new());
+        let series = Vec::new();
+        let pair_strings = HashMap::new();
+        let blocks = BTreeMap::new();
         let mut cut = HeadCut { until, range, series, pair_strings, blocks };
-        let (mut slot, mut end) = (0, 1);
+        let mut slot = 0;
+        let mut end = 1;
         while slot < end {
             let mut head = write(head);
             end = head.slots();
@@ -158,7 +161,9 @@ impl HeadCut {
 
 /// Drops samples before `until` from the head, in batches. See [`Head::trim`].
 pub fn trim(head: &RwLock<Head>, until: i64, written: bool) -> usize {
-    let (mut slot, mut end, mut removed) = (0, 1, 0);
+    let mut slot = 0;
+    let mut end = 1;
+    let mut removed = 0;
     while slot < end {
         let mut head = write(head);
         end = head.slots();

@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn eviction_resets_the_out_of_order_check() {
         let mut store = ExemplarStore::new(1);
-        let (a, b) = (Labels::new([("n", "a")]), Labels::new([("n", "b")]));
+        let a = Labels::new([("n", "a")]);
+        let b = Labels::new([("n", "b")]);
         store.add(&a, exemplar("late", 100)).expect("the exemplar is accepted");
         store.add(&b, exemplar("t", 1)).expect("the exemplar is accepted");
         assert_eq!(store.add(&a, exemplar("early", 5)), Ok(true));

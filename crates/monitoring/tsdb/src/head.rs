@@ -184,7 +184,9 @@ impl Head {
         slot.entry = Some(Box::new(MemSeries { pairs, ..MemSeries::default() }));
         slot.refs = 1;
         let generation = slot.generation;
-        let (slots, index, hasher) = (&self.slots, &self.index, &self.hasher);
+        let slots = &self.slots;
+        let index = &self.index;
+        let hasher = &self.hasher;
         self.by_labels.insert_unique(hash, number, |number| {
             let entry = slots[*number as usize].entry.as_deref();
             entry.map_or(0, |e| hasher.hash_one(index.labels(&e.pairs)))
@@ -546,8 +548,11 @@ impl Head {
         if slots.start == 0 {
             self.oldest = i64::MAX;
         }
-        let (mut removed, mut pairs) = (BTreeSet::new(), BTreeSet::new());
-        let (mut chunks, mut freed, mut oldest) = (0, 0, self.oldest);
+        let mut removed = BTreeSet::new();
+        let mut pairs = BTreeSet::new();
+        let mut chunks = 0;
+        let mut freed = 0;
+        let mut oldest = self.oldest;
         let mut empty = Vec::new();
         self.visit_mut(slots, |id, entry, _| {
             if entry.is_empty() {
@@ -575,7 +580,9 @@ impl Head {
     /// Releases series, once per call to [`Head::series`]. Removes and returns those with no
     /// samples and no other references, so that rejected samples leave nothing behind.
     pub fn release(&mut self, ids: &[SeriesId]) -> Vec<SeriesId> {
-        let (mut removed, mut pairs, mut dropped) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut removed = BTreeSet::new();
+        let mut pairs = BTreeSet::new();
+        let mut dropped = Vec::new();
         for id in ids {
             let slot = self
                 .slots

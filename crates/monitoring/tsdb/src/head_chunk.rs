@@ -52,7 +52,8 @@ impl HeadChunk {
 
     /// Returns whether `sample` is the last sample. Returns `false` if the chunk is unreadable.
     pub fn ends_with(&self, sample: Sample) -> bool {
-        let (mut buffer, mut last) = (Vec::new(), None);
+        let mut buffer = Vec::new();
+        let mut last = None;
         let bytes = self.bytes(&mut buffer);
         let decoded =
             bytes.is_ok_and(|bytes| for_each_sample(bytes, |sample| last = Some(sample)).is_ok());
@@ -111,11 +112,13 @@ impl SeriesSnapshot {
     pub fn into_series(mut self, from: i64, to: i64, max: usize) -> Result<Series, BlockError> {
         let native = std::mem::take(&mut self.native);
         let mut series = Series::new(Labels::default(), self.into_samples(from, to)?);
-        let (mut buffer, mut weight) = (Vec::new(), 0);
+        let mut buffer = Vec::new();
+        let mut weight = 0;
         for (kind, held) in &native {
             let chunk = [(*kind, held.bytes(&mut buffer)?)];
             let before = series.histograms.len();
-            let (histograms, numbers) = (&mut series.histograms, &mut series.samples);
+            let histograms = &mut series.histograms;
+            let numbers = &mut series.samples;
             let result = head_histograms::read(&chunk, (from, to), histograms, numbers);
             result.map_err(|_| BlockError::Damaged("a histogram chunk is damaged".into()))?;
             weight += weight_of(&series.histograms[before..]);
@@ -128,7 +131,8 @@ impl SeriesSnapshot {
 
     /// Decodes the float samples in `from..=to`.
     pub fn into_samples(mut self, from: i64, to: i64) -> Result<Vec<Sample>, BlockError> {
-        let (mut samples, mut buffer) = (Vec::new(), Vec::new());
+        let mut samples = Vec::new();
+        let mut buffer = Vec::new();
         for chunk in &self.chunks {
             let result = for_each_sample(chunk.bytes(&mut buffer)?, |sample| {
                 if (from..=to).contains(&sample.timestamp_ms) {
@@ -160,7 +164,9 @@ pub fn select(
     max: usize,
 ) -> Result<Vec<Series>, BlockError> {
     let locked = || head.read().unwrap_or_else(PoisonError::into_inner);
-    let (ids, mut count, mut found) = (locked().ids(matchers), 0, Vec::new());
+    let ids = locked().ids(matchers);
+    let mut count = 0;
+    let mut found = Vec::new();
     for batch in ids.chunks(COPY_BATCH) {
         let mut copies = Vec::with_capacity(batch.len());
         let head = locked();

@@ -142,7 +142,8 @@ impl Head {
         timestamp_ms: i64,
         histogram: &Arc<Histogram>,
     ) -> Result<AppendOutcome, AppendError> {
-        let (bound, block) = (self.min_valid_time(), self.limits().block_start(timestamp_ms));
+        let bound = self.min_valid_time();
+        let block = self.limits().block_start(timestamp_ms);
         let reached_limit = self.exceeded_limit();
         let entry = self.entry_mut(id).ok_or(AppendError::SeriesGone)?;
         let last = entry.last_at();

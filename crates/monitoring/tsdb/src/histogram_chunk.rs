@@ -300,7 +300,8 @@ impl Layout {
         {
             return Ok(None);
         }
-        let (positive, negative) = (read_indices(reader)?, read_indices(reader)?);
+        let positive = read_indices(reader)?;
+        let negative = read_indices(reader)?;
         let mut bounds = Vec::new();
         if schema == i64::from(CUSTOM_SCHEMA) {
             let count = reader.get_unsigned()?;
@@ -423,7 +424,9 @@ pub(crate) fn for_each_histogram(
     let mut timestamp_ms = reader.get_signed()?;
     let mut fields =
         vec![CountEncoder::default(); 2 + layout.positive.len() + layout.negative.len()];
-    let (mut sum, mut window, mut delta) = (0.0, XorState::default(), 0i64);
+    let mut sum = 0.0;
+    let mut window = XorState::default();
+    let mut delta = 0i64;
     for number in 0..count {
         if number > 0 {
             delta = delta.wrapping_add(reader.get_signed()?);

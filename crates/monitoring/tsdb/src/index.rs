@@ -145,7 +145,8 @@ impl HeadIndex {
         matchers: &'a [Matcher],
         series_count: usize,
     ) -> (Postings, Vec<Filter<'a>>) {
-        let (mut equal, mut rest) = (Vec::new(), Vec::new());
+        let mut equal = Vec::new();
+        let mut rest = Vec::new();
         for matcher in matchers.iter().filter(|m| !m.matches_all()) {
             match matcher.equal_to().filter(|value| !value.is_empty()) {
                 Some(value) => match self.names.get(&*matcher.name).and_then(|v| v.get(value)) {
@@ -274,7 +275,8 @@ pub(crate) fn intersection(smaller: Postings, larger: &[u32]) -> Postings {
     let mut common = smaller;
     common.retain(|number| {
         // Galloping search, since `larger` may be much longer.
-        let (mut step, mut low) = (1, position);
+        let mut step = 1;
+        let mut low = position;
         while position < larger.len() && larger[position] < *number {
             low = position;
             position += step;

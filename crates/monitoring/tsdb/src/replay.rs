@@ -83,7 +83,8 @@ fn run_appender(
     batches: &Receiver<ReplayBatch>,
     spill: &Mutex<Option<&mut ChunkSpiller>>,
 ) -> (Head, ReplayStats) {
-    let (mut recovered, mut spilled_at) = (ReplayStats::default(), 0);
+    let mut recovered = ReplayStats::default();
+    let mut spilled_at = 0;
     let mut head = Head::new_shard(limits, floor);
     for ReplayBatch { out_of_order, mut samples, mut histograms } in batches {
         // The sort is stable, so each series' samples stay in time order.
@@ -131,7 +132,9 @@ pub(crate) fn replay<R>(
     run: impl FnOnce(&mut Replay<'_, '_>) -> R,
 ) -> (R, ReplayStats) {
     let count = available_parallelism().map_or(1, NonZero::get).min(APPENDERS_MAX);
-    let (limits, floor, spill) = (head.limits(), head.floor(), Mutex::new(spill));
+    let limits = head.limits();
+    let floor = head.floor();
+    let spill = Mutex::new(spill);
     scope(|scope| {
         let start = |number| {
             let (batches, waiting) = sync_channel(QUEUED_BATCHES_MAX);
@@ -143,9 +146,12 @@ pub(crate) fn replay<R>(
             Appender { batches, pending, thread }
         };
         let appenders = (0..count).map(start).collect();
-        let (newest, recovered) = (head.newest(), ReplayStats::default());
-        let (series_ids, definitions, text, coverage) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let newest = head.newest();
+        let recovered = ReplayStats::default();
+        let series_ids = Vec::new();
+        let definitions = Vec::new();
+        let text = Vec::new();
+        let coverage = Vec::new();
         let mut replay = Replay {
             head,
             spill_index,
@@ -248,7 +254,8 @@ impl Replay<'_, '_> {
 
     /// Reads a histograms entry and returns the bytes consumed.
     fn read_histograms(&mut self, bytes: Bytes) -> Result<usize, DecodeError> {
-        let (total, mut r) = (bytes.len(), Reader::new(bytes));
+        let total = bytes.len();
+        let mut r = Reader::new(bytes);
         let timestamp_ms = unzigzag(r.varint("time")?);
         let in_blocks = timestamp_ms < self.head.floor();
         let shards = self.appenders.len();
@@ -265,7 +272,8 @@ impl Replay<'_, '_> {
                 continue;
             };
             let slot = id.slot_number() as usize;
-            let (shard, place) = (slot % shards, (slot / shards) as u32);
+            let shard = slot % shards;
+            let place = (slot / shards) as u32;
             self.appenders[shard].put_histogram(place, timestamp_ms, Arc::new(histogram));
         }
         if !in_blocks {
@@ -278,7 +286,8 @@ impl Replay<'_, '_> {
     fn read_samples(&mut self, out_of_order: bool, bytes: &[u8]) -> Option<usize> {
         let rest = &mut &*bytes;
         let timestamp_ms = unzigzag(varint(rest)?);
-        let (count, mut number) = (varint(rest)?, 0);
+        let count = varint(rest)?;
+        let mut number = 0;
         let in_blocks = !out_of_order && timestamp_ms < self.head.floor();
         let shards = self.appenders.len();
         for _ in 0..count {
@@ -321,7 +330,8 @@ impl Replay<'_, '_> {
 
     /// Joins the appenders and merges their shards into the head.
     fn finish(self) -> ReplayStats {
-        let (shards, mut recovered) = (self.appenders.len(), self.recovered);
+        let shards = self.appenders.len();
+        let mut recovered = self.recovered;
         recovered.samples += recovered.from_spill;
         // Close all channels before joining any thread, so that the appenders finish in parallel.
         let threads: Vec<_> = self

@@ -114,7 +114,10 @@ impl ChunkSpiller {
     /// Spills chunks and returns how many left memory. Chunks that cannot be written stay in
     /// memory.
     pub fn run(&mut self, head: &RwLock<Head>) -> io::Result<usize> {
-        let (mut slot, mut end, mut spilled, mut done) = (0, 1, Vec::new(), Ok(()));
+        let mut slot = 0;
+        let mut end = 1;
+        let mut spilled = Vec::new();
+        let mut done = Ok(());
         while slot < end && done.is_ok() {
             let locked = head.read().unwrap_or_else(PoisonError::into_inner);
             end = locked.slots();
@@ -206,7 +209,8 @@ impl ChunkSpiller {
         }
         for (begin, pending) in by_file {
             let file = self.file(begin)?;
-            let (mut bytes, mut unused) = (Vec::new(), Vec::new());
+            let mut bytes = Vec::new();
+            let mut unused = Vec::new();
             let mut positions = Vec::with_capacity(pending.len());
             for entry in &pending {
                 let chunk = &entry.chunk;
@@ -270,7 +274,8 @@ impl SpillFile {
         let mut options = File::options();
         let file =
             Arc::new(options.read(true).write(true).create(true).truncate(true).open(&path)?);
-        let (labelled, unnamed) = (Vec::new(), Vec::new());
+        let labelled = Vec::new();
+        let unnamed = Vec::new();
         let mut spill_file = SpillFile {
             file,
             path,
@@ -323,7 +328,8 @@ fn pending_chunks(head: &Head, slots: std::ops::Range<usize>) -> Vec<PendingChun
         let recoverable = entry.native.is_none();
         for (position, chunk) in entry.sealed.iter().enumerate() {
             if chunk.memory() > 0 {
-                let (position, chunk) = (ChunkPosition::Sealed(position), chunk.clone());
+                let position = ChunkPosition::Sealed(position);
+                let chunk = chunk.clone();
                 pending.push(PendingChunk { id, position, chunk, recoverable });
             }
         }

@@ -46,7 +46,8 @@ fn write_frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) -> Range<usiz
     let frame_start = out.len();
     out.extend_from_slice(&[0; FRAME_LEN]);
     body(out);
-    let (len, sum) = (out.len() - frame_start - FRAME_LEN, crc32c(&out[frame_start + FRAME_LEN..]));
+    let len = out.len() - frame_start - FRAME_LEN;
+    let sum = crc32c(&out[frame_start + FRAME_LEN..]);
     out[frame_start..frame_start + 4].copy_from_slice(&(len as u32).to_le_bytes());
     out[frame_start + 4..frame_start + FRAME_LEN].copy_from_slice(&sum.to_le_bytes());
     frame_start..out.len()
@@ -105,12 +106,14 @@ pub(crate) fn read(bytes: &[u8]) -> Option<SpillRecord> {
     if record_len(bytes) != Some(bytes.len()) || crc32c(&bytes[FRAME_LEN..]) != checksum {
         return None;
     }
-    let (kind, rest) = (bytes[FRAME_LEN], &mut &bytes[FRAME_LEN + 1..]);
+    let kind = bytes[FRAME_LEN];
+    let rest = &mut &bytes[FRAME_LEN + 1..];
     let key = (varint(rest)?, varint(rest)?);
     if kind == LABELS {
         return Some(SpillRecord::Series { key, labels: bytes.len() - rest.len()..bytes.len() });
     }
-    let (first, last) = (unzigzag(varint(rest)?), unzigzag(varint(rest)?));
+    let first = unzigzag(varint(rest)?);
+    let last = unzigzag(varint(rest)?);
     let data = bytes.len() - rest.len()..bytes.len();
     match kind {
         CHUNK => Some(SpillRecord::Chunk { key, first, last, data }),
@@ -130,7 +133,8 @@ mod tests {
         let mut head = Head::new(Limits::default());
         let labels = Labels::new([("__name__", "m"), ("n", "1")]);
         let id = head.series(&labels).expect("within the limit");
-        let (mut out, mut text) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut text = Vec::new();
         put_labels(&mut text, &labels);
         put_series(&mut out, id, &labels);
         let name = read(&out).expect("the data is readable");

@@ -107,7 +107,8 @@ impl SpillIndex {
     /// Reads all spill files in a directory, and returns the number of the new run. Corruption is
     /// not an error: the rest of the file's samples are replayed from the log.
     pub fn read(dir: &Path) -> io::Result<(SpillIndex, u64)> {
-        let (mut paths, mut index) = (Vec::new(), SpillIndex::default());
+        let mut paths = Vec::new();
+        let mut index = SpillIndex::default();
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
             match parse_name(&path) {
@@ -124,7 +125,8 @@ impl SpillIndex {
             let number = index.files.len() as u32;
             let intact_len = index.read_file(number, &file)?;
             if intact_len < len {
-                let (name, bytes) = (path.display(), len - intact_len);
+                let name = path.display();
+                let bytes = len - intact_len;
                 index.damage.push(format!("the last {bytes} bytes of {name} cannot be read"));
             }
             index.files.push(PriorFile { block_start: begin, path, file, len, unconfirmed: 0 });
@@ -141,9 +143,12 @@ impl SpillIndex {
     /// Indexes one file and returns the length of its readable prefix.
     fn read_file(&mut self, number: u32, file: &File) -> io::Result<u64> {
         let mut file = file;
-        let (mut buffer, mut begin, mut offset) = (Vec::new(), 0, 0);
+        let mut buffer = Vec::new();
+        let mut begin = 0;
+        let mut offset = 0;
         let mut series = HashMap::<SeriesKey, u32>::new();
-        let (mut chunks, mut ended) = (Vec::<(SeriesKey, ChunkLocation)>::new(), false);
+        let mut chunks = Vec::<(SeriesKey, ChunkLocation)>::new();
+        let mut ended = false;
         loop {
             let rest = &buffer[begin..];
             let needed_len = if offset == 0 { Some(MAGIC.len()) } else { record_len(rest) };
@@ -202,10 +207,13 @@ impl SpillIndex {
         if let Some(known) = self.find(labels) {
             return known;
         }
-        let (number, begin) = (self.label_ranges.len() as u32, self.label_bytes.len());
+        let number = self.label_ranges.len() as u32;
+        let begin = self.label_bytes.len();
         self.label_bytes.extend_from_slice(labels);
         self.label_ranges.push(begin..self.label_bytes.len());
-        let (text, names, hasher) = (&self.label_bytes, &self.label_ranges, &self.hasher);
+        let text = &self.label_bytes;
+        let names = &self.label_ranges;
+        let hasher = &self.hasher;
         let hash = |number: &u32| hasher.hash_one(&text[names[*number as usize].clone()]);
         self.by_labels.insert_unique(hasher.hash_one(labels), number, hash);
         number

@@ -63,7 +63,8 @@ mod tests {
     fn truncated_values_fill_the_high_bytes() {
         let bytes = 0x0102_0304_0506_0708_u64.to_be_bytes();
         for len in 0..=15_usize {
-            let (mut rest, kept) = (&bytes[..], len.min(8));
+            let mut rest = &bytes[..];
+            let kept = len.min(8);
             let mut expected = [0; 8];
             expected[..kept].copy_from_slice(&bytes[..kept]);
             assert_eq!(bits(&mut rest, len), Some(u64::from_be_bytes(expected)), "{len}");

@@ -315,7 +315,8 @@ mod tests {
 
     #[test]
     fn large_push_is_split_into_records_that_fit_a_segment() {
-        let (mut head, mut buffer) = (Head::new(Limits::default()), LogBuffer::default());
+        let mut head = Head::new(Limits::default());
+        let mut buffer = LogBuffer::default();
         let labels = |n: usize| Labels::new([("__name__", "m"), ("l", &*format!("{n:0>1000}"))]);
         let samples: Vec<_> = (0..3_000).map(|n| (head.series(&labels(n)).unwrap(), 1.0)).collect();
         buffer.add(&head, 1_000, &samples);
@@ -393,7 +394,8 @@ mod tests {
         assert!(recovered.in_blocks < 120_000, "{recovered:?}");
         assert_eq!(head_counts(&again), head_counts(&head));
         // The log accepts writes after recovery.
-        let (mut head, mut gather) = (again, LogBuffer::default());
+        let mut head = again;
+        let mut gather = LogBuffer::default();
         fill(&mut head, &mut log, &mut gather, 3_000..3_010);
         let last = head.select(&[], 3_009_000, i64::MAX).expect("the series are readable");
         assert_eq!((last.len(), last[0].samples.len()), (100, 1));

@@ -18,7 +18,8 @@ const BEGIN: i64 = 1_700_000_000_000 / (2 * HOUR) * (2 * HOUR);
 
 fn promtool(args: &[&str]) -> String {
     let run = Command::new(program("promtool")).args(args).output().expect("promtool runs");
-    let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+    let out = String::from_utf8_lossy(&run.stdout);
+    let err = String::from_utf8_lossy(&run.stderr);
     assert!(run.status.success(), "{args:?}: {out}{err}");
     assert!(!err.contains("error"), "{args:?}: {err}");
     out.into_owned()
@@ -112,7 +113,8 @@ fn promtool_reads_our_blocks() {
 #[test]
 fn promtool_reads_blocks_after_pack_and_unpack() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, out) = (dir.path().join("data"), dir.path().join("out"));
+    let data = dir.path().join("data");
+    let out = dir.path().join("out");
     let model = create_blocks(dir.path());
     let before = dir.path().join("before");
     common::copy(&data, &before);
@@ -144,7 +146,8 @@ fn promtool_reads_blocks_after_pack_and_unpack() {
 }
 
 fn create_blocks(dir: &Path) -> Model {
-    let (mut text, mut model) = (String::from("# TYPE m gauge\n"), Model::new());
+    let mut text = String::from("# TYPE m gauge\n");
+    let mut model = Model::new();
     let mut by_series = std::collections::BTreeMap::<Labels, Vec<(i64, f64)>>::new();
     samples(|labels, at, value| by_series.entry(labels).or_default().push((at, value)));
     for (labels, samples) in by_series {
@@ -156,8 +159,10 @@ fn create_blocks(dir: &Path) -> Model {
     }
     text.push_str("# EOF\n");
     std::fs::write(dir.join("text"), text).unwrap();
-    let (input, output) = (dir.join("text"), dir.join("data"));
-    let (input, output) = (input.to_str().unwrap(), output.to_str().unwrap());
+    let input = dir.join("text");
+    let output = dir.join("data");
+    let input = input.to_str().unwrap();
+    let output = output.to_str().unwrap();
     promtool(&["tsdb", "create-blocks-from", "openmetrics", input, output]);
     model
 }
@@ -170,7 +175,8 @@ fn store_reads_prometheus_blocks() {
     let store = Store::real(&data, Limits::default());
     assert!(store.blocks.all().len() >= 6, "{:?}", store.events());
     assert_eq!(store.select_all(), model);
-    let (theirs, ours) = (store.blocks.bytes(), bytes_of_ours(&model));
+    let theirs = store.blocks.bytes();
+    let ours = bytes_of_ours(&model);
     assert!(ours <= theirs, "{ours} bytes, where Prometheus needs {theirs}");
     let matcher = Matcher::new("instance", "=~", "host-1.").unwrap();
     let found = store.select(std::slice::from_ref(&matcher), BEGIN, BEGIN + HOUR);
@@ -238,7 +244,8 @@ fn prometheus_reads_our_blocks_and_its_deletions_persist() {
         .arg(format!("--web.listen-address=127.0.0.1:{port}"))
         .spawn()
         .expect("prometheus starts");
-    let (from, to) = (BEGIN / 1_000 + 3_000, BEGIN / 1_000 + 9_000);
+    let from = BEGIN / 1_000 + 3_000;
+    let to = BEGIN / 1_000 + 9_000;
     let delete = format!(
         "/api/v1/admin/tsdb/delete_series?match[]=m%7Binstance=%22host-3%22%7D&start={from}&end={to}"
     );

@@ -66,7 +66,8 @@ impl S3Account {
             let mut values = names.iter().filter_map(|name| variable(name));
             values.find(|value| !value.trim().is_empty()).map(|value| value.trim().to_owned())
         };
-        let (key, secret) = (get(&["AWS_ACCESS_KEY_ID"]), get(&["AWS_SECRET_ACCESS_KEY"]));
+        let key = get(&["AWS_ACCESS_KEY_ID"]);
+        let secret = get(&["AWS_SECRET_ACCESS_KEY"]);
         let (Some(access_key), Some(secret_key)) = (key, secret) else {
             return Err(
                 "S3 credentials are missing: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY \

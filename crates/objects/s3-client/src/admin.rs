@@ -246,7 +246,8 @@ impl NodeStatus {
         node: NodeRecord,
         result: Result<StorageStatus, String>,
     ) -> NodeStatus {
-        let (worker, draining) = (node.worker.is_some(), node.is_draining());
+        let worker = node.worker.is_some();
+        let draining = node.is_draining();
         let NodeRecord { url, lost, location: Location { zone, rack }, .. } = node;
         let error = result.as_ref().err().cloned().unwrap_or_default();
         NodeStatus { name, url, lost, status: result.ok(), error, zone, rack, worker, draining }

@@ -81,7 +81,9 @@ pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String
     if kind == "part" {
         let part: StoredPart = synod_facts::decode(key, value).map_err(|e| e.to_string())?;
         let upload = name.parse::<u32>().ok().map(|number| (parent.to_owned(), number));
-        let (bucket, key, size) = (String::new(), String::new(), part.size);
+        let bucket = String::new();
+        let key = String::new();
+        let size = part.size;
         // The encryption key is in the upload's record. Recovery rejects a blob whose label has no
         // key.
         let encryption = part.encrypted.then(|| Encryption::Managed { key: String::new() });
@@ -205,7 +207,8 @@ pub struct UnsignedRequest<'a> {
 impl UnsignedRequest<'_> {
     /// Signs the request for the node at `host`.
     pub fn sign(&self, key_pair: &KeyPair, host: &str) -> Result<http::Request<Bytes>, String> {
-        let (path, query) = (encode_path(self.path), encode_pairs(self.query.iter().copied()));
+        let path = encode_path(self.path);
+        let query = encode_pairs(self.query.iter().copied());
         let uri = if query.is_empty() { path } else { format!("{path}?{query}") };
         let mut request = http::Request::builder().method(&self.method).uri(uri);
         for (name, value) in self.headers {

@@ -49,7 +49,8 @@ impl S3Client {
     /// next slash.
     pub fn list(&self, prefix: &S3Url, recursive: bool) -> io::Result<Listing> {
         let bucket = S3Url { bucket: prefix.bucket.clone(), key: String::new() };
-        let (mut listing, mut token) = (Listing::default(), None::<String>);
+        let mut listing = Listing::default();
+        let mut token = None::<String>;
         loop {
             let mut request = ClientRequest::new(Method::GET, &bucket)
                 .query("list-type", 2)
@@ -138,7 +139,8 @@ impl S3Client {
             let response = parse_xml(response.body(), "DeleteResult", &bucket)?;
             if let Some(error) = response.child("Error") {
                 let get = |name| error.get(name).unwrap_or_default();
-                let (key, reason) = (get("Key"), get("Message"));
+                let key = get("Key");
+                let reason = get("Message");
                 return Err(io::Error::other(format!("{}: {reason}", bucket.join(key))));
             }
         }

@@ -40,7 +40,9 @@ impl ObjectReader {
         (next, prefetch_end): (u64, u64),
         etag: Option<String>,
     ) -> ObjectReader {
-        let (size, in_flight, chunk) = (None, None, Bytes::new());
+        let size = None;
+        let in_flight = None;
+        let chunk = Bytes::new();
         ObjectReader { client, url, etag, prefetch_end, next, size, in_flight, chunk }
     }
 
@@ -52,7 +54,8 @@ impl ObjectReader {
 
     /// Requests the next range, unless the end is reached.
     fn request_next(&mut self) {
-        let (from, size) = (self.next, self.size.unwrap_or(u64::MAX));
+        let from = self.next;
+        let size = self.size.unwrap_or(u64::MAX);
         let length = if from < self.prefetch_end {
             RANGE_BYTES.min(self.prefetch_end - from)
         } else {

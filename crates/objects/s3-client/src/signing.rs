@@ -140,7 +140,8 @@ pub fn presign(
         .collect();
     pairs.sort();
     let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let (path, query) = (encode_path(path), pairs.join("&"));
+    let path = encode_path(path);
+    let query = pairs.join("&");
     let canonical = format!("{method}\n{path}\n{query}\nhost:{host}\n\nhost\n{UNSIGNED_PAYLOAD}");
     let signature =
         SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(canonical.as_bytes());
@@ -155,7 +156,8 @@ pub fn sign_outgoing(
     body: &[u8],
     now: u64,
 ) -> Result<(), String> {
-    let (date, payload) = (time::compact(now), sha256(body));
+    let date = time::compact(now);
+    let payload = sha256(body);
     let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
     head.headers.insert("x-amz-date", value(&date)?);
     head.headers.insert("x-amz-content-sha256", value(&payload)?);

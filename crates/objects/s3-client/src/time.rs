@@ -60,9 +60,12 @@ pub fn parse_compact(text: &str) -> Option<u64> {
     let number = |text: &str| {
         if text.bytes().all(|b| b.is_ascii_digit()) { text.parse::<u64>().ok() } else { None }
     };
-    let (date, time) = (number(date)?, number(time)?);
+    let date = number(date)?;
+    let time = number(time)?;
     let days = days_from_civil(date / 10_000, date / 100 % 100, date % 100)?;
-    let (hour, minute, second) = (time / 10_000, time / 100 % 100, time % 100);
+    let hour = time / 10_000;
+    let minute = time / 100 % 100;
+    let second = time % 100;
     (hour < 24 && minute < 60 && second < 61)
         .then(|| days * DAY_SECS + hour * 3_600 + minute * 60 + second)
 }

@@ -61,7 +61,9 @@ pub(crate) struct ClientRequest {
 
 impl ClientRequest {
     pub fn new(method: Method, url: &S3Url) -> ClientRequest {
-        let (query, headers, body) = (Vec::new(), Vec::new(), Bytes::new());
+        let query = Vec::new();
+        let headers = Vec::new();
+        let body = Bytes::new();
         ClientRequest { method, url: url.clone(), query, headers, body }
     }
 
@@ -253,7 +255,8 @@ pub fn describe_response(response: &Response<Bytes>) -> (ErrorKind, String) {
     });
     let get =
         |name: &str| document.as_ref().and_then(|document| document.get(name)).unwrap_or_default();
-    let (code, message) = (get("Code"), get("Message"));
+    let code = get("Code");
+    let message = get("Message");
     let kind = match status {
         StatusCode::NOT_FOUND => ErrorKind::NotFound,
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => ErrorKind::PermissionDenied,

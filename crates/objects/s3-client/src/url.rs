@@ -14,7 +14,8 @@ impl S3Url {
     /// Parses an `s3://` URL, or returns `None` if `text` is not one.
     pub fn parse(text: &str) -> Option<S3Url> {
         let (bucket, key) = text.strip_prefix("s3://")?.split_once('/').unwrap_or((&text[5..], ""));
-        let (bucket, key) = (bucket.to_owned(), key.to_owned());
+        let bucket = bucket.to_owned();
+        let key = key.to_owned();
         (!bucket.is_empty()).then_some(S3Url { bucket, key })
     }
 

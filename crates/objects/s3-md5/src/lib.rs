@@ -214,7 +214,8 @@ fn load_transposed<S: Simd>(
     for _ in 0..3 {
         let previous = rows;
         for i in 0..4 {
-            let (first, other) = (previous[i], previous[i + 4]);
+            let first = previous[i];
+            let other = previous[i + 4];
             (rows[2 * i], rows[2 * i + 1]) = (first.zip_low(other), first.zip_high(other));
         }
     }
@@ -236,7 +237,8 @@ fn compress_lanes<S: Simd>(
     let blocks = blocks.map(|lane_blocks| &lane_blocks[..count]);
     for i in 0..count {
         let block = blocks.map(|lane_blocks| &lane_blocks[i]);
-        let (low, high) = (load_transposed(simd, block, 0), load_transposed(simd, block, 32));
+        let low = load_transposed(simd, block, 0);
+        let high = load_transposed(simd, block, 32);
         compress(
             &mut vectors,
             std::array::from_fn(|w| if w < 8 { low[w] } else { high[w - 8] }),

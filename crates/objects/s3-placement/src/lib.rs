@@ -185,7 +185,8 @@ pub enum BlobHealth {
 /// Computes a blob's health from its replicas or shards, of which a read requires `needed`.
 pub fn assess_health(replicas: &[ReplicaState], needed: usize) -> BlobHealth {
     let count = |state| replicas.iter().filter(|copy| **copy == state).count();
-    let (whole, unknown) = (count(ReplicaState::Whole), count(ReplicaState::Unknown));
+    let whole = count(ReplicaState::Whole);
+    let unknown = count(ReplicaState::Unknown);
     match needed {
         _ if whole >= needed && whole == replicas.len() => BlobHealth::Healthy,
         _ if whole >= needed => BlobHealth::Degraded(replicas.len() - whole),

@@ -73,7 +73,8 @@ fn plan_move<'a>(
         let other_holders: Vec<Candidate<'a>> =
             holders.iter().copied().filter(|candidate| candidate.node != from.node).collect();
         for to in targets.iter().filter(|candidate| !contains(holders, candidate.node)) {
-            let (before, after) = (crowding(from, &other_holders), crowding(to, &other_holders));
+            let before = crowding(from, &other_holders);
+            let after = crowding(to, &other_holders);
             let change = (after.0 as i64 - before.0 as i64, after.1 as i64 - before.1 as i64);
             let weights = (rendezvous_weight(blob, from.node), rendezvous_weight(blob, to.node));
             moves.push((change, !from.draining, weights.0, Reverse(weights.1), from.node, to.node));
@@ -105,7 +106,8 @@ mod tests {
     impl Blob {
         /// Applies one placement step, and returns whether one was needed.
         fn plan_rebalance(&mut self, nodes: &[String]) -> bool {
-            let (holders, all) = (self.holders.clone(), make_candidates(nodes));
+            let holders = self.holders.clone();
+            let all = make_candidates(nodes);
             let replicas =
                 self.copies.then(|| Redundancy::default_for(nodes.len(), None).total_shards());
             match plan_rebalance(&self.id, &holders, replicas, &all) {
@@ -214,7 +216,8 @@ mod tests {
 
     #[test]
     fn growth_and_drains_keep_the_spread_at_every_step() {
-        let (few, many) = (zones(&[2, 2, 2]), zones(&[9, 4, 6]));
+        let few = zones(&[2, 2, 2]);
+        let many = zones(&[9, 4, 6]);
         let mut candidates = zoned_candidates(&many);
         candidates[0].draining = true;
         for blob in (0..200_u32).map(u32::to_be_bytes) {
@@ -241,7 +244,8 @@ mod tests {
     #[test]
     fn placement_is_unchanged_without_a_replacement_node() {
         let names = |text: &str| text.chars().map(String::from).collect::<Vec<String>>();
-        let (three, two) = (names("abc"), names("ab"));
+        let three = names("abc");
+        let two = names("ab");
         // One of three nodes is temporarily lost, and there is no replacement.
         assert_eq!(plan_rebalance(b"x", &three, Some(3), &make_candidates(&two)), None);
         // The node was removed: two nodes can hold only two replicas.

@@ -94,11 +94,12 @@ pub(crate) mod tests {
     #[test]
     fn holders_spread_over_zones_and_then_racks() {
         let names = zones(&[8, 4, 4]);
-        let (all, mut held) = (zoned_candidates(&names), BTreeMap::<&str, usize>::new());
+        let all = zoned_candidates(&names);
+        let mut held = BTreeMap::<&str, usize>::new();
         for number in 0..1_200_u32 {
             let blob = number.to_be_bytes();
-            let (replicas, shards) =
-                (choose_holders(&blob, &all, 3), choose_holders(&blob, &all, 6));
+            let replicas = choose_holders(&blob, &all, 3);
+            let shards = choose_holders(&blob, &all, 6);
             assert_eq!(most_in_domain(&replicas, 1), 1, "{replicas:?}");
             assert_eq!(
                 (most_in_domain(&shards, 1), most_in_domain(&shards, 2)),

@@ -113,7 +113,8 @@ impl StoreContext {
     /// Returns the time before which the trash may be emptied: `before`, or earlier while a backup
     /// runs. Deletes expired holds.
     pub(crate) async fn limit_by_holds(&self, mut before: u64) -> Result<u64, KeyspaceError> {
-        let (mut from, end) = (hold_prefix(), keys::prefix_end(&hold_prefix()));
+        let mut from = hold_prefix();
+        let end = keys::prefix_end(&hold_prefix());
         loop {
             let page = self.keys.page(from, end.clone(), HOLD_PAGE_SIZE).await?;
             let Some(last) = page.last() else { return Ok(before) };
@@ -206,7 +207,8 @@ impl BlobRestorer {
             encryption: blob.encryption.clone().map(|encryption| encryption.0),
             ..BlobLabel::new(blob.blob, &blob.bucket, &blob.key)
         }))?;
-        let (encoder, path) = (FrameEncoder::new(blob.blob), self.store.path(blob.blob));
+        let encoder = FrameEncoder::new(blob.blob);
+        let path = self.store.path(blob.blob);
         Ok(Some(RestoredFile { file, encoder, temp, path }))
     }
 
@@ -333,7 +335,8 @@ mod tests {
         let found = referenced_blobs(&pair.key, &pair.value).unwrap().remove(0);
         assert_eq!((&*found.bucket, &*found.key, found.size), ("b", "x", 4));
         let range = BlobRange { blob: found.blob, size: 4, from: 1, to: 4 };
-        let (id, read) = (BlobId::new(0), BackupRequest::Read { ranges: vec![range, range] });
+        let id = BlobId::new(0);
+        let read = BackupRequest::Read { ranges: vec![range, range] };
 
         assert_eq!(send(&nodes, &BackupRequest::Hold { id, age_ms: 0 }).await.0, 200);
         nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
@@ -367,7 +370,8 @@ mod tests {
         };
         let managed = |key: &str| Some(Encryption::Managed { key: key.into() });
         let customer = Some(Encryption::Customer { salt: "salt".into(), check: "check".into() });
-        let (sealed, unsealed) = ("A".repeat(80), "A".repeat(43) + "=");
+        let sealed = "A".repeat(80);
+        let unsealed = "A".repeat(43) + "=";
         assert_eq!(object(None), None);
         assert_eq!(object(customer.clone()), customer);
         assert_eq!(object(managed(&sealed)), managed(&sealed));

@@ -59,7 +59,9 @@ impl StoreContext {
         let peers = Arc::new(PeerClient::new(keys.clone(), connector));
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
         let repair = Arc::default();
-        let (erasure_code, state_created_ms, upload) = (None, 0, None);
+        let erasure_code = None;
+        let state_created_ms = 0;
+        let upload = None;
         let ctx = StoreContext {
             name,
             keys,

@@ -116,7 +116,9 @@ impl ObjectStore {
     /// Returns the cluster-wide background work that only one node runs. Dropping the future stops
     /// it.
     pub fn leader_tasks(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (ctx, jobs, lost_after) = (self.ctx.clone(), self.jobs_prefix.clone(), self.lost_after);
+        let ctx = self.ctx.clone();
+        let jobs = self.jobs_prefix.clone();
+        let lost_after = self.lost_after;
         async move {
             let images = registry::gc::run(ctx.clone(), jobs);
             let maintenance = async {
@@ -133,7 +135,8 @@ pub async fn start(
     settings: ObjectStoreConfig,
     keys: Arc<dyn Keyspace>,
 ) -> Result<ObjectStore, String> {
-    let (name, dir) = (settings.name, settings.dir);
+    let name = settings.name;
+    let dir = settings.dir;
     let store = BlobStore::open(&dir).map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
     let (mut ctx, corrupt) = StoreContext::new(&name, keys, PeerConnector(settings.tls), store);
     ctx.erasure_code = settings.erasure_code;
@@ -142,7 +145,8 @@ pub async fn start(
     let mut router = Router::new(AllowAll, Vec::new(), Arc::new(settings.metrics));
     router.set_name("s3");
     router.pass_preflights();
-    let (shared, domain) = (ctx.clone(), settings.domain);
+    let shared = ctx.clone();
+    let domain = settings.domain;
     // The S3 router authenticates requests by their signatures.
     router.route(
         "/",
@@ -165,7 +169,8 @@ pub async fn start(
             format!("{}://{address}", if listen.tls.is_some() { "https" } else { "http" })
         });
     let url = settings.url.or(default_url).ok_or("the object store has no listen address")?;
-    let (task_ctx, location) = (ctx.clone(), settings.location);
+    let task_ctx = ctx.clone();
+    let location = settings.location;
     synod_task::spawn(async move {
         task_ctx.register(&url, &location).await;
         tracing::info!(url, "ready to serve objects");
@@ -180,6 +185,7 @@ pub async fn start(
         tokio::join!(reregister, probes, repairer::run(task_ctx.clone(), corrupt));
     });
     let runtime = tokio::runtime::Handle::current();
-    let (jobs_prefix, lost_after) = (settings.jobs_prefix, settings.lost_after);
+    let jobs_prefix = settings.jobs_prefix;
+    let lost_after = settings.lost_after;
     Ok(ObjectStore { serving, ctx, jobs_prefix, lost_after, runtime })
 }

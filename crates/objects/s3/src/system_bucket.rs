@@ -46,7 +46,8 @@ impl SystemBucket {
         bytes: Bytes,
         content_type: &'static str,
     ) -> io::Result<()> {
-        let (ctx, name) = (self.ctx.clone(), self.name);
+        let ctx = self.ctx.clone();
+        let name = self.name;
         self.run(async move {
             if ctx.keys.get(keys::bucket(name)).await?.is_none() {
                 let mut change = WriteBatch::default();
@@ -64,15 +65,18 @@ impl SystemBucket {
 
     /// Reads an object of at most `limit` bytes.
     pub async fn get(&self, key: String, limit: usize) -> io::Result<Bytes> {
-        let (ctx, name) = (self.ctx.clone(), self.name);
+        let ctx = self.ctx.clone();
+        let name = self.name;
         self.run(async move { blobs::read_in(&ctx, (name, key.as_str()), limit).await }).await
     }
 
     /// Deletes an object, if it exists.
     pub async fn delete(&self, key: String) -> io::Result<()> {
-        let (ctx, name) = (self.ctx.clone(), self.name);
+        let ctx = self.ctx.clone();
+        let name = self.name;
         self.run(async move {
-            let (unconditional, nothing) = (Preconditions::default(), WriteBatch::default());
+            let unconditional = Preconditions::default();
+            let nothing = WriteBatch::default();
             commit_write(&ctx, (name, key.as_str()), ObjectWrite::Delete, &unconditional, &nothing)
                 .await
                 .map(drop)
@@ -82,14 +86,17 @@ impl SystemBucket {
 
     /// Returns the bytes in an application's repositories, if this is the registry's bucket.
     pub async fn image_bytes(&self, application: &str) -> io::Result<u64> {
-        let (ctx, application) = (self.ctx.clone(), application.to_owned());
+        let ctx = self.ctx.clone();
+        let application = application.to_owned();
         self.run(async move { Ok(quota::measure(&ctx, &application, Vec::new()).await?.0) }).await
     }
 
     /// Returns the keys that start with `prefix` in order, each with its object's size.
     pub async fn list(&self, prefix: &str) -> io::Result<Vec<(String, u64)>> {
-        let (ctx, mut from) = (self.ctx.clone(), keys::object(self.name, prefix));
-        let (end, skipped) = (keys::prefix_end(&from), keys::object(self.name, "").len());
+        let ctx = self.ctx.clone();
+        let mut from = keys::object(self.name, prefix);
+        let end = keys::prefix_end(&from);
+        let skipped = keys::object(self.name, "").len();
         self.run(async move {
             ctx.keys.barrier().await?;
             let mut objects = Vec::new();

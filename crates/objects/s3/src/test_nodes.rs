@@ -128,7 +128,8 @@ impl Keyspace for MemoryKeyspace {
         let mut users = AuthStore::default();
         for ((name, bucket), permissions) in self.1.lock().expect("the lock is not poisoned").iter()
         {
-            let (user, role) = (users.users.entry(name.clone()).or_default(), format!("of {name}"));
+            let user = users.users.entry(name.clone()).or_default();
+            let role = format!("of {name}");
             if bucket.is_empty() {
                 user.number = permissions.number;
                 continue;
@@ -159,8 +160,8 @@ impl TestCluster {
     }
 
     pub async fn named(names: &[&str]) -> TestCluster {
-        let (keys, dir) =
-            (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a directory"));
+        let keys = Arc::new(MemoryKeyspace::default());
+        let dir = tempfile::tempdir().expect("a directory");
         let client = Client::pooled(Dialer::tcp(None), usize::MAX, Duration::from_secs(90));
         let access = KeyPair { access_key: "key".into(), secret_key: "secret".into() };
         let mut change = WriteBatch::default();

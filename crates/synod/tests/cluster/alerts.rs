@@ -259,7 +259,8 @@ fn rules_check_and_test_match_promtool_exit_codes() {
         let rest: Vec<&str> = resolved_args.iter().map(String::as_str).collect();
         let synod_output = synod(&[&["rules", args[0]], &rest[..]].concat());
         let promtool_output = promtool(&[&[args[0], "rules"], &rest[..]].concat());
-        let (our_output, their_output) = (text(&synod_output), text(&promtool_output));
+        let our_output = text(&synod_output);
+        let their_output = text(&promtool_output);
         assert_eq!(
             synod_output.status.code(),
             promtool_output.status.code(),

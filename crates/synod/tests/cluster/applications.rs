@@ -369,8 +369,8 @@ fn a_team_gains_nothing_from_a_digest_and_cannot_take_a_fixed_port() {
     ann.ok(&deploy("shop", "--image shop/web:1 --port web=8081"));
     ann.fails("deploy shop-web --anyway --detach --port web=8080", "port 8080 belongs");
 
-    let (own, foreign) =
-        (ann.status("shop-web")["job"].take(), bob.status("blog-web")["job"].take());
+    let own = ann.status("shop-web")["job"].take();
+    let foreign = bob.status("blog-web")["job"].take();
     let foreign_digest = foreign["image"]["digest"].as_str().unwrap();
     let send = |user: &User<'_>, pointer: &str, value: Value| {
         let mut job = own.clone();
@@ -441,7 +441,8 @@ fn files_cannot_override_assigned_variables_and_stop_outlasts_its_timeout() {
 fn count_bytes(target: &str) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (target, count) = (target.trim_start_matches("http://").to_owned(), Arc::default());
+    let target = target.trim_start_matches("http://").to_owned();
+    let count = Arc::default();
     let copy = |from: &TcpStream, to: &TcpStream, count: Arc<AtomicUsize>| {
         let [mut from, mut to] = [from, to].map(|end| end.try_clone().unwrap());
         std::thread::spawn(move || {
@@ -470,7 +471,8 @@ fn count_bytes(target: &str) -> (String, Arc<AtomicUsize>) {
 fn add_waiting_jobs(cluster: &Cluster, numbers: std::ops::Range<usize>) {
     let absent = JobConstraint { attribute: "absent".into(), equals: true, value: "1".into() };
     let put = |number: usize| {
-        let (name, constraints) = (format!("other-{number}"), vec![absent.clone()]);
+        let name = format!("other-{number}");
+        let constraints = vec![absent.clone()];
         let key = format!("synod/job/job/{name}");
         let job = Job { name, command: vec!["true".into()], constraints, ..Job::default() };
         Change::Put(key, json!({ "job": job, "submitted_ms": 1 }).to_string().into(), 0)

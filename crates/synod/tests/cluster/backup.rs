@@ -62,7 +62,8 @@ impl Site {
         let ports = free_ports(2 * cluster.nodes.len());
         let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for (i, own) in addresses.chunks(2).enumerate() {
-            let (s3, zookeeper) = (format!("http://{}", own[0]), format!("http://{}", own[1]));
+            let s3 = format!("http://{}", own[0]);
+            let zookeeper = format!("http://{}", own[1]);
             cluster
                 .spawn_with(i, &["--listen-s3-urls", &s3, "--listen-zookeeper-urls", &zookeeper]);
         }
@@ -72,7 +73,8 @@ impl Site {
             let is_ready = || lines.iter().all(|line| cluster.log(i).contains(line));
             wait_for("the node", WITHIN, || is_ready().then_some(()).ok_or_else(|| cluster.log(i)));
         }
-        let (s3, zookeeper) = (addresses[0].clone(), addresses[1].clone());
+        let s3 = addresses[0].clone();
+        let zookeeper = addresses[1].clone();
         Site { endpoints: cluster.endpoints(), cluster, s3, zookeeper }
     }
 
@@ -118,7 +120,8 @@ async fn transfer(endpoints: &str, pair: [&str; 2], stop: &AtomicBool, done: &At
 }
 
 async fn count(endpoints: &str, stop: &AtomicBool) {
-    let (client, mut next) = (root_client(endpoints).await, 0_u64);
+    let client = root_client(endpoints).await;
+    let mut next = 0_u64;
     while !stop.load(Relaxed) {
         next += 1;
         for key in COUNTERS {
@@ -132,8 +135,10 @@ async fn count(endpoints: &str, stop: &AtomicBool) {
 
 /// Runs `work` while clients write to both cells, and overwrite and delete objects.
 fn under_load<T>(site: &Site, storage: &Storage, work: impl FnOnce() -> T) -> T {
-    let (stop, done) = (AtomicBool::new(false), [AtomicU64::new(0), AtomicU64::new(0)]);
-    let (stop, endpoints) = (&stop, site.endpoints.as_str());
+    let stop = AtomicBool::new(false);
+    let done = [AtomicU64::new(0), AtomicU64::new(0)];
+    let stop = &stop;
+    let endpoints = site.endpoints.as_str();
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(stop);
         for (pair, done) in ACCOUNTS.into_iter().zip(&done) {
@@ -207,7 +212,8 @@ fn check(site: &Site, key_pair: &KeyPair, versions: &str) {
         number(wait_for(key, WITHIN, || block_on(read())).as_deref())
     };
     for [from, to] in ACCOUNTS {
-        let (from, to) = (get(from), get(to));
+        let from = get(from);
+        let to = get(to);
         assert!(to >= 3 && from == -to, "half a transfer: {from} and {to}");
     }
     let [first, second] = COUNTERS.map(get);
@@ -252,7 +258,8 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
     }
     let settings = ["--sealing-key-file", sealing_key.as_str(), "--bcrypt-cost", "4"];
     let offsite = Site::start(Cluster::prepare(1, &[]));
-    let (offsite_pair, offsite_url) = (offsite.key_pair(), format!("http://{}", offsite.s3));
+    let offsite_pair = offsite.key_pair();
+    let offsite_url = format!("http://{}", offsite.s3);
     Storage::new(&offsite.s3, &offsite_pair).put("/offsite", "").unwrap();
     let env = [
         ("SYNOD_BACKUP_KEY_FILE", key.as_str()),
@@ -296,8 +303,8 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
     let checked = json(synod(&env, &["backup", "check", "--from", bucket, "-o", "json"]));
     assert_eq!(checked, serde_json::json!({ "backup": remote, "intact": true, "damaged": [] }));
     assert_eq!(list(bucket), [remote]);
-    let (unused, with_wrong_key) =
-        (dir.path().join("unused"), [("SYNOD_BACKUP_KEY_FILE", wrong_key.as_str())]);
+    let unused = dir.path().join("unused");
+    let with_wrong_key = [("SYNOD_BACKUP_KEY_FILE", wrong_key.as_str())];
     let refused = restore(&with_wrong_key, &directory, &unused, "a", "a=http://127.0.0.1:1");
     assert!(refused.as_ref().is_err_and(|e| e.contains("wrong key")), "{refused:?}");
     assert!(!unused.exists());

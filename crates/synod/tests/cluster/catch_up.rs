@@ -22,7 +22,8 @@ fn write(cluster: &Cluster, node: usize, prefix: &str, mib: usize) -> i64 {
     let mut rng = synod_base::Rng::new(1);
     let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
     block_on(async {
-        let (mut kv, mut revision) = (cluster.kv(node), 0);
+        let mut kv = cluster.kv(node);
+        let mut revision = 0;
         for n in 0..(mib << 20) / VALUE_BYTES {
             let key = format!("{prefix}/{n}").into();
             let put = pb::PutRequest { key, value: value.clone().into(), ..Default::default() };

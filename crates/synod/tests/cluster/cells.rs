@@ -200,7 +200,8 @@ fn compare(key: &str, revision: i64) -> pb::Compare {
 }
 
 fn put(key: &str, value: &str) -> pb::RequestOp {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     let put = pb::PutRequest { key, value, ..Default::default() };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
@@ -247,7 +248,9 @@ async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &A
         address.connect_timeout(Duration::from_millis(500)).connect_lazy()
     };
     let channels: Vec<Channel> = endpoints.iter().map(channel).collect();
-    let (mut rng, mut seen, mut number) = (Rng::new(client), Seen::default(), client << 32);
+    let mut rng = Rng::new(client);
+    let mut seen = Seen::default();
+    let mut number = client << 32;
     while !end.load(Ordering::Relaxed) {
         let channel = &channels[rng.below(channels.len() as u64) as usize];
         let mut run = TransactionClient::new(channel.clone());
@@ -264,7 +267,8 @@ async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &A
             EACH * ACCOUNTS.len() as i64,
             "a reader saw a partial transfer: {balances:?}"
         );
-        let (from, to) = (rng.below(3) as usize, 3 + rng.below(3) as usize);
+        let from = rng.below(3) as usize;
+        let to = 3 + rng.below(3) as usize;
         let moved = rng.between(1, 9) as i64;
         number += 1;
         let txn = pb::TxnRequest {
@@ -313,12 +317,15 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
         let written = run(&cluster.endpoints(), &["put", key, &EACH.to_string()]);
         assert!(written.status.success(), "{}", text(&written.stderr));
     }
-    let (end, count) = (AtomicBool::new(false), AtomicU64::new(0));
+    let end = AtomicBool::new(false);
+    let count = AtomicU64::new(0);
     let transfers_min = 2 * fault_time().as_secs();
     let endpoints: Vec<String> = (0..3).map(|node| cluster.endpoint(node)).collect();
     let seen: Vec<Seen> = std::thread::scope(|scope| {
         let client = |n| {
-            let (end, count, endpoints) = (&end, &count, &endpoints);
+            let end = &end;
+            let count = &count;
+            let endpoints = &endpoints;
             scope.spawn(move || block_on(transfer(endpoints, n, end, count)))
         };
         let clients: Vec<_> = (1..=CLIENTS).map(client).collect();
@@ -344,8 +351,8 @@ fn cross_cell_transfers_stay_atomic_under_node_failures() {
         });
         listing.is_ok_and(|listing| listing.into_inner().transactions.is_empty())
     });
-    let (stock, orders) =
-        (receipts(&cluster, "/stock/receipt/"), receipts(&cluster, "/orders/receipt/"));
+    let stock = receipts(&cluster, "/stock/receipt/");
+    let orders = receipts(&cluster, "/orders/receipt/");
     assert_eq!(stock, orders, "each transfer is in both cells, or in none");
     for seen in &seen {
         assert!(seen.done.is_subset(&stock), "an answered transfer is lost");
@@ -372,7 +379,8 @@ impl Drop for SetOnDrop<'_> {
 
 /// Randomly kills nodes, pauses nodes and cuts links.
 fn inject_faults(cluster: &mut Cluster, time: Duration) {
-    let (started, mut rng) = (Instant::now(), Rng::new(7));
+    let started = Instant::now();
+    let mut rng = Rng::new(7);
     while started.elapsed() < time {
         std::thread::sleep(Duration::from_millis(rng.between(500, 1_500)));
         let node = rng.below(3) as usize;

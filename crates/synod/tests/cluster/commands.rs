@@ -229,7 +229,8 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     assert!(!ok && err.contains("discovery services are not supported"), "{err}");
     let dir = tempfile::tempdir().unwrap();
     let ports = free_ports(2);
-    let (client, peer) = (ports[0], ports[1]);
+    let client = ports[0];
+    let peer = ports[1];
     let mut child = Command::new(SYNOD)
         .args(["etcd", "--name", "one", "-max-wals=3"])
         .arg("--data-dir")

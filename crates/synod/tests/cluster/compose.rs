@@ -74,7 +74,8 @@ impl Up {
         };
         let offset = (300..1_000).step_by(10).find(is_free).expect("free ports");
         let ports = free_ports(12);
-        let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+        let first = ports.iter().min().unwrap();
+        let last = ports.iter().max().unwrap();
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("compose.yaml"), COMPOSE_FILE).unwrap();
         let log = File::create(dir.path().join("up.log")).unwrap();
@@ -199,9 +200,13 @@ fn compose_file_runs_with_names_volumes_and_updates() {
 }
 
 fn deploy_and_update() {
-    let (web, postgres, redis) = (images::web(), images::postgres(), images::redis());
-    let (up, port) = (Up::start(), free_ports(1)[0]);
-    let (registry, login) = (up.address(PORTS[3]), up.login());
+    let web = images::web();
+    let postgres = images::postgres();
+    let redis = images::redis();
+    let up = Up::start();
+    let port = free_ports(1)[0];
+    let registry = up.address(PORTS[3]);
+    let login = up.login();
     let set_variables = |extra: &str| {
         std::fs::write(up.path(".env"), format!("\u{feff}WEB_PORT={port}\r\n{extra}")).unwrap();
     };

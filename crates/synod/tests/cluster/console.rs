@@ -47,7 +47,8 @@ pub(crate) fn scenario_at(endpoint: &str, script: &str, args: &[&str]) -> String
 fn application_scenario(script: &str, settings: &[&str], args: &[&str]) {
     let mut ports = free_ports(15);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+    let first = ports.iter().min().unwrap();
+    let last = ports.iter().max().unwrap();
     let offer = format!("ports={first}-{last}");
     let cluster =
         Cluster::with_settings(1, &[&["--jobs", "--job-offer", &offer][..], settings].concat());
@@ -71,7 +72,8 @@ fn verdict_reaches_alerts_and_rollbacks_and_a_recurrence_shows_its_note() {
     let rules = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(rules.path(), RULES).expect("the rules are written");
     let port = free_ports(1)[0].to_string();
-    let (file, hook) = (rules.path().display().to_string(), format!("http://127.0.0.1:{port}/"));
+    let file = rules.path().display().to_string();
+    let hook = format!("http://127.0.0.1:{port}/");
     let settings = ["--monitor-rules", &file, "--monitor-webhooks", &hook];
     application_scenario("incident.py", &settings, &[&port]);
 }
@@ -86,7 +88,8 @@ fn chat_message_leads_a_team_to_the_exception_and_to_the_rollback() {
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
     let offer = format!("ports={}-{}", ports.iter().min().unwrap(), ports.iter().max().unwrap());
     let settings = [&WITH_ARCHIVE[..], &["--job-offer", &offer, "--bcrypt-cost", "4"]].concat();
-    let (cluster, flags) = (Cluster::with_settings(1, &settings), tempfile::tempdir().unwrap());
+    let cluster = Cluster::with_settings(1, &settings);
+    let flags = tempfile::tempdir().unwrap();
     let args = [&front, flags.path().to_str().unwrap(), &pages, &dns];
     println!("{}", scenario(&cluster, "release.py", &args));
 }
@@ -178,7 +181,8 @@ fn add_users(endpoints: &str) {
 #[test]
 fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
     let cluster = Cluster::with_settings(1, &["--bcrypt-cost", "4"]);
-    let (at, file) = (cluster.endpoints(), scripts().join("panels.json"));
+    let at = cluster.endpoints();
+    let file = scripts().join("panels.json");
     add_users(&at);
     let run_as = |user: &str, args: &[&str]| {
         attempt(&at, &[&["dashboard", "--user", &format!("{user}:{user}")][..], args].concat())
@@ -236,7 +240,8 @@ fn timeline_has_job_starts_and_rare_writes_with_their_author() {
     let s3 = ["--listen-s3-urls", "http://127.0.0.1:0"];
     let cluster =
         Cluster::with_settings(2, &[&["--jobs", "--bcrypt-cost", "4"][..], &s3[..]].concat());
-    let (writer, reader) = (cluster.endpoint(0), cluster.endpoint(1));
+    let writer = cluster.endpoint(0);
+    let reader = cluster.endpoint(1);
     let baseline = cluster.nodes[1].dir.join("recorder/changes.json");
     until("the baseline", || {
         std::fs::read_to_string(&baseline).is_ok_and(|contents| contents.contains("rollback"))

@@ -21,9 +21,11 @@ struct Patroni {
 
 impl Patroni {
     fn start(name: &str, api: &Consul) -> Patroni {
-        let (program, programs) = (peers().join("patroni-consul/bin/patroni"), programs());
+        let program = peers().join("patroni-consul/bin/patroni");
+        let programs = programs();
         require_peer(&program);
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(2);
         let home = dir.path();
         let [database, rest] = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
         let config = json!({
@@ -102,7 +104,8 @@ fn patroni_fails_over_when_the_primary_and_its_node_crash() {
     const IS_STANDBY: &str = "SELECT pg_is_in_recovery()";
     let (mut cluster, apis) = start_cluster(3);
     let leader = cluster.leader();
-    let (lost, surviving) = (&apis[leader], &apis[(leader + 1) % 3]);
+    let lost = &apis[leader];
+    let surviving = &apis[(leader + 1) % 3];
     let mut first = Patroni::start("first", lost);
     first.wait_for_answer(IS_STANDBY, "f");
     first.sql("CREATE TABLE numbers AS SELECT 42 AS n").expect("the primary takes writes");

@@ -29,14 +29,17 @@ fn start_consul() -> (Process, Consul) {
     let program = peers().join("conda/bin/consul");
     require_peer(&program);
     let ports = free_ports(3);
-    let (http, serf, server) = (ports[0], ports[1], ports[2]);
+    let http = ports[0];
+    let serf = ports[1];
+    let server = ports[2];
     let ports = format!(
         "ports {{ http={http} serf_lan={serf} server={server} dns=-1 grpc=-1 serf_wan=-1 }}"
     );
     let mut command = Command::new(program);
     command.args(["agent", "-dev", "-bind", "127.0.0.1", "-node", "n0", "-hcl", &ports]);
     command.args(["-hcl", "disable_update_check=true"]).stdout(Stdio::null());
-    let (process, api) = (Process::spawn(&mut command), Consul(format!("127.0.0.1:{http}")));
+    let process = Process::spawn(&mut command);
+    let api = Consul(format!("127.0.0.1:{http}"));
     wait_until("Consul has registered its node", || {
         api.try_call("GET", "health/node/n0", "").is_ok_and(|reply| reply.body.contains("passing"))
     });
@@ -80,9 +83,12 @@ impl Side<'_> {
             step.hash(&mut hasher);
             hasher.finish() as usize % bound
         };
-        let (key, prefix, flags) = (KEYS[pick(4)], PREFIXES[pick(4)], pick(2));
+        let key = KEYS[pick(4)];
+        let prefix = PREFIXES[pick(4)];
+        let flags = pick(2);
         let id = self.sessions[self.sessions.len() - 1 - pick(3)].clone();
-        let (index, value) = (self.pick_index(key, pick(4)), ["", "1"][pick(2)].to_owned());
+        let index = self.pick_index(key, pick(4));
+        let value = ["", "1"][pick(2)].to_owned();
         let (method, path) = match pick(16) {
             0 => ("PUT", format!("kv/{key}?flags={flags}")),
             1 => ("PUT", format!("kv/{key}?cas={index}")),
@@ -99,8 +105,9 @@ impl Side<'_> {
             _ => {
                 let mut ops = Vec::new();
                 for _ in 0..=pick(3) {
-                    let (verb, key, value) =
-                        (VERBS[pick(12)], KEYS[pick(4)], ["", "MQ=="][pick(2)]);
+                    let verb = VERBS[pick(12)];
+                    let key = KEYS[pick(4)];
+                    let value = ["", "MQ=="][pick(2)];
                     let index = self.pick_index(key, pick(4));
                     let op = json!({"Verb": verb, "Key": key, "Value": value, "Index": index, "Session": id});
                     ops.push(json!({"KV": op}));
@@ -152,7 +159,8 @@ impl Side<'_> {
 fn random_operations_match_a_real_consul() {
     let (_process, real) = start_consul();
     let (_cluster, apis) = start_cluster(1);
-    let (mut synod, mut consul) = (Side::new(&apis[0]), Side::new(&real));
+    let mut synod = Side::new(&apis[0]);
+    let mut consul = Side::new(&real);
     let mut state = Value::Null;
     for step in 0..STEPS {
         let ((request, actual), (_, expected)) = (synod.run(step), consul.run(step));

@@ -8,8 +8,10 @@ use serde_json::{Map, Value, json};
 
 /// Returns a proxy, the address of its Consul API, and the directory of its registrations.
 fn start_proxy(cluster: &Cluster) -> (Process, String, String) {
-    let (at, ports) = (cluster.endpoints(), free_ports(2));
-    let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let at = cluster.endpoints();
+    let ports = free_ports(2);
+    let front = format!("127.0.0.1:{}", ports[0]);
+    let pages = format!("127.0.0.1:{}", ports[1]);
     let dir = cluster.dir().join("registered").display().to_string();
     let args = ["proxy", "--listen", &front, "--pages", &pages, "--register", &dir];
     let proxy = Process(synod(&at, &args).spawn().unwrap());

@@ -203,7 +203,8 @@ fn isolated_services_find_each_other_by_name() {
     require_root("run containers");
     require_program("ip", "apt-get install iproute2");
     require_program("nft", "apt-get install nftables");
-    let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
+    let runc = peer("runc/usr/sbin/runc");
+    let busybox = peer("busybox-static/bin/busybox");
     in_own_network(move || {
         run_ok(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
         run_applications(start_cluster(&runc, &busybox));
@@ -213,7 +214,8 @@ fn isolated_services_find_each_other_by_name() {
 #[test]
 fn output_of_a_health_check_reaches_the_diagnosis_but_not_the_registry() {
     require_root("run containers");
-    let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
+    let runc = peer("runc/usr/sbin/runc");
+    let busybox = peer("busybox-static/bin/busybox");
     in_own_network(move || {
         let cluster = start_cluster(&runc, &busybox);
         deploy(&cluster, &service("shop", "db", "leaky", "n0"));

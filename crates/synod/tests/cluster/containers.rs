@@ -128,7 +128,8 @@ impl Drop for Docker {
 
 #[test]
 fn docker_pushes_and_pulls_images() {
-    let (cluster, docker) = (Cluster::with_settings(3, &OBJECTS), Docker::start());
+    let cluster = Cluster::with_settings(3, &OBJECTS);
+    let docker = Docker::start();
     let registry = docker.login(&cluster);
     let image = format!("{registry}/team/shop:1.8");
     docker.build(&image, "ENV GREETING=hello\nCMD [\"/bin/sh\"]\n");
@@ -155,7 +156,8 @@ fn docker_pushes_and_pulls_images() {
 /// Starts nodes that run jobs, with runc in their `PATH`.
 fn with_runc(nodes: usize) -> Cluster {
     let ports = free_ports(12);
-    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+    let first = ports.iter().min().unwrap();
+    let last = ports.iter().max().unwrap();
     let offer = format!("ports={first}-{last}");
     let settings = [&OBJECTS[..], &["--jobs", "--job-offer", &offer]].concat();
     let mut cluster = Cluster::prepare(nodes, &settings);
@@ -183,8 +185,10 @@ fn left(cluster: &Cluster) -> Vec<PathBuf> {
 
 #[test]
 fn image_runs_as_service_and_is_updated() {
-    let (mut cluster, docker) = (with_runc(3), Docker::start());
-    let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
+    let mut cluster = with_runc(3);
+    let docker = Docker::start();
+    let at = cluster.endpoints();
+    let registry = docker.login(&cluster);
     let web = |version: &str| {
         let lines = format!(
             "COPY passwd /etc/passwd\nUSER web\nWORKDIR /srv\nENV VERSION={version}\n\
@@ -251,8 +255,10 @@ fn image_runs_as_service_and_is_updated() {
 
 #[test]
 fn container_job_has_resource_limits_and_private_files() {
-    let (mut cluster, docker) = (with_runc(1), Docker::start());
-    let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
+    let mut cluster = with_runc(1);
+    let docker = Docker::start();
+    let at = cluster.endpoints();
+    let registry = docker.login(&cluster);
     let image = format!("{registry}/tools:1");
     docker.build(&image, "ENV GREETING=hello\nENTRYPOINT [\"/bin/sh\", \"-c\"]\n");
     docker.checked_run(&["push", &image]);

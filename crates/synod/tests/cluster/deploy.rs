@@ -38,7 +38,8 @@ fn deploy(endpoints: &str, version: &str, extra_args: &[&str]) -> Output {
 }
 
 fn assert_success(output: &Output) -> String {
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert!(output.status.success(), "{out}{err}");
     out
 }
@@ -70,7 +71,8 @@ pub fn served_by(nodes: usize) -> (Cluster, String, Process) {
     let proxy_address = format!("127.0.0.1:{}", ports.remove(0));
     let pages = format!("127.0.0.1:{}", ports.remove(0));
     let dns = format!("127.0.0.1:{}", ports.remove(0));
-    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+    let first = ports.iter().min().unwrap();
+    let last = ports.iter().max().unwrap();
     let offer = format!("ports={first}-{last}");
     let cluster = Cluster::with_settings(nodes, &["--jobs", "--job-offer", &offer]);
     let endpoints = cluster.endpoints();
@@ -109,7 +111,8 @@ fn rolling_update_under_load_drops_no_requests() {
     };
     all_serve("v1");
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let clients: Vec<_> =
             (0..6).map(|_| scope.spawn(|| load(&front, "/web/", &stop, &answered))).collect();
@@ -199,7 +202,8 @@ fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
 #[test]
 fn earlier_runs_keep_their_logs_and_version() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let (at, once) = (cluster.endpoints(), cluster.dir().join("once"));
+    let at = cluster.endpoints();
+    let once = cluster.dir().join("once");
     let script = format!(
         "if mkdir {} 2>&-; then echo begins; echo no database >&2; exit 3; fi; exec python3 -c \"$0\" $1",
         once.display()
@@ -254,7 +258,8 @@ fn job_file_service_autoscales_and_survives_node_drain() {
     let (cluster, front, _proxy) = start_with_proxy();
     let endpoints = cluster.endpoints();
     let dir = cluster.nodes[0].dir.parent().unwrap().to_owned();
-    let (program, file) = (dir.join("web.py"), dir.join("shop.hcl"));
+    let program = dir.join("web.py");
+    let file = dir.join("shop.hcl");
     std::fs::write(&program, WEB).unwrap();
     let job = format!(
         r#"
@@ -296,7 +301,8 @@ job "shop" {{
     };
     until("an answer", || get().starts_with("hello n"));
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let clients: Vec<_> =
             (0..12).map(|_| scope.spawn(|| load(&front, "/shop/", &stop, &answered))).collect();
@@ -334,7 +340,8 @@ fn errors_trigger_rollback_and_latency_triggers_scaling() {
     let before = get();
     let explained = || assert_success(&run(&endpoints, &["explain", "job", "web"]));
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let _stops = SetOnDrop(&stop);
         (0..6).for_each(|_| drop(scope.spawn(|| load(&front, "/web/", &stop, &answered))));
@@ -403,15 +410,18 @@ fn service_keeps_running_while_its_node_restarts() {
     let endpoints = cluster.endpoints();
     assert_success(&deploy(&endpoints, "v1", &[]));
     // Each run locks a file, or creates a marker if another run holds the lock.
-    let (lock, twice) = (cluster.dir().join("lock"), cluster.dir().join("twice"));
+    let lock = cluster.dir().join("lock");
+    let twice = cluster.dir().join("twice");
     let script = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
     let script = format!("exec 9>\"$0\"; {script}");
     let files = [&lock, &twice].map(|file| file.to_str().unwrap());
     let deploy_args = ["deploy", "alone", "--once", "--command", "sh", "-c", &script];
     assert_success(&run(&endpoints, &[&deploy_args[..], &files, &[WEB]].concat()));
-    let (web, mut script) = (next_process(&front, "web", ""), next_process(&front, "alone", ""));
+    let web = next_process(&front, "web", "");
+    let mut script = next_process(&front, "alone", "");
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let stops = SetOnDrop(&stop);
         let client = scope.spawn(|| load(&front, "/web/", &stop, &answered));
@@ -465,7 +475,8 @@ fn quorum_loss_stops_only_at_most_once_services() {
     until("all three", || seen().len() == 3);
     let before = seen();
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let clients: Vec<_> =
             (0..4).map(|_| scope.spawn(|| load(&front, "/web/", &stop, &answered))).collect();
@@ -518,7 +529,8 @@ fn tasks_survive_worker_upgrade_and_restart() {
     until("an answer", || get().starts_with("v1 w "));
     let before = get();
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     let gate = dir.join("gate");
     let script =
         format!("echo begins; until [ -e {} ]; do sleep 0.1; done; exit 3", gate.display());

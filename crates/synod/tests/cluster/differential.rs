@@ -202,7 +202,8 @@ fn difference(synod: &str, etcd: &str) -> String {
 }
 
 fn compare(seed: u64) {
-    let (cluster, etcd) = (Cluster::start(1), Etcd::start());
+    let cluster = Cluster::start(1);
+    let etcd = Etcd::start();
     block_on(async {
         let mut synod = Server::new(cluster.channel(0)).await;
         let mut etcd = Server::new(etcd.channel().await).await;

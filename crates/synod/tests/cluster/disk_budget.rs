@@ -26,7 +26,8 @@ fn free_mib(dir: &Path) -> u64 {
 fn write_job_output(cluster: &Cluster, round: usize) {
     let name = |node: usize| format!("chatty-{round}-{node}");
     for node in 0..3 {
-        let (name, place) = (name(node), format!("node=n{node}"));
+        let name = name(node);
+        let place = format!("node=n{node}");
         let job = ["job", "run", "--detach", "--anyway", "--name", &name, "--where", &place];
         let job_args = ["--cores", "0.5", "--memory", "128MiB", "--command", "sh", "-c", CHATTY];
         let output = run(&cluster.endpoints(), &[&job[..], &job_args].concat());
@@ -44,7 +45,8 @@ fn write_job_output(cluster: &Cluster, round: usize) {
 
 /// Writes until the test is over and a full disk has rejected a write.
 fn fill(write: impl Fn(usize) -> Reply, is_over: impl Fn() -> bool) {
-    let (mut accepted, mut refused) = (0, 0);
+    let mut accepted = 0;
+    let mut refused = 0;
     // 200 writes are more than a disk holds.
     while !is_over() || refused == 0 {
         match write(accepted + refused) {
@@ -79,7 +81,8 @@ fn other_disk_users_leave_space_for_the_journal() {
     };
     assert!(output(0) == 0 && output(8) > 0, "{} and {} files", output(0), output(8));
 
-    let (started, least) = (Instant::now(), AtomicU64::new(u64::MAX));
+    let started = Instant::now();
+    let least = AtomicU64::new(u64::MAX);
     let is_over = || {
         least.fetch_min(cluster.nodes.iter().map(|n| free_mib(&n.dir)).min().unwrap_or(0), Relaxed);
         started.elapsed() > fault_time()
@@ -119,8 +122,10 @@ fn layer(busybox: &Path, mib: u64, is_sparse: bool) -> Vec<u8> {
 #[test]
 fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     require_root("mount a small disk and run containers");
-    let (runc, busybox) = ("deb/runc/usr/sbin", "deb/busybox-static/bin/busybox");
-    let (runc, busybox) = (peers().join(runc), peers().join(busybox));
+    let runc = "deb/runc/usr/sbin";
+    let busybox = "deb/busybox-static/bin/busybox";
+    let runc = peers().join(runc);
+    let busybox = peers().join(busybox);
     assert!(runc.exists() && busybox.exists(), "run `cargo xtask peers` first");
     let mut cluster = Cluster::prepare(1, &["--jobs"]);
     let path = format!("{}:{}", runc.display(), std::env::var("PATH").unwrap_or_default());
@@ -158,8 +163,8 @@ fn overwrite_until_refused(endpoint: &str) -> String {
     block_on(async {
         let client = Client::connect(&[endpoint.to_owned()]).await.unwrap();
         let session = client.open_session(SessionOptions::default()).await.unwrap();
-        let (mut random, mut contents) =
-            (std::fs::File::open("/dev/urandom").unwrap(), vec![0; 256 << 10]);
+        let mut random = std::fs::File::open("/dev/urandom").unwrap();
+        let mut contents = vec![0; 256 << 10];
         for _ in 0..2_000 {
             random.read_exact(&mut contents).unwrap();
             if let Err(error) = session.files().set("big", contents.clone()).await {

@@ -53,7 +53,8 @@ fn lines(log: &PathBuf) -> Vec<String> {
 
 /// Returns the leaders in order, and asserts that their tokens increase.
 fn leaders(log: &PathBuf) -> Vec<String> {
-    let (mut names, mut last) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut last = 0;
     for line in lines(log) {
         if let ["begin", name, token] = line.split(' ').collect::<Vec<_>>()[..] {
             let token: i64 = token.parse().unwrap();
@@ -83,8 +84,10 @@ fn client_election_example_runs() {
 #[test]
 fn healthy_higher_priority_candidate_preempts_leader() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
-    let (log, health_file) = (dir.path().join("log"), dir.path().join("well"));
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    let health_file = dir.path().join("well");
     let leader_names = || leaders(&log);
     let mut low = Candidate::start(&at, &log, "low", &["--priority", "1"]);
     until("the first", || leader_names() == ["low"]);
@@ -185,8 +188,10 @@ fn client_campaigns_proclaims_and_gets_stop_reasons() {
 #[test]
 fn forwarded_signal_does_not_end_candidacy() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
-    let (log, health_file) = (dir.path().join("log"), dir.path().join("well"));
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    let health_file = dir.path().join("well");
     std::fs::write(&health_file, "").unwrap();
     let check = format!("exec:test -e {}", health_file.display());
     let reloads = r#"trap 'echo reload >>"$LOG"' HUP; trap 'exit 0' TERM; echo begin >>"$LOG"

@@ -74,7 +74,9 @@ impl Server {
     fn start(program: &Path, before: &[&str], name: &str, dir: &Path, flags: &[&str]) -> Server {
         let ports = free_ports(3);
         let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
-        let (client, peer, metrics) = (url(0), url(1), url(2).replace("https", "http"));
+        let client = url(0);
+        let peer = url(1);
+        let metrics = url(2).replace("https", "http");
         let log = std::fs::File::create(dir.join(format!("{name}.log"))).unwrap();
         let child = Command::new(program)
             .current_dir(dir)
@@ -107,8 +109,9 @@ impl Server {
     ) -> (bool, String) {
         let file = |name: &str| dir.join(name).display().to_string();
         let address = format!("https://127.0.0.1:{}", self.ports[0]);
-        let (ca, pem, key) =
-            (file("ca.pem"), file(&format!("{cert}.pem")), file(&format!("{cert}.key")));
+        let ca = file("ca.pem");
+        let pem = file(&format!("{cert}.pem"));
+        let key = file(&format!("{cert}.key"));
         let mut how = vec!["--endpoints", &address, "--cacert", &ca, "--command-timeout", timeout];
         how.extend(["--dial-timeout", timeout]);
         if !cert.is_empty() {
@@ -126,8 +129,9 @@ impl Server {
     /// Returns the status of each HTTP path on the client and metrics ports.
     fn pages(&self, dir: &Path, cert: &str) -> Vec<String> {
         let file = |name: &str| dir.join(name).display().to_string();
-        let (ca, pem, key) =
-            (file("ca.pem"), file(&format!("{cert}.pem")), file(&format!("{cert}.key")));
+        let ca = file("ca.pem");
+        let pem = file(&format!("{cert}.pem"));
+        let key = file(&format!("{cert}.key"));
         let mut reported = Vec::new();
         for (scheme, port) in [("https", self.ports[0]), ("http", self.ports[2])] {
             for page in PAGES {
@@ -164,7 +168,8 @@ fn access_control_matches_etcd_for_same_flags() {
         }
         for end in ["pem", "key"] {
             if file == "other.pem" {
-                let (from, to) = (format!("root.{end}"), format!("stranger.{end}"));
+                let from = format!("root.{end}");
+                let to = format!("stranger.{end}");
                 std::fs::rename(dir.join(from), dir.join(to)).unwrap();
             }
         }

@@ -48,13 +48,14 @@ impl Member {
 
 #[test]
 fn serves_http_and_https_on_one_port_and_unix_socket() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(3);
     let socket = format!("unix://{}", dir.path().join("socket").display());
     let [plain, secure] = ["http", "https"].map(|how| format!("{how}://127.0.0.1:{}", ports[0]));
     let tls =
         [format!("--cert-file={}", pem("server.pem")), format!("--key-file={}", pem("server.key"))];
-    let (peers, clients) =
-        ([format!("http://127.0.0.1:{}", ports[1])], format!("{plain},{secure},{socket}"));
+    let peers = [format!("http://127.0.0.1:{}", ports[1])];
+    let clients = format!("{plain},{secure},{socket}");
     let ctl = |args: &[&str]| output(&etcdctls()[1], args);
     // The second start finds the socket file left by the first.
     for _ in 0..2 {
@@ -87,7 +88,8 @@ fn serves_http_and_https_on_one_port_and_unix_socket() {
 
 #[test]
 fn readiness_requires_quorum_that_accepts_peer_certificate() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(4));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(4);
     let peers = [0, 1].map(|n| format!("https://127.0.0.1:{}", ports[n]));
     let start = |number: usize, names: &str| {
         let files = [
@@ -103,7 +105,8 @@ fn readiness_requires_quorum_that_accepts_peer_certificate() {
         let clients = format!("http://127.0.0.1:{}", ports[2 + number]);
         Member::start(dir.path(), number, &peers, &clients, &flags)
     };
-    let (servers, both) = ("synod test server", "synod test server,synod test client");
+    let servers = "synod test server";
+    let both = "synod test server,synod test client";
     let processes = [0, 1].map(|number| start(number, both));
     until("two members", || processes.iter().all(|member| member.has_logged(READY)));
     drop(processes);

@@ -17,7 +17,8 @@ const PUTS_PER_TXN: usize = 100;
 /// Adds leaves to the history: no two of these values fit into one page. The last write is to `k/0`.
 fn add_leaves(cluster: &Cluster, mut count: usize) {
     let put = |n: usize| {
-        let (key, value) = (format!("k/{n}").into(), vec![b'x'; PAGE / 2].into());
+        let key = format!("k/{n}").into();
+        let value = vec![b'x'; PAGE / 2].into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
     };
@@ -71,7 +72,8 @@ fn restore_and_compact(synod_endpoint: &str, file: &str) {
 #[test]
 fn exports_pass_bbolt_check_and_etcd_compaction() {
     let cluster = Cluster::start(1);
-    let (synod_endpoint, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
+    let synod_endpoint = cluster.endpoint(0);
+    let file = cluster.dir().join("etcd.db");
     let file = file.to_str().unwrap();
     let mut written = 0;
     for leaves in (1..=300).chain(FULL - 1..=FULL + 2).chain([FULL + FANOUT + 1]) {
@@ -88,7 +90,8 @@ fn exports_pass_bbolt_check_and_etcd_compaction() {
 #[test]
 fn roles_with_long_names_are_exported() {
     let cluster = Cluster::start(1);
-    let (synod_endpoint, file) = (cluster.endpoint(0), cluster.dir().join("etcd.db"));
+    let synod_endpoint = cluster.endpoint(0);
+    let file = cluster.dir().join("etcd.db");
     let file = file.to_str().unwrap();
     ctl(&synod_endpoint, &["put", "k", "v"]);
     let names = ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(3_000));

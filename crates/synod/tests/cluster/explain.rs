@@ -50,7 +50,9 @@ fn injected_faults_are_diagnosed() {
     }
     let mut stage = Stage::new();
     let load = Load::start(&stage.cluster, Duration::from_millis(50));
-    let (mut right, mut times, mut lines) = (0, Vec::new(), Vec::new());
+    let mut right = 0;
+    let mut times = Vec::new();
+    let mut lines = Vec::new();
     for fault in FAULTS.iter().filter(is_asked) {
         let (before, _) = stage.verdict(false);
         assert_eq!(before.0, "", "before {}", fault.name);
@@ -149,7 +151,8 @@ fn dead_cluster_is_explained_from_its_data_directory() {
 #[test]
 fn doctor_warns_of_old_revisions_before_quota_is_exhausted() {
     let cluster = Cluster::with_settings(1, &["--quota-bytes", "1000000"]);
-    let (at, value) = (cluster.endpoints(), "x".repeat(90_000));
+    let at = cluster.endpoints();
+    let value = "x".repeat(90_000);
     (0..10).for_each(|_| assert!(run(&at, &["put", "one", &value]).status.success()));
     let warned = || run_json(&at, &["doctor"])["warnings"].to_string();
     let before = warned();
@@ -159,7 +162,8 @@ fn doctor_warns_of_old_revisions_before_quota_is_exhausted() {
         run_json(&at, &["explain"])["incidents"][0]["cause"] == "quota used up"
     });
     let remedy = run_json(&at, &["explain"])["incidents"][0]["remedy"].to_string();
-    let (compact, delete) = (remedy.find("compact"), remedy.find("delete"));
+    let compact = remedy.find("compact");
+    let delete = remedy.find("delete");
     assert!(compact.is_some() && (delete.is_none() || compact < delete), "{remedy}");
     assert!(run(&at, &["compact", "11"]).status.success());
     until("the remedy to work", || !warned().contains("old versions"));

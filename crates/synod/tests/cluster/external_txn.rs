@@ -313,14 +313,18 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     // Each database has transactions under two prefixes, and a resolver for each.
     let prefixes = ["outside/", "pay/"];
     let start_resolver = |number: usize| {
-        let (servers, prefix) = (&databases[number / 2], prefixes[number % 2]);
+        let servers = &databases[number / 2];
+        let prefix = prefixes[number % 2];
         resolver(&endpoints, servers[0].name, prefix, &either(servers))
     };
     let mut resolvers: Vec<Process> = (0..4).map(start_resolver).collect();
-    let (end, mut rng) = (AtomicBool::new(false), Rng::new(11));
+    let end = AtomicBool::new(false);
+    let mut rng = Rng::new(11);
     let tallies = [Tally::default(), Tally::default()];
     std::thread::scope(|scope| {
-        let (endpoints, databases, end) = (&endpoints, &databases, &end);
+        let endpoints = &endpoints;
+        let databases = &databases;
+        let end = &end;
         for one in prefixes.into_iter().zip(&tallies) {
             scope.spawn(move || drive(endpoints, one, databases, end));
         }
@@ -367,7 +371,8 @@ fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     for [db, _] in &databases {
         let rows = db.query_value("SELECT id FROM done");
         let rows: BTreeSet<&str> = rows.lines().collect();
-        let (half, undone) = (rows.difference(&receipts), receipts.difference(&rows));
+        let half = rows.difference(&receipts);
+        let undone = receipts.difference(&rows);
         let (half, undone): (Vec<_>, Vec<_>) = (half.collect(), undone.collect());
         assert!(half.is_empty() && undone.is_empty(), "{}: {half:?}, {undone:?}", db.name);
     }

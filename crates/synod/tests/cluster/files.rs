@@ -178,11 +178,13 @@ fn caches_stay_coherent_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3);
     let addresses = endpoints(&cluster);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let acknowledged = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..4)
         .map(|_| {
-            let (addresses, acknowledged, stop) =
-                (addresses.clone(), acknowledged.clone(), stop.clone());
+            let addresses = addresses.clone();
+            let acknowledged = acknowledged.clone();
+            let stop = stop.clone();
             runtime.spawn(async move {
                 let session = session(&addresses, 3).await;
                 let files = session.files();
@@ -205,8 +207,9 @@ fn caches_stay_coherent_while_leaders_are_killed() {
         })
         .collect();
     let writer = {
-        let (addresses, acknowledged, stop) =
-            (addresses.clone(), acknowledged.clone(), stop.clone());
+        let addresses = addresses.clone();
+        let acknowledged = acknowledged.clone();
+        let stop = stop.clone();
         runtime.spawn(async move {
             let session = session(&addresses, 3).await;
             let files = session.files();
@@ -255,7 +258,8 @@ fn caches_stay_coherent_while_leaders_are_killed() {
 fn file_events_report_failover_and_continue() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
-    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let addresses = [cluster.endpoint(one), cluster.endpoint(other)];
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let session = runtime.block_on(session(&addresses, 10));
@@ -338,7 +342,8 @@ fn commands_skip_paused_member() {
 fn watch_commands_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
-    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let addresses = [one, other, leader].map(|i| cluster.endpoint(i)).join(",");
     let follow = |args: &[&str]| {
         let child = synod(&addresses, args).stdout(Stdio::piped()).spawn().unwrap();

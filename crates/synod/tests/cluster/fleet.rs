@@ -37,7 +37,8 @@ impl Fleet {
         let settings = ["--monitor", "false", "--heartbeat-ms", "100", "--election-ms", "1000"];
         let cluster = Cluster::with_settings(3, &settings);
         let start = |(index, port): (usize, u16)| {
-            let (name, listen) = (format!("w{index}"), format!("127.0.0.1:{port}"));
+            let name = format!("w{index}");
+            let listen = format!("127.0.0.1:{port}");
             let log = File::create(cluster.dir().join(format!("{name}.log"))).unwrap();
             let mut worker = Command::new("unshare");
             worker.args(["--pid", "--mount-proc", "--kill-child", SYNOD, "worker"]);

@@ -81,7 +81,8 @@ fn watch_streams_over_json_gateway() {
 /// them. Synod's own API rejects them by name.
 #[test]
 fn unknown_json_fields_are_handled_like_etcd() {
-    let (cluster, etcd) = (Cluster::start(1), Etcd::start());
+    let cluster = Cluster::start(1);
+    let etcd = Etcd::start();
     block_on(etcd.channel());
     let requests = [
         ("/v3/kv/put", r#"{"key":"YQ==","value":"Yg==","bogus":1}"#),
@@ -117,7 +118,8 @@ fn unknown_json_fields_are_handled_like_etcd() {
 #[test]
 fn cors_headers_match_etcd_and_respect_allowlist() {
     let cluster = Cluster::with_settings(1, &["--cors", "http://a.example"]);
-    let (all, etcd) = (Cluster::with_settings(1, &["--cors", "*"]), Etcd::start());
+    let all = Cluster::with_settings(1, &["--cors", "*"]);
+    let etcd = Etcd::start();
     block_on(etcd.channel());
     let rules = |endpoints: &str, request: &str| {
         let mut stream = TcpStream::connect(endpoints).unwrap();
@@ -142,7 +144,8 @@ fn cors_headers_match_etcd_and_respect_allowlist() {
 /// request.
 #[test]
 fn write_metrics_match_etcd() {
-    let (cluster, etcd) = (Cluster::start(3), Etcd::start());
+    let cluster = Cluster::start(3);
+    let etcd = Etcd::start();
     block_on(etcd.channel());
     let put = r#"{"key":"YQ==","value":"Yg=="}"#;
     let two_puts = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
@@ -178,7 +181,8 @@ fn write_metrics_match_etcd() {
             let started = Instant::now();
             // A follower applies a moment later.
             while read(&cluster.endpoint(node), name) != expected_value {
-                let (actual, late) = (read(&cluster.endpoint(node), name), started.elapsed());
+                let actual = read(&cluster.endpoint(node), name);
+                let late = started.elapsed();
                 assert!(
                     late < Duration::from_secs(5),
                     "{name}: {actual}, and etcd {expected_value}"

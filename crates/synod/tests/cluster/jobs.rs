@@ -353,7 +353,8 @@ fn task_survives_node_pause() {
         cluster.signal(1, "-STOP");
         std::thread::sleep(Duration::from_millis(pause));
         cluster.signal(1, "-CONT");
-        let (started, mut since) = (Instant::now(), Instant::now());
+        let started = Instant::now();
+        let mut since = Instant::now();
         // Long enough to detect a lost session.
         while since.elapsed() < Duration::from_secs(3) {
             let record = task(&cluster, "long");
@@ -401,7 +402,8 @@ fn twenty_non_voting_workers_run_jobs() {
     };
     let workers: Vec<Worker> = ports.iter().enumerate().map(start).collect();
     for number in 0..workers.len() {
-        let (name, wanted) = (format!("on-{number}"), format!("node=w{number}"));
+        let name = format!("on-{number}");
+        let wanted = format!("node=w{number}");
         let hello = ["--command", "sh", "-c", "echo here is $SYNOD_NODE"];
         let run = ["run", "--anyway", "--name", &name, "--cores", "0.001", "--where", &wanted];
         assert_eq!(done(&cluster, &[&run[..], &hello].concat()), format!("here is w{number}\n"));

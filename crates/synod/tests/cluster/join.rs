@@ -55,7 +55,8 @@ impl Secured {
     }
 
     fn start_with(options: &str) -> Secured {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(2);
         let endpoint = format!("127.0.0.1:{}", ports[0]);
         let line = format!(
             "server --name n1 --data-dir node --cluster-file cluster.pem --listen-http-urls= \
@@ -115,7 +116,8 @@ impl Secured {
 
     /// Builds the command of a worker, which knows nothing of the cluster but its options.
     fn worker(&self, dir: &str, options: &str) -> Command {
-        let (port, task_ports) = (free_ports(1)[0], &self.task_ports);
+        let port = free_ports(1)[0];
+        let task_ports = &self.task_ports;
         let worker_flags = format!("--listen 127.0.0.1:{port} --job-offer ports={task_ports}");
         synod(self.dir.path(), &format!("worker --data-dir {dir} {worker_flags} {options}"))
     }
@@ -135,7 +137,8 @@ impl Secured {
     }
 
     fn assert_audited(&self, event: &str, method: &str) {
-        let (event, method) = (format!("event=\"{event}\""), format!("method=\"{method}\""));
+        let event = format!("event=\"{event}\"");
+        let method = format!("method=\"{method}\"");
         let log = self.log("node");
         assert!(
             log.lines().any(|line| line.contains(&event) && line.contains(&method)),
@@ -205,7 +208,8 @@ fn worker_joins_runs_tasks_restarts_and_is_revoked() {
 
 #[test]
 fn bad_tokens_names_and_hosts_are_refused() {
-    let (cluster, other) = (Secured::start(), Secured::start());
+    let cluster = Secured::start();
+    let other = Secured::start();
     let join = |token: &str, extra: &str| {
         finish(&mut cluster.worker("new", &format!("--join {token} {extra}")))
     };

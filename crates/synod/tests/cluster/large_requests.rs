@@ -99,7 +99,8 @@ fn large_range_delete_does_not_expire_leases_or_sessions() {
             };
             kv.delete_range(range).await.map(|done| done.into_inner().deleted)
         });
-        let (mut renewed, mut read) = (Duration::ZERO, Duration::ZERO);
+        let mut renewed = Duration::ZERO;
+        let mut read = Duration::ZERO;
         // As with etcd, a very long deletion times out for the client but still completes.
         while !delete.is_finished() || count(&cluster, leader).await > 0 {
             asks.send(pb::LeaseKeepAliveRequest { id }).await.expect("the stream is open");

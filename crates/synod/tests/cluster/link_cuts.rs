@@ -31,7 +31,9 @@ fn cross_cell_transactions_survive_a_cut_link() {
             run(&cluster.endpoint(node), &["put", "/orders/x", "0"]).status.success()
         });
     }
-    let (started, mut number, mut slowest) = (Instant::now(), 0, Duration::ZERO);
+    let started = Instant::now();
+    let mut number = 0;
+    let mut slowest = Duration::ZERO;
     while number < 3 || started.elapsed() < fault_time() {
         let (a, b) = LINKS[number % 3];
         cluster.net().cut_both(a, b);
@@ -71,7 +73,8 @@ fn cut_link_does_not_rerun_tasks() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     let file = cluster.dir().join("runs");
     let path = file.to_str().unwrap();
-    let (started, mut number) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut number = 0;
     while number < 1 || started.elapsed() + Duration::from_secs(15) < fault_time() {
         let leader = cluster.leader();
         let other = (leader + 1 + number % 2) % 3;
@@ -123,7 +126,8 @@ async fn work_at(endpoints: &str, number: usize, stop: &AtomicBool) -> Waits {
     let client = Client::connect([endpoints]).await.unwrap();
     let options = SessionOptions::named(&format!("at {number}"));
     let session = client.open_session(options).await.unwrap();
-    let (mut waits, mut rounds) = (Waits::new(), 0_u64);
+    let mut waits = Waits::new();
+    let mut rounds = 0_u64;
     let names = ["stock", "orders"].map(|cell| format!("/{cell}/at-{number}"));
     let record = InstanceRecord { healthy: Some(true), ..InstanceRecord::default() };
     while !stop.load(Ordering::Relaxed) {
@@ -159,7 +163,8 @@ async fn work_at(endpoints: &str, number: usize, stop: &AtomicBool) -> Waits {
 
 /// Runs short jobs one after another through one node, and returns their count and latency.
 fn run_jobs(endpoints: &str, number: usize, file: &Path, stop: &AtomicBool) -> (usize, Waits) {
-    let (mut count, mut waits) = (0, Waits::new());
+    let mut count = 0;
+    let mut waits = Waits::new();
     let path = file.to_str().unwrap();
     while !stop.load(Ordering::Relaxed) {
         let name = format!("at{number}-{count}");
@@ -183,10 +188,15 @@ fn all_workloads_survive_rotating_link_cuts() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     make_orders(&cluster);
     learn_members(&cluster);
-    let (file, stop) = (cluster.dir().join("runs"), AtomicBool::new(false));
-    let (mut waits, mut jobs, mut cuts) = (Waits::new(), 0, 0);
+    let file = cluster.dir().join("runs");
+    let stop = AtomicBool::new(false);
+    let mut waits = Waits::new();
+    let mut jobs = 0;
+    let mut cuts = 0;
     thread::scope(|scope| {
-        let (at, stop, file) = (|node| cluster.endpoint(node), &stop, &file);
+        let at = |node| cluster.endpoint(node);
+        let stop = &stop;
+        let file = &file;
         let works: Vec<_> = (0..3)
             .map(|node| scope.spawn(move || block_on(work_at(&at(node), node, stop))))
             .collect();

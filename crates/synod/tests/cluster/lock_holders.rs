@@ -69,7 +69,8 @@ struct Bench {
 impl Bench {
     fn with_nodes(nodes: usize) -> Bench {
         let cluster = Cluster::start(nodes);
-        let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+        let at = cluster.endpoints();
+        let dir = tempfile::tempdir().unwrap();
         Bench { cluster, endpoints: at, dir }
     }
 
@@ -523,7 +524,8 @@ fn ctrl_z_and_fg_affect_command_and_holder() {
     let lock = format!("synod lock l --ttl 60 -- sh -c '{work}'");
     let mut terminal =
         b.spawn_in_pty(&format!("set -m; {lock}; echo stopped; read go; fg; echo code-$?"));
-    let (holder, work) = (number(&b.log("holder")), number(&b.log("work")));
+    let holder = number(&b.log("holder"));
+    let work = number(&b.log("work"));
     let mut input = terminal.0.stdin.take().expect("stdin is piped");
     let mut lines = BufReader::new(terminal.0.stdout.take().expect("the output is piped")).lines();
     input.write_all(b"\x1a").unwrap();

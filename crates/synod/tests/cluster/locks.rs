@@ -88,7 +88,8 @@ fn command_runs_while_lock_is_held() {
 #[test]
 fn maximum_timeout_does_not_overflow() {
     let cluster = Cluster::start(1);
-    let (at, most) = (cluster.endpoints(), u64::MAX.to_string());
+    let at = cluster.endpoints();
+    let most = u64::MAX.to_string();
     let locked = run(&at, &["lock", "l", &format!("--wait={most}"), "--", "true"]);
     assert!(locked.status.success(), "{}", text(&locked.stderr));
     let written = run(&at, &["file", "--timeout", &most, "set", "f", "x"]);
@@ -216,7 +217,8 @@ fn resumed_holder_is_fenced() {
     let cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
     let dir = tempfile::tempdir().unwrap();
-    let (log, other) = (dir.path().join("first"), dir.path().join("second"));
+    let log = dir.path().join("first");
+    let other = dir.path().join("second");
     let mut first = Group::start(writer(&endpoints, &log));
     let count = |log: &Path| std::fs::read_to_string(log.with_extension("count")).is_ok();
     until("the first holder's writes", || count(&log));
@@ -248,7 +250,8 @@ fn resumed_holder_is_fenced() {
 #[test]
 fn watchdog_kills_command_of_paused_or_killed_holder() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let work = "while :; do date +%s%N >\"$LOG.new\"; mv \"$LOG.new\" \"$LOG\"; sleep 0.02; done";
     for signal in ["STOP", "KILL"] {
         let log = dir.path().join(signal);
@@ -379,7 +382,8 @@ fn cancelled_lock_request_does_not_affect_retry() {
     runtime.block_on(async {
         let client = Client::connect(&endpoints).await.unwrap();
         let open = async || client.open_session(SessionOptions::default()).await.unwrap();
-        let (session_a, two) = (open().await, open().await);
+        let session_a = open().await;
+        let two = open().await;
         for round in 0..20 {
             let first = session_a.lock("x").await.unwrap();
             let timeout = Duration::from_millis(5 + round);
@@ -412,7 +416,8 @@ fn waiter_fails_over_to_another_member() {
         let client = Client::connect(&endpoints).await.unwrap();
         client.open_session(SessionOptions::default()).await.unwrap()
     };
-    let (one, two) = (runtime.block_on(open()), runtime.block_on(open()));
+    let one = runtime.block_on(open());
+    let two = runtime.block_on(open());
     let first = runtime.block_on(one.lock("x")).unwrap();
     let second = runtime.spawn(async move {
         let lock = two.lock("x").await;
@@ -435,7 +440,8 @@ fn waiter_fails_over_to_another_member() {
 #[test]
 fn request_abandoned_without_quorum_does_not_hold_lock() {
     let mut cluster = Cluster::start(3);
-    let (endpoints, first_endpoint) = (cluster.endpoints(), cluster.endpoint(0));
+    let endpoints = cluster.endpoints();
+    let first_endpoint = cluster.endpoint(0);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let open = |at: String| async move {
         let client = Client::connect(at.split(',')).await.unwrap();
@@ -475,7 +481,8 @@ fn watcher_rejects_stale_sequencer_locally() {
     block_on(async {
         let client = Client::connect([cluster.endpoint(0)]).await.unwrap();
         let open = async || client.open_session(SessionOptions::default()).await.unwrap();
-        let (one, two) = (open().await, open().await);
+        let one = open().await;
+        let two = open().await;
         let mut ledger = client.follow("ledger");
         let first = one.lock("l").await.unwrap();
         let stale_sequencer = first.sequencer().to_string();
@@ -510,7 +517,8 @@ fn holder_is_notified_when_lock_is_lost() {
     let soon = |lock: &synod_client::Lock, within| {
         runtime.block_on(async { tokio::time::timeout(within, lock.lost()).await.is_ok() })
     };
-    let (short, long) = (Duration::from_millis(700), Duration::from_secs(10));
+    let short = Duration::from_millis(700);
+    let long = Duration::from_secs(10);
     let lock = runtime.block_on(session.lock("x")).unwrap();
     assert!(!soon(&lock, short), "it is held");
     // The notification fails over to another member.

@@ -11,7 +11,8 @@ use synod_testkit::require_program;
 
 /// Returns the keys of a worker. Ten workers in zone `b` are lost, five are full and five stopped.
 fn worker(number: usize) -> Vec<Change> {
-    let (name, zone) = (format!("w{number:03}"), ["a", "b", "c"][number % 3]);
+    let name = format!("w{number:03}");
+    let zone = ["a", "b", "c"][number % 3];
     let state = match number {
         300..330 if zone == "b" => NodeState::Lost,
         400..405 => NodeState::Full,
@@ -24,7 +25,8 @@ fn worker(number: usize) -> Vec<Change> {
     if state == NodeState::Full {
         offer.attributes.insert("synod.disk-full".into(), "1".into());
     }
-    let (machine, attributes) = (name.clone(), offer.attributes.clone());
+    let machine = name.clone();
+    let attributes = offer.attributes.clone();
     let record =
         NodeRecord { state, since_ms: now_ms(), session: 0, machine, attributes, network: None };
     let put = |kind: &str, value: Value| {

@@ -132,7 +132,8 @@ pub fn command(dir: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) ->
         "" => String::new(),
         _ => format!("{name} = [\"sh\", \"-c\", '''{script}''']\n"),
     };
-    let (map, reduce) = (program("mapper", kind.map), program("reducer", kind.reduce));
+    let map = program("mapper", kind.map);
+    let reduce = program("reducer", kind.reduce);
     let text = format!("input = \"{input}\"\noutput = \"{out}\"\n{map}{reduce}{}\n", kind.settings);
     let file = dir.join(format!("{}.toml", name_of(on)));
     std::fs::write(&file, text).unwrap();
@@ -217,14 +218,16 @@ fn local_and_cluster_output_match_shell_pipeline() {
 #[test]
 fn jobs_read_and_write_s3_buckets() {
     let cluster = Cluster::with_settings(3, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (aws, url) = (Aws::new(&cluster), url(&cluster, 0));
+    let aws = Aws::new(&cluster);
+    let url = url(&cluster, 0);
     aws.s3(&url, &["mb", "s3://work"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for name in ["secondary", "packed", "unsorted"] {
         let kind = KINDS.iter().find(|kind| kind.name == name).unwrap();
         let dir = job_dir(cluster.dir(), kind);
         let expected = pipeline(&dir, kind);
-        let (from, input) = (dir.join("in"), format!("s3://work/{name}/in"));
+        let from = dir.join("in");
+        let input = format!("s3://work/{name}/in");
         aws.s3(&url, &["cp", "--recursive", &from.display().to_string(), &input]);
         let pattern = format!("s3://work/{}*/in", &name[..2]);
         for on in ["local", "cluster", "spark:local[2]"] {

@@ -60,7 +60,8 @@ fn node_faults_and_corruption_do_not_change_output() {
         // The reference pipeline runs without the fault script.
         let reference = Kind { map: "awk '{ print $1 \"\\t1\" }'", ..kind };
         let expected = pipeline(&dir, &reference);
-        let (endpoints, started) = (cluster.endpoints(), Instant::now());
+        let endpoints = cluster.endpoints();
+        let started = Instant::now();
         let job = std::thread::spawn(move || {
             let output = run(&dir, &kind, "cluster", &["--endpoints", &endpoints]);
             (output, started.elapsed())
@@ -92,9 +93,11 @@ fn node_faults_and_corruption_do_not_change_output() {
 #[test]
 fn killed_map_and_reduce_workers_do_not_change_output() {
     let cluster = Cluster::start(1);
-    let (endpoints, at) = (cluster.endpoints(), cluster.dir());
+    let endpoints = cluster.endpoints();
+    let at = cluster.dir();
     let start = |port: u16| {
-        let (name, listen) = (format!("w{port}"), format!("127.0.0.1:{port}"));
+        let name = format!("w{port}");
+        let listen = format!("127.0.0.1:{port}");
         let mut worker = Command::new(SYNOD);
         worker.args(["worker", "--endpoints", &endpoints, "--name", &name, "--listen", &listen]);
         worker.arg("--data-dir").arg(at.join(&name)).stderr(Stdio::null());
@@ -115,7 +118,8 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
     let expected = pipeline(&dir, &reference);
     let job = std::thread::spawn(move || run(&dir, &kind, "cluster", &["--endpoints", &endpoints]));
     for kind in ["map", "reduce"] {
-        let (started, before) = (Instant::now(), workers.len());
+        let started = Instant::now();
+        let before = workers.len();
         while workers.len() == before {
             assert!(started.elapsed() < scaled(Duration::from_secs(60)), "no {kind} has begun");
             std::thread::sleep(Duration::from_millis(50));

@@ -49,8 +49,8 @@ impl Bench {
     }
 
     fn try_shell(&self, script: &str) -> Output {
-        let (peers, own) =
-            (peers(), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/hadoop"));
+        let peers = peers();
+        let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/hadoop");
         let path = std::env::var("PATH").unwrap_or_default();
         let path = format!("{0}/spark/bin:{path}", peers.display());
         let java = format!("java -XX:TieredStopAtLevel=1 -cp {}/hadoop/lib/*:.", peers.display());

@@ -26,7 +26,8 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let mut cluster =
         Cluster::with_settings(4, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
     let urls: Vec<String> = (0..4).map(|node| url(&cluster, node)).collect();
-    let (aws, dir) = (Aws::new(&cluster), cluster.dir().join("job"));
+    let aws = Aws::new(&cluster);
+    let dir = cluster.dir().join("job");
     std::fs::create_dir_all(dir.join("in")).unwrap();
     for object in 0..OBJECTS {
         let text: String = (0..3_000).map(|n| format!("w{} {n:090}\n", n * object % 97)).collect();

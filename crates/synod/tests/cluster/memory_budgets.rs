@@ -79,7 +79,8 @@ fn check(node: &Cluster, limits: &[Limit<'_>]) {
             fail(format!("{served} is refused: {error}"));
         }
         let started = Instant::now();
-        let (outcome, elapsed) = (send(refused), started.elapsed());
+        let outcome = send(refused);
+        let elapsed = started.elapsed();
         REFUSALS.with_borrow_mut(|entries| entries.push((elapsed, name.to_owned())));
         match outcome {
             Ok(()) => fail(format!("{refused} is served")),

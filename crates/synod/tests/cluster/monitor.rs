@@ -229,7 +229,8 @@ fn otlp_deltas_add_up_across_nodes() {
         let body = serde_json::json!({"resourceMetrics": [{"scopeMetrics": [{"metrics": [
             {"name": "orders", "sum": sum},
         ]}]}]});
-        let (time_ns, kind) = (cluster.endpoint(i % 3), "Content-Type: application/json\r\n");
+        let time_ns = cluster.endpoint(i % 3);
+        let kind = "Content-Type: application/json\r\n";
         let path = "/api/v1/otlp/v1/metrics";
         let (status, reported) = http_with(&time_ns, "POST", path, kind, &body.to_string());
         assert_eq!((status, &*reported), (200, "{}"));

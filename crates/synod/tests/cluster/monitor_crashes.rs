@@ -46,7 +46,8 @@ impl Marks {
         let mut last = 0;
         while !end.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(5));
-            let (at, started) = (now_ms().max(last + 1), Instant::now());
+            let at = now_ms().max(last + 1);
+            let started = Instant::now();
             last = at;
             let marks = Labels::new([("__name__", "marks")]);
             match push(address, vec![(marks, vec![(at, at as f64)])]) {
@@ -75,7 +76,8 @@ impl Marks {
         let spared = SYNC + self.longest + Duration::from_millis(200);
         let synced =
             self.accepted.iter().filter(|(_, taken_at)| killed.duration_since(*taken_at) > spared);
-        let (mut count, mut lost) = (0, Vec::new());
+        let mut count = 0;
+        let mut lost = Vec::new();
         for (at, taken_at) in synced {
             count += 1;
             if !stored.contains(at) {
@@ -154,7 +156,8 @@ impl Drop for SmallDisk {
 
 /// Waits until the metric for write-ahead log health has this value.
 fn until_written(address: &str, expected: &str) {
-    let (started, expected) = (Instant::now(), format!("synod_monitor_log_writes {expected}"));
+    let started = Instant::now();
+    let expected = format!("synod_monitor_log_writes {expected}");
     while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == expected) {
         assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "not {expected}");
         std::thread::sleep(Duration::from_millis(50));
@@ -173,7 +176,8 @@ fn full_disk_loses_no_samples() {
     until_written(&address, "1");
     let filler = cluster.nodes[0].dir.join("series/ballast");
     std::fs::write(&filler, vec![1; 20 << 20]).unwrap();
-    let (mut marks, end) = (Marks::default(), AtomicBool::new(false));
+    let mut marks = Marks::default();
+    let end = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| marks.set(&address, &end));
         let _ends = SetOnDrop(&end);

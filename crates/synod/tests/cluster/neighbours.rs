@@ -164,7 +164,8 @@ fn shells(root: &User<'_>) -> Vec<Value> {
 
 /// Opens a shell, and returns once it is listed.
 fn open_shell(root: &User<'_>, user: &str, job: &str) -> Child {
-    let (login, count) = (format!("--user={user}:{user}"), shells(root).len());
+    let login = format!("--user={user}:{user}");
+    let count = shells(root).len();
     let mut exec = synod(root.endpoints, &["job", &login, "exec", job, "--", "sleep", "601"]);
     let child = exec.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     until("the shell", || shells(root).len() > count);

@@ -25,7 +25,8 @@ struct SingleNode {
 
 impl SingleNode {
     fn start(how: &str, args: &[&str], variables: &[(&str, &str)]) -> SingleNode {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(2);
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let mut command = Command::new(SYNOD);

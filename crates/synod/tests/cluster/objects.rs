@@ -197,7 +197,8 @@ pub fn url(cluster: &Cluster, i: usize) -> String {
 
 /// Reads all files under a directory. Skips a node's unfinished files, which may vanish meanwhile.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut found, mut dirs) = (BTreeMap::new(), vec![dir.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut dirs = vec![dir.to_owned()];
     while let Some(temp_dir) = dirs.pop() {
         for entry in std::fs::read_dir(&temp_dir).into_iter().flatten().flatten() {
             let path = entry.path();
@@ -235,7 +236,8 @@ fn directory_round_trips_after_node_loses_its_data() {
     let mut cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let aws = Aws::new(&cluster);
     let urls: Vec<String> = (0..3).map(|i| url(&cluster, i)).collect();
-    let (from, back) = (cluster.dir().join("from"), cluster.dir().join("back"));
+    let from = cluster.dir().join("from");
+    let back = cluster.dir().join("back");
     for (n, name) in ["large", "a/b c+d&e%20.txt", "a/ä/ö", "a/empty", "same as/a folder"]
         .into_iter()
         .enumerate()
@@ -248,7 +250,8 @@ fn directory_round_trips_after_node_loses_its_data() {
     for n in 0..20 {
         std::fs::write(from.join(format!("a/small-{n}")), noise(n, 1_000 + n)).unwrap();
     }
-    let (source, target) = (from.to_str().unwrap(), back.to_str().unwrap());
+    let source = from.to_str().unwrap();
+    let target = back.to_str().unwrap();
     aws.s3(&urls[0], &["mb", "s3://backup"]);
     aws.s3(&urls[0], &["cp", "--recursive", source, "s3://backup/x"]);
     aws.s3(&urls[1], &["cp", "--recursive", "s3://backup/x", target]);
@@ -257,7 +260,8 @@ fn directory_round_trips_after_node_loses_its_data() {
 
     // A node dies and loses all its data. It also misses the writes made meanwhile.
     let victim = (cluster.leader() + 1) % 3;
-    let (next, last) = (&urls[(victim + 1) % 3], &urls[(victim + 2) % 3]);
+    let next = &urls[(victim + 1) % 3];
+    let last = &urls[(victim + 2) % 3];
     cluster.kill(victim);
     std::fs::remove_dir_all(&cluster.nodes[victim].dir).unwrap();
     std::fs::remove_dir_all(&back).unwrap();
@@ -284,7 +288,8 @@ fn directory_round_trips_after_node_loses_its_data() {
     assert!(tree(&back) == tree(&from), "the tree differs when read from the new copies");
 
     let keys = block_on(async {
-        let (key, range_end) = ("synod/s3/upload/".into(), "synod/s3/upload0".into());
+        let key = "synod/s3/upload/".into();
+        let range_end = "synod/s3/upload0".into();
         let uploads = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         cluster.kv(victim).range(uploads).await.unwrap().into_inner().count
     });
@@ -366,7 +371,8 @@ fn boto3_filters_and_preconditions_are_enforced() {
 #[test]
 fn access_keys_follow_user_roles_and_deletion() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (mut aws, url) = (Aws::new(&cluster), url(&cluster, 1));
+    let mut aws = Aws::new(&cluster);
+    let url = url(&cluster, 1);
     aws.s3(&url, &["mb", "s3://photos"]);
     aws.s3(&url, &["mb", "s3://other"]);
     let endpoints = cluster.endpoints();
@@ -408,7 +414,8 @@ fn access_keys_follow_user_roles_and_deletion() {
 #[test]
 fn bucket_policy_grants_access_and_is_explained() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (mut aws, url) = (Aws::new(&cluster), url(&cluster, 1));
+    let mut aws = Aws::new(&cluster);
+    let url = url(&cluster, 1);
     let endpoints = cluster.endpoints();
     let user = ["--endpoints", &*endpoints, "user", "add", "ann:secret"];
     assert!(common::output(&common::etcdctl(), &user).0);

@@ -149,13 +149,15 @@ fn acknowledged_objects_survive_losing_two_of_five_disks() {
     (0..NODES).for_each(|i| five.spawn(i));
     five.cluster.wait_ready();
     until("five nodes with objects", || five.is_fully_replicated());
-    let (aws, urls) = (Aws::new(&five.cluster), five.urls.clone());
+    let aws = Aws::new(&five.cluster);
+    let urls = five.urls.clone();
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let args: Vec<&str> =
         ["-c", CLIENTS, &count].into_iter().chain(urls.iter().map(|u| &**u)).collect();
     // Each node stores more than half of all objects, so this is reached early in the run.
     let min_files = count.parse::<usize>().unwrap() / 10;
-    let (mut rounds, mut damaged) = (0, 0);
+    let mut rounds = 0;
+    let mut damaged = 0;
     let allowed_states = std::thread::scope(|scope| {
         let clients = scope.spawn(|| aws.run("python", &args));
         while !clients.is_finished() {

@@ -75,7 +75,8 @@ fn log_in(home: &Path, origin: &Storage) -> String {
 #[test]
 fn pull_finishes_through_a_failing_proxy() {
     let ((_outside, origin), (cluster, own)) = (start_node(), start_node());
-    let (home, endpoints) = (cluster.dir(), cluster.endpoints());
+    let home = cluster.dir();
+    let endpoints = cluster.endpoints();
     let layers: Vec<String> = (0..4).map(|seed| noise(1 << 20, seed)).collect();
     let names: Vec<String> = (0..4).map(|number| format!("origin.test/app{number}:1")).collect();
     for (number, layer) in layers.iter().enumerate() {
@@ -113,7 +114,8 @@ fn pull_finishes_through_a_failing_proxy() {
 #[test]
 fn mirror_comes_first_and_never_sees_the_origins_login() {
     let ((_a, origin), (_b, mirror), (cluster, own)) = (start_node(), start_node(), start_node());
-    let (home, endpoints) = (cluster.dir(), cluster.endpoints());
+    let home = cluster.dir();
+    let endpoints = cluster.endpoints();
     for name in ["cached", "rare"] {
         origin.push(name, b"from the origin").unwrap();
     }
@@ -185,7 +187,8 @@ fn registry_of_a_secure_cluster_needs_no_ca_bundle() {
 #[test]
 fn backup_to_a_locked_bucket_finishes_through_a_failing_proxy() {
     let ((_outside, offsite), (cluster, own)) = (start_node(), start_node());
-    let (home, endpoints) = (cluster.dir(), cluster.endpoints());
+    let home = cluster.dir();
+    let endpoints = cluster.endpoints();
     offsite.put("/locked", "").unwrap();
     let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     offsite.s3("PUT", "/locked", &[("versioning", "")], versioning).unwrap();
@@ -199,7 +202,8 @@ fn backup_to_a_locked_bucket_finishes_through_a_failing_proxy() {
     }
 
     let proxy = ForwardProxy::start(home, &[("store.test", &offsite.address)], true);
-    let (id, secret) = (&offsite.access.access_key, &offsite.access.secret_key);
+    let id = &offsite.access.access_key;
+    let secret = &offsite.access.secret_key;
     let config = format!(
         "[profile far]\nendpoint_url = https://store.test\nca_bundle = {}\n",
         proxy.ca_file
@@ -234,7 +238,8 @@ fn backup_to_a_locked_bucket_finishes_through_a_failing_proxy() {
     assert!(retention.unwrap().contains("COMPLIANCE"));
 
     // Loopback is reached without the proxy.
-    let (requests, direct) = (proxy.requests().len(), format!("http://{}", offsite.address));
+    let requests = proxy.requests().len();
+    let direct = format!("http://{}", offsite.address);
     let direct = |line: &str| backup(("http_proxy", &url), &direct, line);
     own.s3("DELETE", "/docs/0", &[], "").unwrap();
     direct("create --to");

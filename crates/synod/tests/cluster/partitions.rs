@@ -155,7 +155,8 @@ fn partial_partition_keeps_leadership_stable() {
     let load = Load::start(&cluster, PAUSE);
     load.wait_writes(40);
     for third in 0..3 {
-        let (a, b) = ((third + 1) % 3, (third + 2) % 3);
+        let a = (third + 1) % 3;
+        let b = (third + 2) % 3;
         let before = cluster.status(third).unwrap().raft_term;
         let gap = gap(&cluster, &[third], |net| net.cut_both(a, b));
         load.wait_writes(200);
@@ -294,19 +295,21 @@ fn test_proxy_cuts_delays_and_heals() {
 fn waiters_fail_over_from_partitioned_member() {
     let cluster = Cluster::with_net(3);
     let leader = cluster.leader();
-    let (alone, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let alone = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connect = |at: &[usize]| {
         let endpoints: Vec<String> = at.iter().map(|i| cluster.endpoint(*i)).collect();
         runtime.block_on(Client::connect(endpoints)).unwrap()
     };
-    let (majority_client, isolated_client) =
-        (connect(&[leader, other]), connect(&[alone, leader, other]));
+    let majority_client = connect(&[leader, other]);
+    let isolated_client = connect(&[alone, leader, other]);
     let open = |client: &Client| {
         let options = SessionOptions { ttl: Duration::from_secs(4), ..Default::default() };
         Arc::new(runtime.block_on(client.open_session(options)).unwrap())
     };
-    let (first, second) = (open(&majority_client), open(&isolated_client));
+    let first = open(&majority_client);
+    let second = open(&isolated_client);
     let first_lock = runtime.block_on(first.lock("l")).unwrap();
     let standing = runtime.block_on(first.stand("e", Candidacy::default())).unwrap();
     let first_leadership = runtime.block_on(standing.campaign()).unwrap();

@@ -298,7 +298,8 @@ fn push_native(node: &str) {
         "scopeMetrics": [{"metrics": [{"name": "took", "unit": "s", "exponentialHistogram":
             {"aggregationTemporality": 2, "dataPoints": [point]}}]}],
     }]});
-    let (path, kind) = ("/api/v1/otlp/v1/metrics", "Content-Type: application/json\r\n");
+    let path = "/api/v1/otlp/v1/metrics";
+    let kind = "Content-Type: application/json\r\n";
     let (status, reported) = http_with(node, "POST", path, kind, &body.to_string());
     assert_eq!((status, &*reported), (200, "{}"));
 }

@@ -62,8 +62,10 @@ fn instance(endpoints: &str, name: &str, port: u16) -> [Process; 2] {
 #[test]
 fn round_robin_drops_no_requests_when_instance_dies() {
     let mut cluster = Cluster::start(3);
-    let (at, ports) = (cluster.endpoints(), free_ports(4));
-    let (front, pages) = (format!("127.0.0.1:{}", ports[2]), format!("127.0.0.1:{}", ports[3]));
+    let at = cluster.endpoints();
+    let ports = free_ports(4);
+    let front = format!("127.0.0.1:{}", ports[2]);
+    let pages = format!("127.0.0.1:{}", ports[3]);
     let _proxy = Process::start(&mut synod(&at, &["proxy", "--listen", &front, "--pages", &pages]));
     let mut a = instance(&at, "a", ports[0]);
     let _b = instance(&at, "b", ports[1]);
@@ -71,7 +73,8 @@ fn round_robin_drops_no_requests_when_instance_dies() {
     until("both", || page("/metrics").contains("haproxy_backend_active_servers{proxy=\"web\"} 2"));
 
     let get = || http(&front, "GET", "/web/", "");
-    let (first, second) = (get(), get());
+    let first = get();
+    let second = get();
     assert_ne!(first, second);
     for _ in 0..5 {
         assert_eq!([get(), get()], [first.clone(), second.clone()]);
@@ -106,8 +109,10 @@ fn round_robin_drops_no_requests_when_instance_dies() {
 #[test]
 fn proxy_sees_changes_when_its_member_is_paused() {
     let cluster = Cluster::start(3);
-    let (at, ports) = (cluster.endpoints(), free_ports(3));
-    let (front, pages) = (format!("127.0.0.1:{}", ports[1]), format!("127.0.0.1:{}", ports[2]));
+    let at = cluster.endpoints();
+    let ports = free_ports(3);
+    let front = format!("127.0.0.1:{}", ports[1]);
+    let pages = format!("127.0.0.1:{}", ports[2]);
     let _proxy = Process::start(&mut synod(&at, &["proxy", "--listen", &front, "--pages", &pages]));
     let known = || try_http(&front, "GET", "/web/", "", b"").is_ok_and(|(status, _)| status == 200);
     until("the proxy", || {
@@ -116,7 +121,8 @@ fn proxy_sees_changes_when_its_member_is_paused() {
     cluster.signal(0, "-STOP");
     // Agents need another member, too.
     let other_endpoints = [cluster.endpoint(1), cluster.endpoint(2)].join(",");
-    let (_a, started) = (instance(&other_endpoints, "a", ports[0]), Instant::now());
+    let _a = instance(&other_endpoints, "a", ports[0]);
+    let started = Instant::now();
     until("the instance", known);
     // Connection keepalives alone would take more than twice as long to detect this.
     assert!(started.elapsed() < scaled(Duration::from_secs(10)), "{:?}", started.elapsed());
@@ -128,10 +134,13 @@ fn proxy_sees_changes_when_its_member_is_paused() {
 #[test]
 fn proxy_balances_grpc_across_cluster_members() {
     let cluster = Cluster::start(3);
-    let (at, ports) = (cluster.endpoints(), free_ports(2));
-    let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let at = cluster.endpoints();
+    let ports = free_ports(2);
+    let front = format!("127.0.0.1:{}", ports[0]);
+    let pages = format!("127.0.0.1:{}", ports[1]);
     let agent = |i: usize| {
-        let (name, address) = (i.to_string(), cluster.endpoint(i));
+        let name = i.to_string();
+        let address = cluster.endpoint(i);
         let check = format!("tcp:{address}");
         let args = ["service", "register", "etcd", "--instance", &name, "--mode", "active/active"];
         let extra = ["--address", &address, "--check", &check, "--weight", "3"];
@@ -144,7 +153,8 @@ fn proxy_balances_grpc_across_cluster_members() {
     until("all", || metrics().contains("haproxy_backend_active_servers{proxy=\"etcd\"} 3"));
     assert!(metrics().contains("haproxy_server_weight{proxy=\"etcd\",server=\"0\"} 3"));
     for n in 0..6 {
-        let (key, value) = (format!("k{n}"), format!("v{n}"));
+        let key = format!("k{n}");
+        let value = format!("v{n}");
         assert!(run(&front, &["put", &key, &value]).status.success());
         assert_eq!(text(&run(&front, &["get", &key]).stdout).trim(), value);
     }
@@ -171,8 +181,10 @@ fn proxy_balances_grpc_across_cluster_members() {
 #[test]
 fn services_register_through_consul_agent_api() {
     let cluster = Cluster::start(1);
-    let (at, ports) = (cluster.endpoints(), free_ports(3));
-    let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let at = cluster.endpoints();
+    let ports = free_ports(3);
+    let front = format!("127.0.0.1:{}", ports[0]);
+    let pages = format!("127.0.0.1:{}", ports[1]);
     let dir = cluster.dir().join("registered").display().to_string();
     let args = ["proxy", "--listen", &front, "--pages", &pages, "--register", &dir];
     let start = || Process::start(&mut synod(&at, &args));

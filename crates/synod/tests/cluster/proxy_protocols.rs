@@ -38,7 +38,9 @@ struct Site {
 impl Site {
     fn start() -> Site {
         let cluster = Cluster::start(1);
-        let (at, ports, backends) = (cluster.endpoints(), free_ports(3), free_ports(3));
+        let at = cluster.endpoints();
+        let ports = free_ports(3);
+        let backends = free_ports(3);
         let [front, pages, dns] = [0, 1, 2].map(|i| format!("127.0.0.1:{}", ports[i]));
         let root = cluster.dir().join("www");
         std::fs::create_dir(&root).unwrap();
@@ -54,7 +56,8 @@ impl Site {
             start(python().arg("web").arg(root).arg(&web).stderr(Stdio::null())),
         ];
         for (service, port) in [("shop.Cart", grpc), ("chat", websocket), ("web", web)] {
-            let (address, check) = (format!("127.0.0.1:{port}"), format!("tcp:127.0.0.1:{port}"));
+            let address = format!("127.0.0.1:{port}");
+            let check = format!("tcp:127.0.0.1:{port}");
             let args = ["service", "register", service, "--mode", "active/active", "--address"];
             let args = [&args[..], &[&address, "--check", &check]].concat();
             processes.push(start(&mut synod(&at, &args)));
@@ -121,7 +124,8 @@ fn h2spec_passes() {
     let openssl = require_program("openssl", "apt-get install openssl");
     let site = Site::start();
     let file = |name: &str| site.cluster.dir().join(name).display().to_string();
-    let (key, cert) = (file("key"), file("cert"));
+    let key = file("key");
+    let cert = file("cert");
     let openssl_args =
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=web";
     let openssl_args: Vec<&str> =

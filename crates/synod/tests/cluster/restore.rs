@@ -225,7 +225,8 @@ fn cells_are_saved_without_a_quorum_and_restored() {
     synod(&old, &["put", "/orders/1", "tea"]).unwrap();
     assert!(text(&run(&old.endpoint(0), &["get", "/orders/1"]).stdout).contains("tea"));
     (1..3).for_each(|i| old.kill(i));
-    let (main, orders) = (save(&old, "main", &[]), save(&old, "orders", &["--cell", "orders"]));
+    let main = save(&old, "main", &[]);
+    let orders = save(&old, "orders", &["--cell", "orders"]);
     let misspelt = synod(&old, &["snapshot", "save", &orders, "--cell", "order"]);
     assert!(misspelt.is_err_and(|error| error.contains("cells: main, orders, events")));
 

@@ -34,7 +34,8 @@ http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), App).ser
 
 fn stdout(endpoints: &str, args: &[&str]) -> String {
     let output = run(endpoints, args);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert!(output.status.success(), "synod {args:?}: {out}{err}");
     out
 }
@@ -54,7 +55,8 @@ fn blames_db(incidents: &Value) -> Option<Value> {
 fn service_that_fails_from_its_first_request_is_named_as_the_origin() {
     let mut ports = free_ports(9);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+    let first = ports.iter().min().unwrap();
+    let last = ports.iter().max().unwrap();
     let offer = format!("ports={first}-{last}");
     let cluster = Cluster::with_settings(1, &["--jobs", "--job-offer", &offer]);
     let endpoints = cluster.endpoints();
@@ -139,7 +141,8 @@ http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), App).ser
 fn verdict_names_the_changed_key_that_the_origin_uses() {
     let mut ports = free_ports(6);
     let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
-    let (first, last) = (ports.iter().min().unwrap(), ports.iter().max().unwrap());
+    let first = ports.iter().min().unwrap();
+    let last = ports.iter().max().unwrap();
     let offer = format!("ports={first}-{last}");
     let settings = ["--jobs", "--job-offer", &offer, "--monitor-scrape-ms", "1000"];
     let cluster = Cluster::with_settings(1, &settings);

@@ -47,7 +47,8 @@ async fn run_concurrently<T: Send + 'static, F: Future<Output = T> + Send + 'sta
     count: usize,
     task: impl Fn(usize) -> F,
 ) -> Vec<T> {
-    let (mut set, mut done) = (JoinSet::new(), Vec::new());
+    let mut set = JoinSet::new();
+    let mut done = Vec::new();
     for number in 0..count {
         if set.len() >= CONCURRENCY {
             done.push(set.join_next().await.unwrap().unwrap());
@@ -88,7 +89,8 @@ fn ten_thousand_locks_survive_leader_crash() {
     let killed = Instant::now();
     let sequencer = |i: usize| holders[i].locks[0].sequencer().clone();
     let wrote = runtime.block_on(run_concurrently(SESSIONS, |i| {
-        let (client, sequencer) = (client(i), sequencer(i));
+        let client = client(i);
+        let sequencer = sequencer(i);
         async move {
             // Retry a write with an unknown outcome; it is idempotent.
             loop {
@@ -102,7 +104,8 @@ fn ten_thousand_locks_survive_leader_crash() {
             }
         }
     }));
-    let (first, last) = (wrote.iter().min().unwrap(), wrote.iter().max().unwrap());
+    let first = wrote.iter().min().unwrap();
+    let last = wrote.iter().max().unwrap();
     println!("after the kill the first session wrote within {first:?}, the last within {last:?}");
     // The exact time is benchmarked with a release build. This limit is the point at which a
     // session would expire.
@@ -115,7 +118,8 @@ fn ten_thousand_locks_survive_leader_crash() {
     let sequencers: Vec<_> =
         holders.iter().flat_map(|h| &h.locks).map(|l| l.sequencer().clone()).collect();
     let validity = runtime.block_on(run_concurrently(sequencers.len(), |i| {
-        let (client, sequencer) = (client(i), sequencers[i].clone());
+        let client = client(i);
+        let sequencer = sequencers[i].clone();
         async move { client.is_good(&sequencer).await.unwrap() }
     }));
     assert!(

@@ -35,7 +35,8 @@ pub fn pem(name: &str) -> String {
 impl Secure {
     /// Starts a node that issues JWTs, and adds users whose passwords are their names.
     fn start() -> Secure {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(3);
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let tokens = format!("jwt,sign-method=ES256,priv-key={}", pem("server.key"));
         let node = Command::new(SYNOD)
@@ -104,7 +105,9 @@ impl Secure {
     /// Runs etcdctl as root.
     fn ctl(&self, args: &[&str]) -> (bool, String, String) {
         let file = |name: &str| self.path(name).display().to_string();
-        let (ca, cert, key) = (file("ca.pem"), file("root.pem"), file("root.key"));
+        let ca = file("ca.pem");
+        let cert = file("root.pem");
+        let key = file("root.key");
         let tls_flags = ["--cacert", &ca, "--cert", &cert, "--key", &key];
         let url = format!("https://{}", self.address);
         output(
@@ -181,7 +184,8 @@ fn python_client_and_prometheus_authenticate() {
 fn rust_client_authenticates() {
     let program = peers().join("rust/debug/rust-client");
     let secure = Secure::start();
-    let (at, ca) = (format!("https://{}", secure.address), secure.path("ca.pem"));
+    let at = format!("https://{}", secure.address);
+    let ca = secure.path("ca.pem");
     let (ok, out, err) = output(&program, &[&at, &ca.display().to_string(), "rust", "rust"]);
     assert!(ok && out == "done\n", "{out}{err}");
 }
@@ -231,7 +235,9 @@ fn patroni_works_with_password_and_certificate_auth() {
     let (ok, _, err) = secure.run_synod(&["certificate", "patroni"]);
     assert!(ok, "{err}");
     let file = |name: &str| secure.path(name).display().to_string();
-    let (ca, cert, key) = (file("ca.pem"), file("patroni.pem"), file("patroni.key"));
+    let ca = file("ca.pem");
+    let cert = file("patroni.pem");
+    let key = file("patroni.key");
     let python = peers().join("patroni/bin/python");
     let (ok, out, err) = output(&python, &["-c", PATRONI, &secure.address, &ca, &cert, &key]);
     assert!(ok, "{out}{err}");
@@ -271,7 +277,9 @@ fn zookeeper_client_authenticates_by_certificate() {
     let (ok, _, err) = secure.run_synod(&["certificate", "kafka"]);
     assert!(ok, "{err}");
     let file = |name: &str| secure.path(name).display().to_string();
-    let (ca, cert, key) = (file("ca.pem"), file("kafka.pem"), file("kafka.key"));
+    let ca = file("ca.pem");
+    let cert = file("kafka.pem");
+    let key = file("kafka.key");
     let python = peers().join("kazoo/bin/python");
     let (ok, out, err) = output(&python, &["-c", KAZOO, &secure.zookeeper, &ca, &cert, &key]);
     assert!(ok && out == "done\n", "{out}{err}");

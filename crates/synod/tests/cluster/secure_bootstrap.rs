@@ -32,7 +32,8 @@ impl Drop for Nodes {
 
 /// Sends an unauthenticated write, and returns the response, if any.
 fn write_anonymously(dir: &Path, address: &str) -> Option<String> {
-    let (ca, url) = (dir.join("ca.pem"), format!("https://{address}/v3/kv/put"));
+    let ca = dir.join("ca.pem");
+    let url = format!("https://{address}/v3/kv/put");
     let curl_args =
         ["-sm", "5", "--cacert", ca.to_str()?, "-d", r#"{"key":"YQ==","value":"Yg=="}"#];
     let (done, printed, _) = output(Path::new("curl"), &[&curl_args[..], &[&url]].concat());
@@ -43,7 +44,8 @@ fn write_anonymously(dir: &Path, address: &str) -> Option<String> {
 fn start_one(seed: u64) {
     let mut rng = Rng::new(seed);
     let mut nodes = Nodes(Vec::new(), tempfile::tempdir().unwrap());
-    let (dir, ports) = (nodes.1.path().to_owned(), free_ports(6));
+    let dir = nodes.1.path().to_owned();
+    let ports = free_ports(6);
     let synod = |args: &[&str]| {
         let mut command = Command::new(SYNOD);
         command.current_dir(&dir).args(args).stdin(Stdio::null());
@@ -56,12 +58,15 @@ fn start_one(seed: u64) {
     }
     let peer = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
     let initial = (0..3).map(|n| format!("n{n}={}", peer(n))).collect::<Vec<_>>().join(",");
-    let (refused, over) = ([const { AtomicBool::new(false) }; 3], AtomicBool::new(false));
+    let refused = [const { AtomicBool::new(false) }; 3];
+    let over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let knocking: Vec<_> = (0..3)
             .map(|n| {
-                let (dir, address) = (&dir, format!("127.0.0.1:{}", ports[n + 3]));
-                let (refused, over) = (&refused, &over);
+                let dir = &dir;
+                let address = format!("127.0.0.1:{}", ports[n + 3]);
+                let refused = &refused;
+                let over = &over;
                 scope.spawn(move || {
                     let started = Instant::now();
                     while !over.load(Ordering::Relaxed) {
@@ -89,7 +94,8 @@ fn start_one(seed: u64) {
         while !order.is_empty() {
             let n = order.remove(rng.below(order.len() as u64) as usize);
             let log = std::fs::File::create(dir.join(format!("n{n}.log"))).unwrap();
-            let (name, client) = (format!("n{n}"), format!("https://127.0.0.1:{}", ports[n + 3]));
+            let name = format!("n{n}");
+            let client = format!("https://127.0.0.1:{}", ports[n + 3]);
             let child = synod(&["server", "--cluster-file", "c.pem", "--listen-http-urls", ""])
                 .args(["--name", &name, "--initial-cluster", &initial, "--monitor", "false"])
                 .args(["--listen-peer-urls", &peer(n), "--listen-client-urls", &client])

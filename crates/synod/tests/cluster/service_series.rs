@@ -41,7 +41,8 @@ impl Setup {
     fn start() -> Setup {
         let ports = free_ports(16);
         let (listeners, offered) = ports.split_at(6);
-        let (first, last) = (offered.iter().min(), offered.iter().max());
+        let first = offered.iter().min();
+        let last = offered.iter().max();
         let offer = format!("ports={}-{}", first.unwrap(), last.unwrap());
         let cluster = Cluster::with_settings(2, &["--jobs", "--job-offer", &offer]);
         let start_proxy = |i: usize| {
@@ -58,7 +59,8 @@ impl Setup {
 
     fn synod(&self, args: &[&str]) -> String {
         let output = run(&self.cluster.endpoints(), args);
-        let (out, err) = (text(&output.stdout), text(&output.stderr));
+        let out = text(&output.stdout);
+        let err = text(&output.stderr);
         assert!(output.status.success(), "{args:?}: {out}{err}");
         out
     }
@@ -135,7 +137,8 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
         let has_cpu = (0..2).all(|i| top["instances"][i]["cpu_cores"].is_number());
         if has_cpu && top["instances"][0]["times_slower"].is_number() { Ok(top) } else { Err(json) }
     });
-    let (slow, fast) = (&top["instances"][0], &top["instances"][1]);
+    let slow = &top["instances"][0];
+    let fast = &top["instances"][1];
     assert!(slow["instance"].as_str().is_some_and(|name| name.starts_with("0@")), "{top}");
     assert!(slow["p50_seconds"].as_f64() > Some(0.5) && fast["times_slower"].is_null(), "{top}");
     assert_eq!(fast["memory_limit_bytes"].as_u64(), Some(128 << 20), "{top}");

@@ -33,7 +33,8 @@ const PROMOTED: &str = r#"echo "promoted $SYNOD_INSTANCE $SYNOD_TOKEN" >>"$LOG""
 
 impl Agent {
     fn start(endpoints: &str, dir: &Path, name: &str, extra: &[&str]) -> Agent {
-        let (healthy, log) = (dir.join(format!("{name}.up")), dir.join("log"));
+        let healthy = dir.join(format!("{name}.up"));
+        let log = dir.join("log");
         std::fs::write(&healthy, "").unwrap();
         let check = format!("exec:test -e {}", healthy.display());
         let mut args = vec!["service", "register", "web", "--instance", name, "--check", &check];
@@ -152,7 +153,8 @@ fn health_distinguishes_slow_start_from_crash_loop() {
 #[test]
 fn passive_instance_takes_over_from_active() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let health = || run(&at, &["service", "health", "web"]);
     assert_eq!(health().status.code(), Some(1));
@@ -210,7 +212,8 @@ fn passive_instance_takes_over_from_active() {
 #[test]
 fn active_active_mode_activates_all_healthy_instances() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let extra = ["--mode", "active/active"];
     let agents: Vec<Agent> =
         ["a", "b"].iter().map(|n| Agent::start(&at, dir.path(), n, &extra)).collect();
@@ -224,7 +227,8 @@ fn active_active_mode_activates_all_healthy_instances() {
 #[test]
 fn failed_promotion_lets_another_instance_take_over() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let broken = Agent::start(&at, dir.path(), "broken", &["--on-promote", "exit 9"]);
     until("its refusal", || {
         instances_with(&at, "failing: could not be promoted: exit 9") == ["broken"]
@@ -239,7 +243,8 @@ fn failed_promotion_lets_another_instance_take_over() {
 #[test]
 fn self_reporting_instance_fails_when_reports_stop() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let extra = ["--check", "ttl:60", "--phi-pause", "300"];
     let _agent = Agent::start(&at, dir.path(), "a", &extra);
     until("its record", || !instances_with(&at, "passive").is_empty());
@@ -287,7 +292,8 @@ while :; do sleep 0.05; done
 #[test]
 fn command_shuts_down_before_successor_starts() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let start = |name: &str| {
         let args = ["service", "register", "web", "--instance", name, "--", "sh", "-c", SLOW];
         let mut command = synod(&at, &args);
@@ -308,7 +314,8 @@ fn command_shuts_down_before_successor_starts() {
 #[test]
 fn interrupted_hook_is_killed_with_its_children() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let hook = r#"echo begun >>"$LOG"; sh -c 'sleep 2; echo "promoted late" >>"$LOG"'; true"#;
     let mut agent = Agent::start(&at, dir.path(), "a", &["--on-promote", hook]);
     until("its hook", || !log(dir.path()).is_empty());
@@ -326,7 +333,8 @@ fn interrupted_hook_is_killed_with_its_children() {
 #[test]
 fn duplicate_instance_and_conflicting_mode_are_rejected() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let refused = |args: &[&str], why: &str| {
@@ -354,7 +362,8 @@ fn duplicate_instance_and_conflicting_mode_are_rejected() {
 #[test]
 fn active_instance_stops_when_it_loses_leadership() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let promoted = format!(r#"{PROMOTED}; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer""#);
     let extra = ["--on-promote", &promoted[..], "--ttl", "60"];
     let _a = Agent::start(&at, dir.path(), "a", &extra);
@@ -377,7 +386,8 @@ fn active_instance_stops_when_it_loses_leadership() {
 #[test]
 fn instances_remain_candidates_after_manual_failover() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let mut a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &[]);
@@ -423,7 +433,8 @@ fn quorum_loss_has_distinct_exit_code() {
 #[test]
 fn silence_fails_immediately_and_failure_reason_is_updated() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let extra = ["--check", "ttl:60", "--fall", "600", "--rise", "1"];
     let _agent = Agent::start(&at, dir.path(), "a", &extra);
     until("its record", || !instances_with(&at, "passive").is_empty());
@@ -487,7 +498,8 @@ fn services_work_without_an_agent() {
 #[test]
 fn agent_survives_closed_stderr() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let healthy = dir.path().join("a.up");
     std::fs::write(&healthy, "").unwrap();
     let check = format!("exec:test -e {}", healthy.display());
@@ -533,7 +545,8 @@ fn is_alive(process: u32) -> bool {
 #[test]
 fn session_loss_kills_descendants_outside_process_group() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let work = r#"setsid sh -c 'echo $$ >"$LOG.$SYNOD_SESSION"; exec sleep 1000' & wait"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], work);
     until("a", || active(&at).is_some());
@@ -552,7 +565,8 @@ fn session_loss_kills_descendants_outside_process_group() {
 #[test]
 fn paused_agent_does_not_cause_two_active_instances() {
     let cluster = Cluster::start(3);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let a = Agent::start(&at, dir, "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
@@ -580,7 +594,8 @@ fn paused_agent_does_not_cause_two_active_instances() {
 #[test]
 fn http_and_tcp_checks_determine_health() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let page = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = page.local_addr().unwrap();
     let status = std::sync::Arc::new(std::sync::atomic::AtomicU16::new(204));
@@ -614,7 +629,8 @@ fn http_and_tcp_checks_determine_health() {
 #[test]
 fn instance_deposed_during_shutdown_is_killed_immediately() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let ignores_sigterm = r#"trap 'echo asked >"$LOG"' TERM; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer"
         echo $$ >"$LOG.pid"; while :; do sleep 0.05; done"#;
     let _a = agent_of(&at, dir.path(), "a", &["--ttl", "60"], ignores_sigterm);
@@ -638,7 +654,8 @@ fn instance_deposed_during_shutdown_is_killed_immediately() {
 #[test]
 fn active_active_instance_retries_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let extra = ["--mode", "active/active", "--on-promote", "test -f \"$LOG.ok\""];
     let _a = Agent::start(&at, dir.path(), "a", &extra);
     until("its refusal", || instances_with(&at, "failing: could not be promoted") == ["a"]);
@@ -652,7 +669,8 @@ fn active_active_instance_retries_failed_promotion() {
 #[test]
 fn agent_demotes_its_instance_on_sighup_and_sigquit() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     for name in ["HUP", "QUIT"] {
         let mut agent = Agent::start(&at, dir.path(), name, &[]);
         until("its turn", || active(&at).as_deref() == Some(name));
@@ -667,7 +685,8 @@ fn agent_demotes_its_instance_on_sighup_and_sigquit() {
 #[test]
 fn rapid_failovers_leave_no_gap() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let _all: Vec<Agent> =
         ["a", "b", "c"].iter().map(|name| Agent::start(&at, dir.path(), name, &[])).collect();
     until("all", || instances_with(&at, " healthy").len() == 3 && active(&at).is_some());
@@ -684,7 +703,8 @@ fn rapid_failovers_leave_no_gap() {
 #[test]
 fn failover_reports_failed_promotion() {
     let cluster = Cluster::start(1);
-    let (at, dir) = (cluster.endpoints(), tempfile::tempdir().unwrap());
+    let at = cluster.endpoints();
+    let dir = tempfile::tempdir().unwrap();
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &["--on-promote", "exit 9"]);

@@ -66,7 +66,8 @@ fn slow_log_entries(cluster: &Cluster, node: usize) -> Vec<Value> {
 #[test]
 fn slow_request_is_found_by_trace_id() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
-    let (leader, started) = (cluster.leader(), now());
+    let leader = cluster.leader();
+    let started = now();
     let traced = format!("traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\n");
     slow_put(&cluster, leader, &traced);
     let lines = slow_log_entries(&cluster, leader);
@@ -144,7 +145,8 @@ for family in read(sys.stdin.read()):
         .stdout(Stdio::piped())
         .spawn()
         .expect("Python runs");
-    let (mut input, text) = (python.stdin.take().unwrap(), page.to_owned());
+    let mut input = python.stdin.take().unwrap();
+    let text = page.to_owned();
     let writes = std::thread::spawn(move || input.write_all(text.as_bytes()));
     let done = python.wait_with_output().expect("Python ends");
     writes.join().expect("the task does not panic").expect("the page is written");

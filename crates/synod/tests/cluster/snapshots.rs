@@ -136,7 +136,8 @@ fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
     let status = json(&["snapshot", "status", file]);
     assert_eq!(status["keys"], before["count"], "{status}");
     let ports = free_ports(2);
-    let (peer, at) = (format!("http://127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+    let peer = format!("http://127.0.0.1:{}", ports[0]);
+    let at = format!("127.0.0.1:{}", ports[1]);
     let restore_flags = ["--data-dir", dir, "--initial-cluster", &format!("default={peer}")];
     let restore = ["snapshot", "restore", file, "--bump-revision", "0"];
     assert_eq!(json(&[&restore[..], &restore_flags].concat())["revision"], status["revision"]);
@@ -166,11 +167,14 @@ fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
 /// Restores both from a snapshot and from a copy of the database file.
 #[test]
 fn etcd_snapshot_restores_revisions_leases_and_users() {
-    let (temp_dir, etcd) = (tempfile::tempdir().unwrap(), Etcd::start());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let etcd = Etcd::start();
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &etcd_endpoint);
     let path = |name: &str| temp_dir.path().join(name).to_str().unwrap().to_owned();
-    let (saved, raw, half) = (path("etcd.db"), path("db"), path("half.db"));
+    let saved = path("etcd.db");
+    let raw = path("db");
+    let half = path("half.db");
     ctl(&etcd_endpoint, &["snapshot", "save", &saved]);
     // The file as it is in a data directory: without the hash that saving appends.
     let bytes = std::fs::read(&saved).unwrap();
@@ -216,7 +220,8 @@ fn real_etcd_restores_snapshot_saved_from_synod() {
 /// `make-mirror` copies only keys, while both servers run.
 #[test]
 fn make_mirror_copies_keys_from_etcd() {
-    let (cluster, etcd) = (Cluster::start(1), Etcd::start());
+    let cluster = Cluster::start(1);
+    let etcd = Etcd::start();
     block_on(etcd.channel());
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     for i in 0..19 {
@@ -252,13 +257,15 @@ fn make_mirror_copies_keys_from_etcd() {
 #[test]
 fn concurrent_snapshot_saves_do_not_collide() {
     let cluster = Cluster::start(1);
-    let (temp_dir, endpoint) = (cluster.dir().join("b"), cluster.endpoint(0));
+    let temp_dir = cluster.dir().join("b");
+    let endpoint = cluster.endpoint(0);
     std::fs::create_dir(&temp_dir).unwrap();
     let existing_file = temp_dir.join("etcd.part");
     std::fs::write(&existing_file, "mine").unwrap();
     std::thread::scope(|scope| {
         for name in ["etcd.host-a", "etcd.host-b"] {
-            let (file, endpoint) = (temp_dir.join(name), &endpoint);
+            let file = temp_dir.join(name);
+            let endpoint = &endpoint;
             scope.spawn(move || {
                 let file = file.to_str().unwrap();
                 let (ok, _, err) = synod(&["snapshot", "save", file, "--endpoints", endpoint]);

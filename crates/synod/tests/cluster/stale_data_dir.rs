@@ -43,11 +43,13 @@ fn doctor(cluster: &Cluster, at: usize) -> (bool, String) {
 fn an_old_copy_is_noticed(protocol: &str) {
     let mut cluster = Cluster::with_settings(3, &["--protocol", protocol]);
     let leader = cluster.leader();
-    let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let before = cluster.status(old).unwrap().header.unwrap().member_id;
     assert!(put(&cluster, old, "first"));
     stop(&mut cluster, old);
-    let (data, kept) = (cluster.nodes[old].dir.clone(), cluster.dir().join("kept"));
+    let data = cluster.nodes[old].dir.clone();
+    let kept = cluster.dir().join("kept");
     copy(&data, &kept);
     cluster.spawn(old);
     cluster.wait_node(old);

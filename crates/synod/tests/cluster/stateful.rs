@@ -145,7 +145,8 @@ fn one_slow_request_runs_once_and_fails_no_other() {
         let path = format!("/{name}/");
         until(name, || matches!(try_http(&front, "GET", &path, "", b""), Ok((200, _))));
 
-        let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let stop = AtomicBool::new(false);
+        let answered = AtomicUsize::new(0);
         let (slow, lost) = std::thread::scope(|scope| {
             let stops = SetOnDrop(&stop);
             let client = scope.spawn(|| load(&front, &path, &stop, &answered));

@@ -107,8 +107,8 @@ impl Storage {
             let kind = format!("application/vnd.oci.image.{kind}");
             json!({ "mediaType": kind, "digest": digest(blob), "size": blob.len() })
         };
-        let (config, layer) =
-            (entry("config.v1+json", config.as_bytes()), entry("layer.v1.tar", layer));
+        let config = entry("config.v1+json", config.as_bytes());
+        let layer = entry("layer.v1.tar", layer);
         let manifest = json!({ "schemaVersion": 2, "config": config, "layers": [layer] });
         self.registry("PUT", &format!("{name}/manifests/1"), manifest.to_string().as_bytes())
     }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use synod_testkit::wait_for;
 
 fn call(cluster: &Cluster, method: &str, request: &Value) -> Value {
-    let (endpoint, path) = (cluster.endpoint(0), format!("/synod/v1/job/{method}"));
+    let endpoint = cluster.endpoint(0);
+    let path = format!("/synod/v1/job/{method}");
     let address = endpoint.trim_start_matches("http://");
     let (status, body) =
         try_http(address, "POST", &path, "", request.to_string().as_bytes()).unwrap();
@@ -104,7 +105,8 @@ fn files_and_images_stay_within_their_quotas() {
 fn keys_and_old_versions_count_until_they_are_compacted() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.start_all();
-    let (at, value) = (cluster.endpoints(), "x".repeat(10_000));
+    let at = cluster.endpoints();
+    let value = "x".repeat(10_000);
     set_quota(&cluster, "shop", &json!({ "keys": 45_000 }));
     let put = format!("put {}a", synod_jobs::etcd_prefix("shop"));
     let writes = ["file set --parents shop/a", put.as_str()];
@@ -175,7 +177,8 @@ fn team_deploys_mounted_files_without_the_bucket_and_the_plan_lists_those_from_o
         succeeds(&at, line, &[]);
     }
     let dir = cluster.dir().canonicalize().unwrap();
-    let (project, outside) = (dir.join("project"), ["key", "linked", "token", "variables"]);
+    let project = dir.join("project");
+    let outside = ["key", "linked", "token", "variables"];
     std::fs::create_dir(&project).unwrap();
     for name in outside.into_iter().chain(["project/inside"]) {
         std::fs::write(dir.join(name), "A=b").unwrap();

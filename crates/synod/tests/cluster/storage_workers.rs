@@ -40,8 +40,8 @@ fn zone_of(node: &str) -> &str {
 
 impl Zones {
     fn start_member(&mut self, i: usize) {
-        let (url, zone) =
-            (format!("http://127.0.0.1:{}", self.ports[i]), format!("zone={}", ZONES[i]));
+        let url = format!("http://127.0.0.1:{}", self.ports[i]);
+        let zone = format!("zone={}", ZONES[i]);
         let lost_after = scaled(Duration::from_secs(5)).as_secs().to_string();
         let mut flags =
             vec!["--listen-s3-urls", &url, "--job-attributes", &zone, "--bcrypt-cost", "4"];
@@ -52,7 +52,8 @@ impl Zones {
     }
 
     fn start_worker(&mut self, i: usize) {
-        let (name, dir) = (WORKERS[i], self.cluster.dir());
+        let name = WORKERS[i];
+        let dir = self.cluster.dir();
         let log = File::options().create(true).append(true).open(dir.join(format!("{name}.log")));
         let [jobs, storage] = [3, 9].map(|first| format!("127.0.0.1:{}", self.ports[first + i]));
         let zone = format!("zone={}", zone_of(name));
@@ -78,7 +79,8 @@ impl Zones {
             if started.elapsed() > scaled(Duration::from_secs(60)) {
                 let log = std::fs::read_to_string(self.cluster.dir().join("b1.log"));
                 let status = try_synod(&self.cluster.endpoints(), "object status", &ROOT);
-                let (status, log) = (status.unwrap_or_else(|e| e), log.unwrap_or_default());
+                let status = status.unwrap_or_else(|e| e);
+                let log = log.unwrap_or_default();
                 panic!(
                     "{description}: {error}\n{status}\n--- b1\n{log}\n--- n1\n{}",
                     self.cluster.log(1)
@@ -188,7 +190,8 @@ fn until_registered(zones: &Zones, count: usize) {
 fn objects_survive_the_loss_of_a_zone_and_the_drain_of_a_worker() {
     let mut zones = start_members(None);
     until_registered(&zones, 3);
-    let (client, at) = (zones.client(), zones.cluster.endpoints());
+    let client = zones.client();
+    let at = zones.cluster.endpoints();
     create_bucket(&client);
     let write = |number| client.put(&object(number), content(number)).unwrap();
     // The small objects are older than the workers, and reach them by rebalancing.
@@ -270,7 +273,8 @@ fn workers_that_outlive_a_restore_regain_redundancy_and_list_newer_objects() {
     let mut zones = start_members(None);
     (0..6).for_each(|i| zones.start_worker(i));
     until_registered(&zones, 9);
-    let (client, dir) = (zones.client(), zones.cluster.dir().display().to_string());
+    let client = zones.client();
+    let dir = zones.cluster.dir().display().to_string();
     create_bucket(&client);
     (0..OBJECTS).for_each(|number| client.put(&object(number), content(number)).unwrap());
     let backup = |line: &str| {

@@ -30,7 +30,8 @@ fn with_token<T>(token: &str, message: T) -> Request<T> {
 /// acknowledged revision.
 async fn write(channel: Channel, count: &AtomicU64) -> i64 {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
-    let (token, mut last) = (token(channel.clone()).await, 0);
+    let token = token(channel.clone()).await;
+    let mut last = 0;
     loop {
         let n = count.fetch_add(1, Ordering::Relaxed);
         let key = |n: u64| format!("many/{}", n % 4_000).into();
@@ -54,7 +55,8 @@ async fn write(channel: Channel, count: &AtomicU64) -> i64 {
 
 fn follow(cluster: &Cluster, i: usize, etcd: &str) -> Process {
     let members: Vec<String> = (0..3).map(|i| format!("n{i}={}", cluster.peer_url(i))).collect();
-    let (node, log) = (&cluster.nodes[i], cluster.dir().join(format!("follow{i}")));
+    let node = &cluster.nodes[i];
+    let log = cluster.dir().join(format!("follow{i}"));
     let child = synod(etcd, &["takeover", "follow", "--name", &node.name])
         .args(ROOT)
         .args(["--initial-cluster", &members.join(",")])
@@ -85,7 +87,8 @@ fn succeeds(process: &mut Process) -> bool {
 
 #[test]
 fn takeover_from_etcd_loses_no_writes() {
-    let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let etcd = Etcd::start();
+    let mut cluster = Cluster::prepare(3, &[]);
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &etcd_endpoint);
     let as_root = |endpoints: &str, step: &str| {
@@ -101,8 +104,8 @@ fn takeover_from_etcd_loses_no_writes() {
         // Each follower starts at a different revision, with a different set of users.
         let followers = ["user add bob:bob", "user grant-role bob app", "lease grant 900"];
         let followers = followers.into_iter().enumerate().map(|(i, step)| {
-            let (follower, before) =
-                (follow(&cluster, i, &etcd_endpoint), count.load(Ordering::Relaxed));
+            let follower = follow(&cluster, i, &etcd_endpoint);
+            let before = count.load(Ordering::Relaxed);
             as_root(&etcd_endpoint, step);
             until("more writes", || count.load(Ordering::Relaxed) > before + 100);
             follower
@@ -169,7 +172,8 @@ fn takeover_from_etcd_loses_no_writes() {
 
 #[test]
 fn lock_is_not_reassigned_while_etcd_renews_its_lease() {
-    let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let etcd = Etcd::start();
+    let mut cluster = Cluster::prepare(3, &[]);
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     block_on(etcd.channel());
     let holder = Command::new(&etcdctls()[1])
@@ -204,7 +208,8 @@ fn lock_is_not_reassigned_while_etcd_renews_its_lease() {
 
 #[test]
 fn waiting_follower_fails_when_switch_is_undone() {
-    let (etcd, cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
+    let etcd = Etcd::start();
+    let cluster = Cluster::prepare(3, &[]);
     let etcd_endpoint = format!("127.0.0.1:{}", etcd.client);
     block_on(etcd.channel());
     ctl(&etcd_endpoint, &["lease", "grant", "900"]);

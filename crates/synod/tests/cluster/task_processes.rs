@@ -37,7 +37,8 @@ fn signal(name: &str, pid: u32) {
 fn child_dies_when_node_and_shim_are_killed() {
     let script = "sleep 300 & echo $PPID $! > $0; wait";
     let (mut cluster, pids) = start(&["deploy", "db", "--once"], script);
-    let (keeper, child) = (pids[0], pids[1]);
+    let keeper = pids[0];
+    let child = pids[1];
     assert!(is_running(child));
     // The node is stopped first, so that it cannot clean up after the shim.
     cluster.signal(0, "-STOP");

@@ -199,7 +199,8 @@ fn rolling_upgrade(variable: &str) {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.program = Some(previous.clone());
     cluster.start_all();
-    let (endpoints, installed) = (cluster.endpoints(), cluster.dir().join("synod"));
+    let endpoints = cluster.endpoints();
+    let installed = cluster.dir().join("synod");
     install(&previous, &installed);
     let synod = |args: &[&str]| {
         let mut command = foreground_command(installed.to_str().unwrap());
@@ -220,7 +221,8 @@ fn rolling_upgrade(variable: &str) {
     ports.sort_unstable();
     let [listen, front, pages, dns] = [0, 1, 2, 3].map(|i| format!("127.0.0.1:{}", ports[i]));
     let offer = format!("ports={}-{}", ports[4], ports[9]);
-    let (data, log) = (cluster.dir().join("worker"), cluster.dir().join("worker.log"));
+    let data = cluster.dir().join("worker");
+    let log = cluster.dir().join("worker.log");
     let mut worker = synod(&["worker", "--name", "w", "--listen", &listen, "--job-offer", &offer]);
     worker.arg("--data-dir").arg(data).stderr(std::fs::File::create(&log).unwrap());
     let worker = Process::spawn(&mut worker);
@@ -238,7 +240,8 @@ fn rolling_upgrade(variable: &str) {
     wait_until("both instances", || instances().len() == 2);
     let before = instances();
 
-    let (stop, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let answered = AtomicUsize::new(0);
     let failed: Vec<String> = std::thread::scope(|scope| {
         let stops = SetOnDrop(&stop);
         let clients = [(); 3].map(|()| scope.spawn(|| load(&front, "/web/", &stop, &answered)));

@@ -59,7 +59,8 @@ fn kazoo_recipe_tests_pass() {
 /// Kills the nodes in turn, each at least once, and restarts each after the callback returns.
 /// Returns the number of kills.
 fn kill_in_turn(cluster: &mut Cluster, mut meanwhile: impl FnMut()) -> usize {
-    let (started, mut kills) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut kills = 0;
     while kills < 3 || started.elapsed() < fault_time() {
         cluster.kill(kills % 3);
         meanwhile();
@@ -126,7 +127,8 @@ const SUPER_TEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 fn start_real_zookeeper(dir: &Path) -> (Process, String) {
     let jars = peers().join("zookeeper/lib");
     require_peer(&jars);
-    let (port, settings) = (free_ports(1)[0], dir.join("zoo.cfg"));
+    let port = free_ports(1)[0];
+    let settings = dir.join("zoo.cfg");
     let written = format!(
         "dataDir={}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n",
         dir.display()
@@ -182,8 +184,8 @@ fn moves_to_a_new_node(zookeeper: &str) {
     assert!(printed.starts_with("saved "), "{printed}");
     let address = format!("127.0.0.1:{}", free_ports(1)[0]);
     let node = &mut cluster.nodes[0];
-    let (dir, peers) =
-        (node.dir.display().to_string(), format!("{}=http://127.0.0.1:{}", node.name, node.peer));
+    let dir = node.dir.display().to_string();
+    let peers = format!("{}=http://127.0.0.1:{}", node.name, node.peer);
     let name = ["--name", &node.name, "--data-dir", &dir, "--initial-cluster", &peers];
     synod(&[&["snapshot", "restore", &file][..], &name].concat());
     node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{address}").into()));

@@ -48,7 +48,8 @@ fn assert_reports_traffic(endpoint: &str) {
 
 #[test]
 fn probes_fail_without_a_quorum() {
-    let (mut cluster, ports) = (Cluster::prepare(3, &[]), free_ports(3));
+    let mut cluster = Cluster::prepare(3, &[]);
+    let ports = free_ports(3);
     let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     for (node, addresses) in cluster.nodes.iter_mut().zip(&addresses) {
         node.vars.push(("SYNOD_LISTEN_ZOOKEEPER_URLS", format!("http://{addresses}").into()));
@@ -62,7 +63,8 @@ fn probes_fail_without_a_quorum() {
     assert_reports_traffic(&addresses[0]);
 
     let leader = cluster.leader();
-    let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
+    let first = (leader + 1) % 3;
+    let second = (leader + 2) % 3;
     wait_for_response(&addresses[first], "srvr", "\nMode: follower\n");
     // Solr compares this number with the followers that it finds.
     wait_for_response(&addresses[leader], "mntr", "zk_synced_followers\t2\n");

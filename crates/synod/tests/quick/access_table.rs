@@ -77,8 +77,9 @@ fn send_probes(
         send_probes(processes, address, caller, &probes[..1])?;
     }
     let mut config = String::new();
-    let (ca, cert, key) =
-        (processes.path("ca.pem"), processes.path("root.pem"), processes.path("root.key"));
+    let ca = processes.path("ca.pem");
+    let cert = processes.path("root.pem");
+    let key = processes.path("root.key");
     let identity_of = |name: &str| {
         (processes.path(&format!("{name}.pem")), processes.path(&format!("{name}.key")))
     };
@@ -170,7 +171,8 @@ fn everything() -> Vec<Probe> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../keyspace/api-proto/proto");
     for file in std::fs::read_dir(dir).expect("the directory is readable").flatten() {
         let text = std::fs::read_to_string(file.path()).unwrap();
-        let (mut package, mut service) = ("", "");
+        let mut package = "";
+        let mut service = "";
         for line in text.lines() {
             let mut words = line.split([' ', '(', ';']).filter(|word| !word.is_empty());
             match (words.next(), words.next()) {
@@ -278,7 +280,9 @@ fn certify(processes: &Processes) {
 
 /// Returns the flags for one of the three ways to secure a node, with every listener enabled.
 fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
-    let (client, peer, metrics) = (url(0), url(1), url(2));
+    let client = url(0);
+    let peer = url(1);
+    let metrics = url(2);
     let always = format!(
         "--data-dir data --listen-client-urls {client} --listen-peer-urls {peer} \
          --listen-metrics-urls {metrics} --initial-cluster default={peer}"
@@ -298,8 +302,9 @@ fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
 
 /// Waits until the node responds, then creates the callers' users.
 fn make_users(processes: &Processes, way: &str, url: &str) {
-    let (ca, cert, key) =
-        (processes.path("ca.pem"), processes.path("root.pem"), processes.path("root.key"));
+    let ca = processes.path("ca.pem");
+    let cert = processes.path("root.pem");
+    let key = processes.path("root.key");
     let connection_flags = ["--endpoints", url, "--cacert", &ca, "--cert", &cert, "--key", &key];
     let run = |args: &[&str]| output(&etcdctl(), &[&connection_flags[..], args].concat());
     let started = Instant::now();
@@ -345,7 +350,8 @@ fn access_table_for(way: &str, probes: &[Probe]) -> String {
     certify(&processes);
     processes.start("node", &flags(way, url).split_whitespace().collect::<Vec<_>>());
     make_users(&processes, way, &url(0));
-    let (at, pages) = (address(5), address(6));
+    let at = address(5);
+    let pages = address(6);
     let client_flags =
         format!("--endpoints {} --cacert ca.pem --cert root.pem --key root.key", address(0));
     let proxy = format!(

@@ -53,7 +53,8 @@ fn pasted_advice_reaches_the_same_application_and_cluster() {
 
 #[test]
 fn empty_variable_does_not_select_stored_credentials() {
-    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let dir = tempfile::tempdir().unwrap();
     let contexts = dir.path().join(".config/synod/contexts");
     fs::create_dir_all(&contexts).unwrap();
     fs::write(contexts.join("current"), "prod\n").unwrap();
@@ -74,7 +75,8 @@ fn empty_variable_does_not_select_stored_credentials() {
 
 #[test]
 fn oversized_input_is_refused() {
-    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let dir = tempfile::tempdir().unwrap();
     fs::File::create(dir.path().join("big")).unwrap().set_len(17 << 20).unwrap();
     for (command, limit) in [
         ("login -", "64 KiB"),

@@ -124,7 +124,8 @@ fn ended_session_frees_its_keys_after_the_lock_delay() {
 #[test]
 fn keys_can_be_deleted_when_the_quota_is_reached() {
     let (_cluster, apis) = start_cluster_with(1, &["--quota-bytes=1000000"]);
-    let (api, mut written) = (&apis[0], 0);
+    let api = &apis[0];
+    let mut written = 0;
     assert!(api.put("kv/app/a", "1") && api.put("kv/app/b", "2"));
     wait_until("the keyspace is full", || {
         written += 1;
@@ -178,13 +179,14 @@ fn tokens_have_their_users_rights() {
         node.admin(&format!("user grant-role {user} {user}"));
     }
     let call = |token: &str, method: &str, path: &str, body: &str| {
-        let (header, url) =
-            (format!("X-Consul-Token: {token}"), format!("{}/v1/{path}", node.consul_url));
+        let header = format!("X-Consul-Token: {token}");
+        let url = format!("{}/v1/{path}", node.consul_url);
         node.curl("anonymous", &["-X", method, "-H", &header, "-d", body, &url])
     };
     let session = call("ann:secret", "PUT", "session/create", "").json();
     let id = session["ID"].as_str().unwrap();
-    let (renew, destroy) = (format!("session/renew/{id}"), format!("session/destroy/{id}"));
+    let renew = format!("session/renew/{id}");
+    let destroy = format!("session/destroy/{id}");
     let txn =
         r#"[{"KV": {"Verb": "set", "Key": "bob/a"}}, {"KV": {"Verb": "get", "Key": "ann/a"}}]"#;
     for (token, method, path, body, status) in [

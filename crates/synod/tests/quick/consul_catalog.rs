@@ -104,7 +104,8 @@ fn failing_check_ends_its_sessions_on_every_node() {
 #[test]
 fn catalog_and_registry_list_each_others_services() {
     let (cluster, apis) = start_cluster(1);
-    let (api, at) = (&apis[0], cluster.endpoint(0));
+    let api = &apis[0];
+    let at = cluster.endpoint(0);
     let listed = || output(Path::new(SYNOD), &["service", "list", "web", "--endpoints", &at]).1;
     put(api, "agent/service/register", &json!({"Name": "web", "ID": "w1", "Port": 81}));
     wait_until("the registry has the service", || listed().contains("127.0.0.1:81"));

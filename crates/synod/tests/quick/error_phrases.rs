@@ -60,7 +60,8 @@ async fn file_errors(channel: &Channel) {
 }
 
 async fn coordination_errors(channel: &Channel) {
-    let (session, other) = (open_session(channel).await, open_session(channel).await);
+    let session = open_session(channel).await;
+    let other = open_session(channel).await;
     let mut locks = LockClient::new(channel.clone());
     let acquire =
         |session| v1::LockAcquireRequest { name: "lock".into(), session, ..Default::default() };

@@ -205,7 +205,8 @@ fn paths_with_rows() -> impl Iterator<Item = &'static str> {
 
 /// Returns the prefixes in the router's table of a node with all APIs.
 fn routes() -> Vec<String> {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(2);
     let [client, peer] = [0, 1].map(|n| format!("http://127.0.0.1:{}", ports[n]));
     let listen = ["--listen-client-urls", &client, "--listen-peer-urls", &peer];
     let node = ["server", "--data-dir", "data", "--listen-http-urls", "", "--jobs"];
@@ -253,9 +254,11 @@ fn every_route_has_a_row() {
 
 #[test]
 fn every_http_endpoint_checks_permissions() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(3));
+    let dir = tempfile::tempdir().unwrap();
+    let ports = free_ports(3);
     let [address, peer, worker] = [0, 1, 2].map(|n| format!("127.0.0.1:{}", ports[n]));
-    let (client_url, peer_url) = (format!("http://{address}"), format!("http://{peer}"));
+    let client_url = format!("http://{address}");
+    let peer_url = format!("http://{peer}");
     let listen = ["--listen-client-urls", &client_url, "--listen-peer-urls", &peer_url];
     let node = ["server", "--data-dir", "data", "--listen-http-urls", "", "--bcrypt-cost", "4"];
     let _node = spawn(dir.path(), &[&node[..], &listen, &["--jobs"]].concat());

@@ -57,7 +57,8 @@ fn log_lines_are_json_with_documented_fields() {
     cluster.kill(old);
     let new = cluster.leader();
     let leader_event = until(&cluster, new, |f| f["event"] == "became_leader");
-    let (term, index) = (leader_event["term"].as_u64(), leader_event["index"].as_u64());
+    let term = leader_event["term"].as_u64();
+    let index = leader_event["index"].as_u64();
     assert!(term.is_some_and(|t| t > 0) && index.is_some_and(|i| i > 0), "{leader_event}");
     let follower = (0..3).find(|i| *i != old && *i != new).unwrap();
     let suspected = until(&cluster, follower, |f| f["event"] == "peer_suspected");
@@ -71,7 +72,8 @@ fn log_lines_are_json_with_documented_fields() {
     let refused = until(&cluster, new, |f| f["message"] == message);
     assert!(refused["error"].as_str().is_some_and(|e| e.contains("soon")), "{refused}");
 
-    let (listed, mut count) = (documented_fields(), 0);
+    let listed = documented_fields();
+    let mut count = 0;
     for node in 0..3 {
         for entry in entries(&cluster, node) {
             for name in ["timestamp", "level", "target"] {

@@ -54,7 +54,8 @@ fn run_some(mutants: usize, name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> b
     }
     let mut rng = Rng::new(1);
     let enough = if std::env::var_os("TEST_SHORT").is_some() { mutants / 4 } else { mutants };
-    let (mut tried, mut accepted) = (0_usize, 0_usize);
+    let mut tried = 0_usize;
+    let mut accepted = 0_usize;
     while tried < enough || (tried < mutants && !(1..tried).contains(&accepted)) {
         let mutant = mutate(&mut rng, seeds);
         let done = std::panic::catch_unwind(|| entry(&mutant));
@@ -112,9 +113,11 @@ fn transactions(count: usize) -> Vec<(pb::TxnRequest, Command)> {
 
 /// Builds a command with ZooKeeper writes.
 fn znodes() -> Command {
-    let (path, data) = (Bytes::from_static(b"/a/b"), Some(Bytes::from_static(b"data")));
+    let path = Bytes::from_static(b"/a/b");
+    let data = Some(Bytes::from_static(b"data"));
     let create = |mode, sequential| {
-        let (path, data) = (path.clone(), data.clone());
+        let path = path.clone();
+        let data = data.clone();
         let grantee = AuthId { scheme: "digest".into(), id: "ann:hash".into() };
         let acl = Acl(vec![AclEntry { perms: 31, grantee }]);
         ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl })
@@ -205,7 +208,8 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
         (NodeId(id), core.unwrap())
     };
     let mut members: BTreeMap<NodeId, _> = (1..=3).map(start).collect();
-    let (mut records, mut messages) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut messages = Vec::new();
     let mut inputs = VecDeque::new();
     for now in 0..2_000 {
         inputs.extend(members.keys().map(|id| (*id, Input::Tick)));
@@ -218,7 +222,8 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
             let change = Change { add_learners: [NodeId(4)].into(), ..Change::default() };
             let context = Bytes::from_static(b"addresses");
             let reconfigure = |id: &NodeId| {
-                let (change, context) = (change.clone(), context.clone());
+                let change = change.clone();
+                let context = context.clone();
                 (*id, Input::Reconfigure { ticket: now, change: Box::new(change), context })
             };
             inputs.extend(members.keys().map(reconfigure).collect::<Vec<_>>());
@@ -318,7 +323,8 @@ fn fuzz_snapshot_streams() {
 fn change_beneath(rng: &mut Rng, seed: &[u8]) -> Vec<u8> {
     // The chunk size and the magic come first; then each frame has a length, checksum, kind and
     // payload.
-    let (mut out, mut rest) = (seed[..9].to_vec(), &seed[9..]);
+    let mut out = seed[..9].to_vec();
+    let mut rest = &seed[9..];
     let mut frames = Vec::new();
     while let Some((head, tail)) = rest.split_first_chunk::<9>() {
         let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -392,8 +398,8 @@ fn fuzz_grpc_streams_and_json_requests() {
         }
         out
     };
-    let (create, cancel) =
-        (watch(RequestUnion::CreateRequest(create)), watch(RequestUnion::CancelRequest(cancel)));
+    let create = watch(RequestUnion::CreateRequest(create));
+    let cancel = watch(RequestUnion::CancelRequest(cancel));
     let alive = pb::LeaseKeepAliveRequest { id: 1 << 40 }.encode_to_vec();
     let grant = pb::LeaseGrantRequest { ttl: 60, id: -1 }.encode_to_vec();
     let seeds = [framed(0, &[create, cancel]), framed(1, &[alive]), framed(2, &[grant])];

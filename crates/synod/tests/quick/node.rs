@@ -93,7 +93,8 @@ impl Site {
             }
         }
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (_process, site) = (Process::spawn(&mut command), self.clone());
+        let _process = Process::spawn(&mut command);
+        let site = self.clone();
         let node = Node { _process, url, s3_url, consul_url, cluster_file, log, runtime, site };
         node.wait_for_log("ready to serve client requests");
         node
@@ -193,7 +194,8 @@ impl Node {
     pub fn relay(&self, caller: &str) -> String {
         let _context = self.runtime.enter();
         let file = |name: &str| self.site.dir().join(name);
-        let (cert, key) = (file(&format!("{caller}.pem")), file(&format!("{caller}.key")));
+        let cert = file(&format!("{caller}.pem"));
+        let key = file(&format!("{caller}.key"));
         let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
         let tls = (caller != "anonymous").then(|| Tls::open(options).unwrap());
         let anonymous = synod_tls::ClientTls::open(&file("ca.pem"), None).unwrap();

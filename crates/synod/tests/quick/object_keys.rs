@@ -55,7 +55,8 @@ impl PasswordNode {
 
     /// Calls the JSON gateway, and returns what has arrived after at most `seconds`.
     fn json(&self, user: &str, path: &str, request: &Value, seconds: &str) -> String {
-        let (login, url) = (format!("{user}:{user}"), format!("{}/v3/{path}", self.0.url));
+        let login = format!("{user}:{user}");
+        let url = format!("{}/v3/{path}", self.0.url);
         let args = ["-sN", "-m", seconds, "-u", &login, "-d", &request.to_string(), &url];
         output(Path::new("curl"), &args).1
     }
@@ -132,7 +133,8 @@ fn no_read_path_discloses_the_secrets() {
 #[test]
 fn users_get_only_their_own_pair_until_it_is_rotated() {
     let node = PasswordNode::start();
-    let (cluster, ann) = (node.pair("root", ""), node.pair("ann", ""));
+    let cluster = node.pair("root", "");
+    let ann = node.pair("ann", "");
     assert!(ann.starts_with("user-ann:"), "{ann}");
     assert_eq!([node.pair("ann", " ann"), node.pair("root", " ann")], [ann.clone(), ann.clone()]);
     for line in ["object key root", "object key --rotate"] {

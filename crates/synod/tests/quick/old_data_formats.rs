@@ -29,7 +29,8 @@ fn data_from_first_release_opens_intact() {
     assert!(output(Path::new("tar"), &unpack).0);
     for protocol in ["raft", "paxos", "zab"] {
         let ports = free_ports(2);
-        let (at, peer) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
+        let at = format!("127.0.0.1:{}", ports[0]);
+        let peer = format!("127.0.0.1:{}", ports[1]);
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
         let node = Command::new(env!("CARGO_BIN_EXE_synod"))
             .current_dir(dir.path())

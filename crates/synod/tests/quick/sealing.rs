@@ -51,7 +51,8 @@ impl SealedNode {
 
     /// Calls the JSON gateway as root.
     fn gateway(&self, path: &str, request: &Value, seconds: &str) -> String {
-        let (url, body) = (format!("{}/v3/{path}", self.url), request.to_string());
+        let url = format!("{}/v3/{path}", self.url);
+        let body = request.to_string();
         self.fetch(&["--cert", "root.pem", "--key", "root.key", "-m", seconds, "-d", &body, &url])
     }
 
@@ -83,7 +84,8 @@ impl SealedNode {
     }
 
     fn accepts_pair(&self, pair: &str) -> bool {
-        let (url, header) = (format!("{}/", self.s3_url), "x-amz-content-sha256: UNSIGNED-PAYLOAD");
+        let url = format!("{}/", self.s3_url);
+        let header = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
         self.fetch(&["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, "-H", header, &url])
             .contains("ListAllMyBucketsResult")
     }
@@ -132,7 +134,8 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     // The file stays secret without the flag.
     node.admin(&format!("file set password {SECOND}"));
     node.gateway("auth/user/add", &json!({"name": "ann", "password": "ann"}), "60");
-    let (old_pair, old_token) = (node.pair(), node.token());
+    let old_pair = node.pair();
+    let old_token = node.token();
     assert_eq!(old_pair, format!("ME:{S3_KEY}"));
     assert!(node.accepts_pair(&old_pair) && node.accepts_token(&old_token));
 
@@ -140,7 +143,8 @@ fn plant_and_scan(site: &Site) -> (String, String) {
     node.admin("secrets rotate");
     let relay = node.relay_secret();
     assert_ne!(relay, old_relay);
-    let (pair, token) = (node.pair(), node.token());
+    let pair = node.pair();
+    let token = node.token();
     assert!(!node.accepts_pair(&old_pair) && !node.accepts_token(&old_token));
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
     assert_eq!(node.admin("file get password"), SECOND);

@@ -40,7 +40,8 @@ const SECRET: &str = "hush";
 impl Secure {
     /// Starts three members with these TLS flags.
     fn start(tls: &[&str], known: &[&str]) -> Secure {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(6));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(6);
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let members: Vec<_> = (0..3).map(|n| format!("n{n}={}", url(ports[n]))).collect();
         let start = |n: usize| {
@@ -102,7 +103,9 @@ impl Secure {
 
 #[test]
 fn etcdctl_manages_users_over_tls() {
-    let (cert, key, ca) = (pem("server.pem"), pem("server.key"), pem("ca.pem"));
+    let cert = pem("server.pem");
+    let key = pem("server.key");
+    let ca = pem("ca.pem");
     let clients = ["--cert-file", &cert, "--key-file", &key];
     let peers = ["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-client-cert-auth"];
     let tls = [&clients[..], &peers, &["--peer-trusted-ca-file", &ca]].concat();
@@ -123,7 +126,8 @@ fn etcdctl_manages_users_over_tls() {
         "{}/synod/diagnosis",
         cluster.endpoints.split(',').next().expect("another item exists")
     );
-    let (ca, status) = (pem("ca.pem"), ["-so", "/dev/null", "-w", "%{http_code}", "--cacert"]);
+    let ca = pem("ca.pem");
+    let status = ["-so", "/dev/null", "-w", "%{http_code}", "--cacert"];
     for (how, code) in
         [(&["-XGET"][..], "401"), (&["-XPOST"], "401"), (&["-u", "root:top-hush"], "200")]
     {
@@ -154,7 +158,8 @@ fn etcdctl_manages_users_over_tls() {
     // Observing an election's leader requires read permission, like any other key.
     cluster.fails(&ann(&["elect", "--listen", "a"]), "permission denied");
     let run_as = |user: &str, args: &[&str]| {
-        let (ca, endpoints) = (pem("ca.pem"), &cluster.endpoints[..]);
+        let ca = pem("ca.pem");
+        let endpoints = &cluster.endpoints[..];
         let how = ["--endpoints", endpoints, "--cacert", &ca, "--user", user];
         output(Path::new(env!("CARGO_BIN_EXE_synod")), &[&args[..1], &how, &args[1..]].concat())
     };

@@ -104,7 +104,8 @@ impl ThreeNodes {
 /// Writes keys sequentially until stopped, and returns the count and the maximum latency.
 fn write_on(client: Client, prefix: &'static str, stop: Arc<AtomicBool>) -> Writer {
     tokio::spawn(async move {
-        let (mut count, mut longest) = (0, Duration::ZERO);
+        let mut count = 0;
+        let mut longest = Duration::ZERO;
         while !stop.load(Ordering::Relaxed) {
             let started = Instant::now();
             // Retry, so that the client fails over to another node.
@@ -130,10 +131,13 @@ async fn plaintext_cluster_migrates_to_tls_node_by_node() {
     let first = format!("http://{}", cluster.client(0));
     let serves = || output(&etcdctl(), &["--endpoints", &first, "endpoint", "health"]).0;
     cluster.until("a cluster", serves);
-    let (plain, tls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    let plain = Arc::new(AtomicBool::new(false));
+    let tls = Arc::new(AtomicBool::new(false));
     let old = Client::connect(cluster.endpoints("").split(',')).await.unwrap();
     let old = write_on(old, "old/", plain.clone());
-    let (cert, key, ca) = (pem("server.pem"), pem("server.key"), pem("ca.pem"));
+    let cert = pem("server.pem");
+    let key = pem("server.key");
+    let ca = pem("ca.pem");
     let secure = ["--cert-file", &cert, "--key-file", &key, "--peer-cert-file", &cert];
     let secure = [&secure[..], &["--peer-key-file", &key, "--peer-trusted-ca-file", &ca]].concat();
     let mixed_flags = [&secure[..], &["--allow-plain"]].concat();
@@ -157,7 +161,8 @@ async fn plaintext_cluster_migrates_to_tls_node_by_node() {
     let members = cluster.ctl(&["--cacert", &ca, "member", "list"]).1;
     for member in members.lines() {
         let mut fields = member.split(", ");
-        let (id, url) = (fields.next().unwrap(), fields.nth(2).unwrap());
+        let id = fields.next().unwrap();
+        let url = fields.nth(2).unwrap();
         let url = format!("--peer-urls={}", url.replace("http://", "https://"));
         let (ok, _, err) = cluster.ctl(&["--cacert", &ca, "member", "update", id, &url]);
         assert!(ok, "{err}");
@@ -197,7 +202,8 @@ async fn plaintext_cluster_migrates_to_tls_node_by_node() {
 /// service instances.
 fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, flags: &[&str]) {
     let ports = free_ports(2);
-    let (listen, offer) = (format!("127.0.0.1:{}", ports[0]), format!("ports={0}-{0}", ports[1]));
+    let listen = format!("127.0.0.1:{}", ports[0]);
+    let offer = format!("ports={0}-{0}", ports[1]);
     let mut worker = Command::new(synod())
         .current_dir(dir)
         .args(["worker", "--name", "w1", "--endpoints", endpoints, "--listen", &listen])
@@ -254,7 +260,8 @@ fn cluster_file_secures_new_cluster() {
     let path = |name: String| dir.join(name).display().to_string();
     let ca = path("ca.pem".into());
     let run_as = |user: &str, args: &[&str]| {
-        let (cert, key) = (path(format!("{user}.pem")), path(format!("{user}.key")));
+        let cert = path(format!("{user}.pem"));
+        let key = path(format!("{user}.key"));
         cluster.ctl(&[&["--cacert", &ca, "--cert", &cert, "--key", &key], args].concat())
     };
     for args in [
@@ -286,7 +293,8 @@ fn cluster_file_secures_new_cluster() {
     }
     // A user certificate is not accepted as a peer certificate.
     let curl = |user: &str, url: &str| {
-        let (cert, key) = (path(format!("{user}.pem")), path(format!("{user}.key")));
+        let cert = path(format!("{user}.pem"));
+        let key = path(format!("{user}.key"));
         output(
             Path::new("curl"),
             &["-sm", "5", "--cacert", &ca, "--cert", &cert, "--key", &key, url],
@@ -307,7 +315,8 @@ fn cluster_file_secures_new_cluster() {
     cluster.start(0, "http://", &["--cluster-file", &file]);
     let page = format!("https://{}/synod/diagnosis", cluster.client(0));
     let tells = || {
-        let (cert, key) = (path("root.pem".into()), path("root.key".into()));
+        let cert = path("root.pem".into());
+        let key = path("root.key".into());
         let flags = ["-sfm", "5", "--cacert", &ca, "--cert", &cert, "--key", &key];
         output(Path::new("curl"), &[&flags[..], &[&page]].concat()).0
     };
@@ -317,7 +326,8 @@ fn cluster_file_secures_new_cluster() {
 #[test]
 fn objects_replicate_over_tls() {
     let mut cluster = ThreeNodes::new();
-    let (dir, ports) = (cluster.dir.path().to_owned(), free_ports(3));
+    let dir = cluster.dir.path().to_owned();
+    let ports = free_ports(3);
     let run = |args: &[&str]| {
         let mut command = Command::new(synod());
         command.current_dir(&dir).env("SYNOD_CLUSTER_FILE", "cluster.pem").args(args);
@@ -338,7 +348,8 @@ fn objects_replicate_over_tls() {
     let pair = key().1;
     let pair: Vec<&str> =
         pair.split_whitespace().filter_map(|p| Some(p.split_once('=')?.1)).collect();
-    let (pair, ca) = (pair.join(":"), cluster.path("ca.pem").display().to_string());
+    let pair = pair.join(":");
+    let ca = cluster.path("ca.pem").display().to_string();
     let s3_request = |n: usize, path: &str, args: &[&str]| {
         let url = format!("https://127.0.0.1:{}/{path}", ports[n]);
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &pair];

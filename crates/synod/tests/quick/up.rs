@@ -63,7 +63,8 @@ impl Up {
 
     /// Runs a command in the same network namespace.
     fn run(&self, args: &[&str]) -> String {
-        let (pid, synod) = (self.process.id().to_string(), env!("CARGO_BIN_EXE_synod"));
+        let pid = self.process.id().to_string();
+        let synod = env!("CARGO_BIN_EXE_synod");
         let nsenter_args = [&["--net", "-t", &pid, synod][..], args].concat();
         let (ok, out, err) = output(Path::new("nsenter"), &nsenter_args);
         assert!(ok, "{args:?}: {out}{err}");
@@ -212,7 +213,8 @@ fn demo_fault_is_diagnosed() {
     let requests: serde_json::Value = serde_json::from_str(&requests).unwrap();
     for (caller, service) in [("shop", "catalog"), ("shop", "checkout"), ("checkout", "payment")] {
         let rows = requests["result"].as_array().unwrap_or_else(|| panic!("{requests}"));
-        let (mut identified, mut total) = (0.0, 0.0);
+        let mut identified = 0.0;
+        let mut total = 0.0;
         for row in rows.iter().filter(|row| row["metric"]["service"] == service) {
             let count: f64 = row["value"][1].as_str().unwrap().parse().unwrap();
             identified += if row["metric"]["caller"] == caller { count } else { 0.0 };

@@ -147,7 +147,8 @@ fn tree_needs_all_members_but_containers_do_not() {
     }
     cluster.start_all();
     let away = (cluster.leader() + 1) % 3;
-    let (first, other) = ((away + 1) % 3, (away + 2) % 3);
+    let first = (away + 1) % 3;
+    let other = (away + 2) % 3;
     cluster.kill(away);
     let mut early_client = TcpStream::connect(&addresses[first]).unwrap();
     let hello = Message::default().int(45).int(0).long(0).int(6_000).long(0).int(16);
@@ -372,8 +373,8 @@ fn role_and_acl_denials_are_audited() {
     let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
     assert_eq!(root.call(add_auth("owner:secret")).0, 0);
     assert_eq!(root.call(create_private("/app")).0, 0);
-    let (role, acl) =
-        ("none of the user's roles grants this permission", "an ACL forbids the request");
+    let role = "none of the user's roles grants this permission";
+    let acl = "an ACL forbids the request";
     for (request, operation, path, reason) in [
         (get_data("/other"), "getData", "/other", role),
         (get_data("/app"), "getData", "/app", acl),
@@ -425,7 +426,8 @@ fn limits_are_settings() {
 fn a_certificate_is_an_identity_for_acls() {
     let node = secure_node();
     node.admin("user grant-role guest app");
-    let (mut ann, mut guest) = (node.connect("ann"), node.connect("guest"));
+    let mut ann = node.connect("ann");
+    let mut guest = node.connect("guest");
     assert_eq!(ann.call(create_private("/app")).0, 0);
     let (error, mut acl) = ann.call(Message::request(1, 6).text("/app"));
     assert_eq!((error, acl.int(), acl.int()), (0, 1, 31));

@@ -156,7 +156,8 @@ impl Balancer {
         }
         let count =
             |fit: fn(&EndpointState) -> bool| self.endpoints.iter().filter(|e| fit(e)).count();
-        let (free, serving) = (count(EndpointState::is_healthy), count(EndpointState::can_serve));
+        let free = count(EndpointState::is_healthy);
+        let serving = count(EndpointState::can_serve);
         let panic = !self.exclusive && free * 2 < serving;
         if panic != std::mem::replace(&mut self.panic, panic) {
             self.emit(if panic {
@@ -308,7 +309,8 @@ impl Balancer {
         };
         // Do not count the new request: idle endpoints then tie, so low-weight ones get their turn
         // too.
-        let (mut tied, mut count) = ([0; LEAST_SCAN_MAX], 0);
+        let mut tied = [0; LEAST_SCAN_MAX];
+        let mut count = 0;
         for index in candidates.iter().copied() {
             let load = |endpoint: usize, weighted_by: usize| {
                 u64::from(self.endpoints[endpoint].in_flight) * self.weight(weighted_by, now)

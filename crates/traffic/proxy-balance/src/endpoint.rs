@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn ejection_time_grows_and_resets() {
-        let (mut e, mut now) = (state(None), Tick(0));
+        let mut e = state(None);
+        let mut now = Tick(0);
         let mut seconds = Vec::new();
         for _ in 0..11 {
             let (_, ms) = e.eject(now);

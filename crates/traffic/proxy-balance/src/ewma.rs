@@ -26,7 +26,8 @@ impl Ewma {
 
     /// Records a response's latency.
     pub fn record_response(&mut self, now: Tick, us: u64) {
-        let (us, w) = (us as f64, decay_factor(now.since(self.sampled_at)));
+        let us = us as f64;
+        let w = decay_factor(now.since(self.sampled_at));
         self.estimate = if us > self.estimate { us } else { self.estimate * w + us * (1.0 - w) };
         self.sampled_at = now;
     }

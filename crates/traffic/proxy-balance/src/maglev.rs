@@ -32,7 +32,8 @@ pub(crate) fn build_table(permutations: &[Permutation], slots: usize) -> Vec<u32
     if heaviest == 0 {
         return Vec::new();
     }
-    let (mut table, mut left) = (vec![FREE; slots], slots);
+    let mut table = vec![FREE; slots];
+    let mut left = slots;
     let mut cursors: Vec<usize> = permutations.iter().map(|w| w.offset % slots).collect();
     let mut credit = vec![0u64; permutations.len()];
     loop {
@@ -71,7 +72,9 @@ mod tests {
     #[test]
     fn table_matches_the_maglev_paper() {
         let permutation = |offset, skip| Permutation { offset, skip, weight: 1 };
-        let (a, b, c) = (permutation(3, 4), permutation(0, 2), permutation(3, 1));
+        let a = permutation(3, 4);
+        let b = permutation(0, 2);
+        let c = permutation(3, 1);
         assert_eq!(build_table(&[a, b, c], 7), [1, 0, 1, 0, 2, 2, 0]);
         // Without the second backend, index 1 refers to the third.
         assert_eq!(build_table(&[a, c], 7), [0, 0, 0, 0, 1, 1, 1]);

@@ -71,7 +71,8 @@ mod tests {
             ("lost packets", "ilrlil", "++++++"),
             ("stopped applications, which prove no partition", "innn", "++++"),
         ] {
-            let (mut state, mut ports) = (Readiness::Starting, String::new());
+            let mut state = Readiness::Starting;
+            let mut ports = String::new();
             for seen in observations.chars() {
                 state = state.next(match seen {
                     'u' => Connectivity::Uninformed,

@@ -88,7 +88,8 @@ fn large_pool_uses_power_of_two_choices() {
 #[test]
 fn slow_endpoint_gets_fewer_requests() {
     let mut b = service(Policy::PeakEwma, &[("a", 1), ("b", 1)]);
-    let (mut now, mut slow) = (NOW, 0);
+    let mut now = NOW;
+    let mut slow = 0;
     for _ in 0..100 {
         let id = b.pick(now, PickRequest::default()).expect("an instance is picked");
         let is_slow = name(&b, id) == "a";

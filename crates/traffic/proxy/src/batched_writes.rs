@@ -90,7 +90,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BatchedWrites<S> {
         }
 
         // Growing step by step would copy a large response several times.
-        let (before, offered) = (batch.bytes.len(), pieces.iter().map(|one| one.len()).sum());
+        let before = batch.bytes.len();
+        let offered = pieces.iter().map(|one| one.len()).sum();
         let expected: usize = if offered > BATCH_BYTES / 16 { BATCH_BYTES } else { offered };
         batch.bytes.reserve(expected.min(BATCH_BYTES - before));
 

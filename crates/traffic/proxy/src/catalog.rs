@@ -210,7 +210,8 @@ impl Catalog {
     async fn apply_routes(&self, client: &Client, mut grants: watch::Receiver<HostGrants>) {
         // No wildcard is served before its limits are known.
         let _ = grants.changed().await;
-        let (mut routes, mut warned) = (client.mirror(ROUTES), false);
+        let mut routes = client.mirror(ROUTES);
+        let mut warned = false;
         loop {
             let has_routes = !routes.entries().is_empty();
             let changed = tokio::select! {
@@ -415,7 +416,8 @@ impl Catalog {
     }
 
     pub(crate) fn state(&self) -> RegistryState {
-        let (contact, state) = (self.last_contact(), self.registry().clone());
+        let contact = self.last_contact();
+        let state = self.registry().clone();
         match state {
             // If all members are stalled, no error arrives.
             RegistryState::Synced if contact.elapsed() > PROBE_TIMEOUT => {
@@ -536,7 +538,8 @@ impl Catalog {
         if !self.has_rules.load(Ordering::Acquire) {
             return Err(ProxyError::no_table("the routes are not loaded yet"));
         }
-        let (rules, host) = (self.rules(), without_port(host.unwrap_or_default()));
+        let rules = self.rules();
+        let host = without_port(host.unwrap_or_default());
         self.resolve(rules.find(host, path, Audience::Public).ok_or_else(ProxyError::no_route)?)
     }
 

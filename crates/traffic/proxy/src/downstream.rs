@@ -217,7 +217,8 @@ impl AsyncRead for ClientStream {
         let count = buf.filled().len() - before;
         if count > 0 {
             self.counters.bytes_in.add(count as u64);
-            let (client, now) = (&self.client, self.client.clock.now().0);
+            let client = &self.client;
+            let now = self.client.clock.now().0;
             client.last_activity.store(now, Relaxed);
             let is_idle = !client.http2 && client.in_flight.load(Relaxed) == 0;
             if is_idle && client.head_started.load(Relaxed) == 0 {

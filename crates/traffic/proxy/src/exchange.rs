@@ -206,7 +206,8 @@ async fn resolve_service(
     headers::validate(request)?;
     headers::apply_max_forwards(request)?;
     console::remove_cookie(&mut request.fields);
-    let (host, path) = (request.fields.text(Name::Host), request.path());
+    let host = request.fields.text(Name::Host);
+    let path = request.path();
     if !is_clean(path) && catalog.settings.service.is_none() {
         // Boxed so that clean paths do not pay for this future.
         return Box::pin(resolve_spelling(catalog, audience, request)).await;

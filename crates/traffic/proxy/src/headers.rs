@@ -128,7 +128,8 @@ pub(crate) fn rewrite_request(
     prefix: usize,
     accepts_interim: bool,
 ) {
-    let (grpc, upgrade) = (is_grpc(request), upgrade_protocol(request));
+    let grpc = is_grpc(request);
+    let upgrade = upgrade_protocol(request);
     let expects_continue = accepts_interim && request.has_body();
     let Request { fields, target, .. } = request;
     let trailers = fields.has_token(Name::Te, "trailers");

@@ -12,7 +12,8 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(60);
 /// Keeps `grants` current for as long as the future is polled. It sends the first value once the cluster
 /// has answered, and keeps the last one through failures.
 pub(crate) async fn follow(client: &Client, grants: &watch::Sender<HostGrants>) {
-    let (mut mirror, mut has_warned) = (client.mirror(HOST_GRANTS), false);
+    let mut mirror = client.mirror(HOST_GRANTS);
+    let mut has_warned = false;
     loop {
         let read: Result<HostGrants, String> = match mirror.changed().await {
             Ok(()) => match mirror.entries().get(HOST_GRANTS.as_bytes()) {

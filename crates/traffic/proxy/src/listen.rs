@@ -130,8 +130,8 @@ impl Acceptor {
     /// Accepts connections, but closes a public port while the balancer cannot serve. Closing each
     /// connection would not do: a client that has connected tries no other address.
     async fn run(self, mut listener: TcpListener, address: SocketAddr) {
-        let (mut refusal, is_public) =
-            (self.catalog.refusal.subscribe(), self.audience == Audience::Public);
+        let mut refusal = self.catalog.refusal.subscribe();
+        let is_public = self.audience == Audience::Public;
         loop {
             tokio::select! {
                 biased;
@@ -160,7 +160,8 @@ impl Acceptor {
     async fn accept_all(&self, listener: TcpListener) {
         let open = watch::Sender::new(());
         while let Some((stream, from, permit)) = accept(&listener, &self.permits).await {
-            let (frontend, catalog) = (self.frontend.clone(), self.catalog.clone());
+            let frontend = self.frontend.clone();
+            let catalog = self.catalog.clone();
             let serving = serve(stream, from, self.audience, frontend, catalog, open.subscribe());
             synod_task::spawn(async move {
                 serving.await;
@@ -267,12 +268,14 @@ async fn serve(
     let has_header = catalog.settings.expects_proxy_header(from.ip());
     let identifies_caller = catalog.settings.record && !has_header;
     let own_address = identifies_caller.then(|| stream.local_addr().ok()).flatten();
-    let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
+    let counters = catalog.frontend.clone();
+    let timeouts = catalog.settings.timeouts;
     counters.connections.inc();
     let task_counters = counters.clone();
     let _open = task_counters.open.track();
     let front = if audience == Audience::Public { catalog.front() } else { None };
-    let (mut header, mut passthrough) = (ProxyHeader::default(), None);
+    let mut header = ProxyHeader::default();
+    let mut passthrough = None;
     let established = async {
         let mut stream = stream;
         if has_header {
@@ -438,9 +441,11 @@ impl AdminServer {
         let permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX as usize));
         let task = synod_task::spawn(async move {
             while let Some((stream, _, permit)) = accept(&listener, &permits).await {
-                let (catalog, consul) = (catalog.clone(), consul.clone());
+                let catalog = catalog.clone();
+                let consul = consul.clone();
                 synod_task::spawn(async move {
-                    let (catalog, consul) = (&catalog, consul.as_ref());
+                    let catalog = &catalog;
+                    let consul = consul.as_ref();
                     let answer = service_fn(move |request: Request<Incoming>| async move {
                         let consul = consul.filter(|_| request.uri().path().starts_with("/v1/"));
                         let hosts = request.headers().get_all(header::HOST).iter().count();

@@ -47,7 +47,8 @@ async fn send(
 
 /// Sends new lines for as long as the future is polled.
 pub async fn ship<A: Archive>(mut archive: A, log: &AccessLog) {
-    let (mut due, mut is_failing) = (Instant::now() + INTERVAL, false);
+    let mut due = Instant::now() + INTERVAL;
+    let mut is_failing = false;
     loop {
         let _ = timeout(URGENT_INTERVAL, log.crowded.notified()).await;
         let only_urgent = Instant::now() < due;

@@ -32,7 +32,9 @@ pub(crate) enum Passthrough {
 
 /// Reads the name in a ClientHello, and leaves all bytes in the socket. Returns `None` for anything else.
 async fn peek_server_name(stream: &TcpStream) -> Option<String> {
-    let (mut acceptor, mut seen, mut delay) = (Acceptor::default(), 0, HELLO_RETRY_DELAY);
+    let mut acceptor = Acceptor::default();
+    let mut seen = 0;
+    let mut delay = HELLO_RETRY_DELAY;
     stream.readable().await.ok()?;
     let mut bytes = vec![0; HELLO_BYTES_MAX];
     while seen < HELLO_BYTES_MAX {
@@ -94,9 +96,11 @@ impl Passthrough {
 
 /// Listens at the ports of the TCP routes for as long as the future is polled.
 pub async fn serve_ports(catalog: &Arc<Catalog>, address: IpAddr) {
-    let (mut listeners, mut changes) = (BTreeMap::new(), catalog.routes_changed.subscribe());
+    let mut listeners = BTreeMap::new();
+    let mut changes = catalog.routes_changed.subscribe();
     loop {
-        let (mut ports, mut failures) = (catalog.routed_ports(), BTreeMap::new());
+        let mut ports = catalog.routed_ports();
+        let mut failures = BTreeMap::new();
         listeners.retain(|port, _| ports.remove(port));
         for port in ports {
             let opened = match listeners.len() < PORTS_MAX {

@@ -40,7 +40,8 @@ pub(crate) struct Pattern([u8; PATTERN_BYTES_MAX]);
 
 impl Pattern {
     pub fn new(method: &str, path: &str) -> Pattern {
-        let (mut bytes, mut length) = ([0; PATTERN_BYTES_MAX], 0);
+        let mut bytes = [0; PATTERN_BYTES_MAX];
+        let mut length = 0;
         let mut push = |text: &str| {
             if let Some(room) = bytes.get_mut(length..length + text.len()) {
                 room.copy_from_slice(text.as_bytes());
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn only_repeatedly_accepted_patterns_get_series_up_to_the_limit() {
-        let (paths, total) = (Paths::default(), AtomicUsize::new(0));
+        let paths = Paths::default();
+        let total = AtomicUsize::new(0);
         let send = |path: &str, status, times| {
             (0..times).for_each(|_| paths.add(Pattern::new("GET", path), status, 7, &total));
         };

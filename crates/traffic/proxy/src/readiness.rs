@@ -27,7 +27,8 @@ type Target = (Arc<InstancePool>, Option<u16>);
 pub fn refuse_unless_ready(catalog: Arc<Catalog>) -> impl Future<Output = ()> {
     let mut state = Readiness::Starting;
     catalog.refusal.send_replace(state.refusal());
-    let (mut instances, mut routes) = (catalog.subscribe(), catalog.routes_changed.subscribe());
+    let mut instances = catalog.subscribe();
+    let mut routes = catalog.routes_changed.subscribe();
     async move {
         wait_until_loaded(&catalog).await;
         loop {
@@ -87,7 +88,9 @@ async fn observe(catalog: &Catalog) -> Connectivity {
 }
 
 fn routed_instances(catalog: &Catalog) -> Vec<Target> {
-    let (rules, services, mut targets) = (catalog.rules(), catalog.services(), Vec::new());
+    let rules = catalog.rules();
+    let services = catalog.services();
+    let mut targets = Vec::new();
     let port_of = |route: &str| match RouteKind::of(route) {
         RouteKind::Http => None,
         RouteKind::Tls(_) => Some(TLS_PORT),
@@ -109,7 +112,8 @@ async fn reaches_any(catalog: &Catalog, mut targets: Vec<Target>) -> bool {
     if targets.iter().any(|(pool, _)| pool.has_answered_since(recently)) {
         return true;
     }
-    let (mut dials, limit) = (JoinSet::new(), catalog.settings.timeouts.connect);
+    let mut dials = JoinSet::new();
+    let limit = catalog.settings.timeouts.connect;
     loop {
         while dials.len() < DIALS_MAX
             && let Some((pool, port)) = targets.pop()

@@ -90,7 +90,8 @@ impl RequestCounters {
             }
             let is_live = now.saturating_duration_since(source.reported.1) <= SOURCE_RETENTION;
             if is_live {
-                let (caller, route) = (escape_label(caller), escape_label(route));
+                let caller = escape_label(caller);
+                let route = escape_label(route);
                 let labels = format!("caller=\"{caller}\",route=\"{route}\"");
                 live.push((labels, source.counts.clone()));
             }
@@ -213,7 +214,8 @@ pub(crate) struct RequestSeries {
 
 impl RequestSeries {
     pub fn new(settings: &Settings) -> RequestSeries {
-        let (only, is_enabled) = (settings.service.clone(), settings.record && !settings.tcp);
+        let only = settings.service.clone();
+        let is_enabled = settings.record && !settings.tcp;
         RequestSeries {
             rows: Mutex::default(),
             only_service: only,
@@ -232,7 +234,9 @@ impl RequestSeries {
     ) -> RequestRecord<'a> {
         let source = (caller, &route[..route.floor_char_boundary(ROUTE_BYTES_MAX)]);
         let status = CLIENT_CLOSED_REQUEST;
-        let (attempt, latency_us, path) = (None, None, None);
+        let attempt = None;
+        let latency_us = None;
+        let path = None;
         RequestRecord {
             series: self,
             unassigned,
@@ -279,8 +283,10 @@ impl RequestSeries {
 
     /// Drops the rows that have expired, and renders the others in the Prometheus text format.
     pub fn render(&self, now: Instant) -> String {
-        let (mut series, mut sources) = (Vec::new(), 0);
-        let (mut paths, mut abandoned) = (Vec::new(), Vec::new());
+        let mut series = Vec::new();
+        let mut sources = 0;
+        let mut paths = Vec::new();
+        let mut abandoned = Vec::new();
         self.lock().retain(|(service, instance), row| {
             if Arc::strong_count(&row.counters) > 1 {
                 row.last_used = now;
@@ -289,7 +295,8 @@ impl RequestSeries {
             let retention = if is_instance { INSTANCE_RETENTION } else { SERVICE_RETENTION };
             let is_live = now.saturating_duration_since(row.last_used) <= retention;
             if is_live {
-                let (service, task) = (escape_label(service), escape_label(instance));
+                let service = escape_label(service);
+                let task = escape_label(instance);
                 let labels = format!("service=\"{service}\",task=\"{task}\"");
                 for (source, counts) in row.counters.live_sources(now) {
                     series.push((format!("{labels},{source}"), is_instance, counts));

@@ -66,7 +66,8 @@ impl RouteTable {
     pub fn parse<'a>(
         entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>,
     ) -> (RouteTable, Vec<String>) {
-        let (mut table, mut bad) = (RouteTable::default(), Vec::new());
+        let mut table = RouteTable::default();
+        let mut bad = Vec::new();
         for (key, value, revision) in entries {
             let key = String::from_utf8_lossy(key);
             let Some(pattern) = key.strip_prefix(ROUTES) else { continue };

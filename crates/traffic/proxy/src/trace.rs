@@ -38,7 +38,8 @@ pub(crate) struct Attempt {
 impl Attempt {
     /// Starts an attempt now.
     pub fn start(instance: &str) -> Attempt {
-        let (instance, failure) = (instance.to_owned(), String::new());
+        let instance = instance.to_owned();
+        let failure = String::new();
         Attempt { instance, started: Instant::now(), took: None, failure }
     }
 
@@ -111,8 +112,9 @@ fn truncate(text: &str) -> String {
 impl RequestTrace {
     /// Starts the trace of an incoming request.
     pub fn new(id: String, method: &Method, host: Option<&str>, path: &str) -> RequestTrace {
-        let (method, host, path) =
-            (method.clone(), truncate(host.unwrap_or_default()), truncate(path));
+        let method = method.clone();
+        let host = truncate(host.unwrap_or_default());
+        let path = truncate(path);
         RequestTrace { id, method, host, path, ..RequestTrace::empty(Instant::now()) }
     }
 
@@ -147,7 +149,8 @@ impl RequestTrace {
         let services = catalog.services();
         let snapshot = services.get(&self.service).map(|service| service.snapshot());
         let instances = snapshot.iter().flat_map(|snapshot| &snapshot.endpoints).map(|status| {
-            let (name, open) = (&status.target.name, status.endpoint.in_flight);
+            let name = &status.target.name;
+            let open = status.endpoint.in_flight;
             json!({"instance": name, "open": open, "state": describe_availability(status)})
         });
         json!({
@@ -256,7 +259,9 @@ mod tests {
             id
         };
         assert_eq!(id(Some("my-own/7")), "my-own/7");
-        let (first, second, unfit) = (id(None), id(None), id(Some("a b")));
+        let first = id(None);
+        let second = id(None);
+        let unfit = id(Some("a b"));
         assert!(first != second && first.len() == 16 && unfit.len() == 16);
     }
 

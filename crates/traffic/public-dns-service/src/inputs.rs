@@ -70,7 +70,8 @@ impl Inputs {
         let (revision, own) = client.read_all(keys::ROOT).await.map_err(describe)?;
         let (_, balancers) = client.read_all(keys::BALANCER_ROOT).await.map_err(describe)?;
         let (_, routes) = client.read_all(ROUTES).await.map_err(describe)?;
-        let (answers, mut challenges) = (under(&balancers, keys::ANSWERS), Vec::new());
+        let answers = under(&balancers, keys::ANSWERS);
+        let mut challenges = Vec::new();
         for (value, entry) in under(&balancers, keys::CHALLENGES).into_iter().take(CHALLENGES_MAX) {
             challenges.push(Challenge {
                 host: synod_facts::if_readable(&entry.value).unwrap_or_default(),

@@ -112,7 +112,9 @@ impl NameServer {
 
     pub async fn list(&self) -> Result<Vec<Record>, String> {
         let mut responses = self.send(Message::query(), RecordType::AXFR).await?;
-        let (mut records, mut count, mut bounds) = (Vec::new(), 0, 0);
+        let mut records = Vec::new();
+        let mut count = 0;
+        let mut bounds = 0;
         // A transfer begins and ends with the zone's SOA record.
         while bounds < 2 {
             let answers = responses.read().await?.answers;

@@ -61,7 +61,8 @@ fn wanted(
 impl Writer {
     /// `client` must have a member's rights.
     pub fn new(client: Client, node: String) -> Writer {
-        let (roster, zones) = (Roster::default(), BTreeMap::new());
+        let roster = Roster::default();
+        let zones = BTreeMap::new();
         Writer { client, node, started: Instant::now(), roster, zones, error: None }
     }
 

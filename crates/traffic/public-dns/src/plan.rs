@@ -247,7 +247,8 @@ impl Planner<'_> {
         let mut update = Update { host: name.clone(), ..Update::default() };
         // A value that someone else has published gets no marker.
         if self.find(&name, |data| data.text() == value).is_empty() {
-            let (marker, mark) = (marker_of(&name), format!("{} {value}", self.mark));
+            let marker = marker_of(&name);
+            let mark = format!("{} {value}", self.mark);
             update.remove = self.find(&marker, |data| data.text() == mark);
             update.add = vec![
                 self.record(&name, Data::Text(value.into())),
@@ -283,7 +284,8 @@ pub fn plan(
 ) -> Plan {
     let mark = format!("{OWNED_BY}{}", wanted.owner);
     let mut planner = Planner { wanted, by_name: BTreeMap::new(), mark };
-    let (mut hosts, mut plan) = (wanted.hosts.clone(), Plan::default());
+    let mut hosts = wanted.hosts.clone();
+    let mut plan = Plan::default();
     for record in records.iter().filter(|record| is_within(&record.name, &wanted.zone)) {
         planner.by_name.entry(record.name.as_str()).or_default().push(record);
         if record.data.text() == planner.mark {

@@ -47,7 +47,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let rate = ok as f64 / started.elapsed().as_secs_f64();
     latencies.sort_unstable();
     let percentile_ms = |percent: usize| latencies[ok * percent / 100].as_secs_f64() * 1e3;
-    let (p50, p99) = (percentile_ms(50), percentile_ms(99));
+    let p50 = percentile_ms(50);
+    let p99 = percentile_ms(99);
     println!(r#"{{"ok":{ok},"per_second":{rate},"p50_ms":{p50},"p99_ms":{p99}}}"#);
     Ok(())
 }

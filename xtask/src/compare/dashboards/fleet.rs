@@ -57,8 +57,8 @@ pub fn series() -> Vec<Labels> {
     let host = ("instance", hosts(8080, 20));
     let mut handlers = numbered("/api/", 10);
     handlers.extend(texts(&["/health", "/metrics"]));
-    let (method, code) =
-        (texts(&["GET", "POST", "PUT"]), texts(&["200", "204", "404", "500", "503"]));
+    let method = texts(&["GET", "POST", "PUT"]);
+    let code = texts(&["200", "204", "404", "500", "503"]);
     let handler = ("handler", handlers);
     let requests = [app.clone(), host.clone(), handler.clone(), ("method", method), ("code", code)];
     add(&mut series, &["http_requests_total"], &requests);
@@ -83,8 +83,8 @@ pub fn series() -> Vec<Labels> {
 fn containers(series: &mut Vec<Labels>, namespace: &str, pods: usize) {
     let single = |name: &'static str, value: String| (name, vec![value]);
     for pod in 0..pods {
-        let (space, name) =
-            (single("namespace", namespace.into()), single("pod", format!("{namespace}-{pod}")));
+        let space = single("namespace", namespace.into());
+        let name = single("pod", format!("{namespace}-{pod}"));
         let node = single("node", format!("node-{}", pod % 60));
         let texts = |texts: &[&str]| texts.iter().map(|t| (*t).to_owned()).collect();
         let image = single("image", format!("registry.example/{namespace}:1"));

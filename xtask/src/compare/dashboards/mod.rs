@@ -55,13 +55,15 @@ impl Timing {
 
 /// `cargo xtask compare dashboards`.
 pub fn dashboards(root: &Path) -> Result<(), String> {
-    let (prometheus, synod) = (peers::debian_program(root, "prometheus", "2.42.")?, build(root)?);
+    let prometheus = peers::debian_program(root, "prometheus", "2.42.")?;
+    let synod = build(root)?;
     let servers = [
         Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Nothing)?,
         Server::start(root, ServerKind::Prometheus, &prometheus, ScrapeTargets::Nothing)?,
     ];
     let now = SystemTime::UNIX_EPOCH.elapsed().map_err(|e| e.to_string())?.as_secs();
-    let (start, series) = ((now / STEP_S - STEPS) * STEP_S, fleet::series());
+    let start = (now / STEP_S - STEPS) * STEP_S;
+    let series = fleet::series();
     fill(&servers, &series, start)?;
     let timings = expressions::all().into_iter().map(|query| measure(&servers, query, start));
     let mut timings = timings.collect::<Result<Vec<_>, _>>()?;
@@ -111,9 +113,11 @@ fn fill(servers: &[Server], series: &[fleet::Labels], start: u64) -> Result<(), 
 }
 
 fn measure(servers: &[Server; 2], query: String, start: u64) -> Result<Timing, String> {
-    let (escaped, end) = (percent_encode(&query), start + (STEPS - 1) * STEP_S);
+    let escaped = percent_encode(&query);
+    let end = start + (STEPS - 1) * STEP_S;
     let path = format!("/api/v1/query_range?query={escaped}&start={start}&end={end}&step={STEP_S}");
-    let (mut best, mut found) = ([f64::INFINITY; 2], [0; 2]);
+    let mut best = [f64::INFINITY; 2];
+    let mut found = [0; 2];
     for side in [0, 1, 1, 0].into_iter().cycle().take(2 * ROUNDS) {
         let started = Instant::now();
         let response = http_get(servers[side].port(), &path)?;

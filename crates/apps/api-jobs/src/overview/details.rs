@@ -32,14 +32,15 @@ fn parameter<T: std::str::FromStr>(query: &Query, name: &str) -> Result<T, JobEr
 
 fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<Value, JobError> {
     let content = |side: &str| -> Result<_, JobError> {
-        let (application, number) =
-            (parameter::<String>(query, "name")?, parameter::<u64>(query, side)?);
+        let application = parameter::<String>(query, "name")?;
+        let number = parameter::<u64>(query, side)?;
         let missing = JobError::Invalid(format!("{application} has no release {number}"));
         let request = ReleasesRequest { application, number: Some(number), with_source: false };
         let status = crate::releases::list(replica, &request, visibility)?.pop().ok_or(missing)?;
         Ok(status.release.content)
     };
-    let (old, new) = (content("from")?, content("to")?);
+    let old = content("from")?;
+    let new = content("to")?;
     let known = masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
 
     // A rollback starts from the routes as they are, and does not restore all that differs.
@@ -143,7 +144,8 @@ fn progress(
 
 async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result<Value, JobError> {
     if path == STATE_PATH {
-        let (name, has_backups) = (parameter::<String>(&query, "name")?, api.abilities.has_backups);
+        let name = parameter::<String>(&query, "name")?;
+        let has_backups = api.abilities.has_backups;
         let operations = api.operations(OperationQuery::default(), &caller).await;
         let read = api.with_state(&caller, move |replica, permissions| {
             state::report(replica, permissions, &name, operations, has_backups)

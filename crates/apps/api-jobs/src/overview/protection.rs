@@ -27,7 +27,8 @@ impl Backups {
     fn describe(&self, key: &VolumeKey, record: &VolumeRecord) -> Value {
         // The records go by name, and a backup of a deleted namesake protects nothing.
         let has_past = record.moved_from_ms.is_some() || !record.loaded_from.is_empty();
-        let (label, since_ms) = (volume_label(key), if has_past { 0 } else { record.created_ms });
+        let label = volume_label(key);
+        let since_ms = if has_past { 0 } else { record.created_ms };
         let backup_ms = self.copies.as_ref().and_then(|copies| copies.get(&label));
         let backup_ms = backup_ms.filter(|ms| **ms >= since_ms);
         let trials = self.trials.iter().flat_map(|trials| &trials.volumes);
@@ -69,7 +70,8 @@ pub(super) fn report(
     let audit =
         read(replica, AUDIT_KEY).unwrap_or(Audit { is_unreadable: true, ..Audit::default() });
     let jobs = Vec::from_iter(view.jobs_of(application).map(|record| &record.job));
-    let (methods, standbys) = (VolumeProtection::list(&jobs), view.standby_statuses(now_ms()));
+    let methods = VolumeProtection::list(&jobs);
+    let standbys = view.standby_statuses(now_ms());
     let own = view.volumes.iter().filter(|(_, it)| it.record.application_name() == application);
     Ok(Value::from_iter(own.map(|(key, stored)| {
         let method = methods.iter().find(|one| one.volume == key.0).cloned();

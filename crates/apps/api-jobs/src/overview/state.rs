@@ -85,7 +85,8 @@ impl Reader<'_> {
     }
 
     fn addresses(&self) -> Result<Value, JobError> {
-        let (permissions, all) = (self.permissions, prefix_range(ROUTES.as_bytes()));
+        let permissions = self.permissions;
+        let all = prefix_range(ROUTES.as_bytes());
         if !permissions.has_application(self.name, Read) && !permissions.has_permission(&all, Read)
         {
             return Err(JobError::Denied("none of your roles may read the routes".into()));
@@ -93,7 +94,8 @@ impl Reader<'_> {
         let mut routes = stored_routes(self.replica, "")?.readable;
         routes.retain(|_, to| self.view.jobs_of(self.name).any(|one| one.job.name == to.service));
         let cluster = Cluster { jobs: self.view, read: self.replica.reader(), now_ms: now_ms() };
-        let (balancers, mut addresses) = (cluster.port_reports()?, Vec::new());
+        let balancers = cluster.port_reports()?;
+        let mut addresses = Vec::new();
         for (route, target) in routes {
             let url = self.url(&route, &balancers)?;
             let is_http = RouteKind::of(&route) == RouteKind::Http;
@@ -160,7 +162,8 @@ pub(super) fn report(
     let known = masking::secrets_of(view.jobs_of(name).map(|record| &record.job));
     let variables = lasting.map(|job| {
         let values = job.env.iter().map(|(key, text)| masking::variable(key, text, &known));
-        let (names, values) = (Vec::from_iter(job.env.keys()), Vec::from_iter(values));
+        let names = Vec::from_iter(job.env.keys());
+        let values = Vec::from_iter(values);
         json!({ "job": job.name, "names": names, "values": values })
     });
     let mut state = json!({

@@ -62,7 +62,8 @@ fn certified_host(route: &str) -> Result<String, JobError> {
 pub(super) fn take(
     deployment: &mut Deployment,
 ) -> Result<BTreeMap<String, Option<String>>, JobError> {
-    let (by_service, mut by_host) = (std::mem::take(&mut deployment.certificates), BTreeMap::new());
+    let by_service = std::mem::take(&mut deployment.certificates);
+    let mut by_host = BTreeMap::new();
     for (route, target) in deployment.routes.iter().filter(|(_, target)| target.certificate) {
         let pem = by_service.get(&target.service).cloned();
         if by_host.insert(certified_host(route)?, pem.clone()).is_some_and(|other| other != pem) {
@@ -106,7 +107,8 @@ fn holds(users: &AuthStore, team: &str, host: &str, owners: &[String]) -> bool {
 
 /// Returns each host whose certificate is that of a team that has lost it, with the write that ends this.
 fn withdrawals(replica: &Replica, users: &AuthStore) -> Result<Vec<(String, Command)>, JobError> {
-    let (range, mut due) = (prefix_range(CERTIFICATES.as_bytes()), Vec::new());
+    let range = prefix_range(CERTIFICATES.as_bytes());
+    let mut due = Vec::new();
     for (key, entry) in replica.reader()(range.key, range.end, 0)? {
         let key = String::from_utf8_lossy(&key).into_owned();
         let host = key[CERTIFICATES.len()..].to_owned();
@@ -247,7 +249,8 @@ impl JobApi {
         };
         let record = match own {
             Some(OwnCertificate { pem, not_before, not_after }) => {
-                let (path, pem) = (certificate_file(&host), Bytes::from(pem));
+                let path = certificate_file(&host);
+                let pem = Bytes::from(pem);
                 let file = [(path.clone(), pem.clone())];
                 run_as(Principal::Member, files::write_all(&self.keyspace, &file)).await?;
                 self.keyspace.barrier().await.map_err(job_error)?;
@@ -259,8 +262,8 @@ impl JobApi {
             }
             None => old.automatic(now_s()),
         };
-        let (key, replica) =
-            (format!("{CERTIFICATES}{host}"), Replica::from_keyspace(&self.keyspace));
+        let key = format!("{CERTIFICATES}{host}");
+        let replica = Replica::from_keyspace(&self.keyspace);
         let conditions = vec![
             txn::mod_revision_eq(key.clone(), revision),
             txn::mod_revision_eq(format!("{CERTIFICATE_ORDERS}{host}"), 0),
@@ -283,7 +286,8 @@ impl JobApi {
         let owner = self.with_state(caller, move |replica, permissions| {
             owner_of(replica, permissions, &service)
         });
-        let (application, mut notices) = (owner.await?.unwrap_or_default(), Vec::new());
+        let application = owner.await?.unwrap_or_default();
+        let mut notices = Vec::new();
         if pem.is_none() && !dry_run {
             let replica = Replica::from_keyspace(&self.keyspace);
             let delete = txn::delete(txn::single_key(format!("{CERTIFICATES}{host}")));

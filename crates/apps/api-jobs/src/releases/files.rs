@@ -21,7 +21,8 @@ pub(crate) fn read(
 ) -> Result<Option<StoredFile>, JobError> {
     let key = file::node_path(file).map_err(job_error)?.key();
     let Some(entry) = replica.get(&key)? else { return Ok(None) };
-    let (create_revision, mod_revision) = (entry.created, entry.modified);
+    let create_revision = entry.created;
+    let mod_revision = entry.modified;
     let pair =
         KeyValue { key, value: entry.value, create_revision, mod_revision, ..KeyValue::default() };
     let node = Node::decode(&pair).map_err(|e| JobError::Invalid(format!("{file}: {e}")))?;
@@ -53,7 +54,8 @@ async fn write(
     contents: Bytes,
     expect: Expect,
 ) -> Result<(), Error> {
-    let (path, secret) = (path.to_owned(), can_seal(keyspace));
+    let path = path.to_owned();
+    let secret = can_seal(keyspace);
     let request =
         SetRequest { path, contents, secret, expect, parents: true, ..SetRequest::default() };
     file::set(keyspace, request).await.map(drop)
@@ -118,7 +120,8 @@ pub(super) async fn finish(
             }
         }
     }
-    let (versions, secrets) = (version_directory(application), secret_file(application, ""));
+    let versions = version_directory(application);
+    let secrets = secret_file(application, "");
     let mut unused = Vec::new();
     if let Some(kept) = &chores.kept_versions {
         unused.extend(list(replica, &versions)?.into_iter().filter(|file| !kept.contains(file)));

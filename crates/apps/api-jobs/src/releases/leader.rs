@@ -124,10 +124,13 @@ impl Releaser {
 
     /// Returns whether any application has work left, and the time that the round has computed.
     async fn round(&self, replica: Replica) -> Result<(bool, Duration), JobError> {
-        let (started, state) = (Instant::now(), replica.clone());
+        let started = Instant::now();
+        let state = replica.clone();
         let Round { jobs, tasks, is_busy } =
             self.0.run_blocking(move || compute(&state)).await.map_err(job_error)??;
-        let (computed, replica, jobs) = (started.elapsed(), &replica, &jobs);
+        let computed = started.elapsed();
+        let replica = &replica;
+        let jobs = &jobs;
         let perform = async |(application, task): (String, Result<Advance, JobError>)| {
             let done = match task {
                 Ok(task) => self.perform(replica, jobs, &application, task).await,

@@ -102,7 +102,8 @@ impl JobApi {
             |permissions: Permissions<'_>| Submitter::new(permissions, &application).map(drop);
         admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
         self.check_members().await?;
-        let (mut source, mut notices) = (None, Vec::<String>::new());
+        let mut source = None;
+        let mut notices = Vec::<String>::new();
         let mut own_certificates = Vec::<certificates::CertificateChange>::new();
         if let Intent::Deploy(deployment) = &mut request.intent {
             source = self.complete(deployment, request.dry_run, caller).await?;

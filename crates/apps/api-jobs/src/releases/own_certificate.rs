@@ -56,7 +56,8 @@ mod tests {
             synod_tls::self_signed(vec!["*.a.test".into()], std::time::Duration::from_secs(3600))
                 .unwrap()
         };
-        let (own, other) = (issue(), issue());
+        let own = issue();
+        let other = issue();
         for (pair, host, now, problem) in [
             (&own, "*.a.test", now, "accepted"),
             (&own, "x.a.test", now, "accepted"),

@@ -44,7 +44,8 @@ fn single_file_is_writable_unless_its_service_runs_well_without_that() {
     assert!(!first_mount(&new).read_only && mounts(&new).is_empty());
     let old = read_service("volumes: ['./app.conf:/data/app.conf:ro']");
     for is_failing in [false, true] {
-        let (mut project, mut view) = (new.clone(), cluster([old.services[0].job.clone()]));
+        let mut project = new.clone();
+        let mut view = cluster([old.services[0].job.clone()]);
         view.jobs.values_mut().for_each(|stored| stored.record.rollout.in_progress = is_failing);
         project.carry_over(&view);
         assert_eq!(first_mount(&project).read_only, !is_failing);

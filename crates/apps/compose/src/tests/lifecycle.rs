@@ -115,7 +115,9 @@ volumes: { data: { name: one } }
 #[test]
 fn migration_runs_again_when_its_database_may_be_empty() {
     let mut view = deployed(&read(MIGRATED));
-    let (node, address, stderr) = (String::new(), String::new(), String::new());
+    let node = String::new();
+    let address = String::new();
+    let stderr = String::new();
     let end = RunEnd::Exited { code: 0 };
     let ended = TaskState::Ended { node, address, token: 1, at_ms: 10, end, stderr, ran_ms: 1 };
     view.tasks.insert(("myshop-migrate".into(), 0), stored(TaskRecord::transition(None, ended)));

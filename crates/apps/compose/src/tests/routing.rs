@@ -63,8 +63,8 @@ fn port_80_stays_without_a_balancer_unless_it_was_deployed_as_a_route() {
 #[test]
 fn port_80_is_refused_while_no_balancer_reports() {
     let silent = ["a".to_owned()].into();
-    let (mut fixed, mut routed) =
-        (read_service("ports: ['80:80']"), behind_balancers("ports: ['80:80']"));
+    let mut fixed = read_service("ports: ['80:80']");
+    let mut routed = behind_balancers("ports: ['80:80']");
     fixed.refuse_uncertain_web_ports(&silent, &cluster([]));
     routed.refuse_uncertain_web_ports(&silent, &cluster([]));
     assert!(only_refusal(&fixed).contains("older version on a"));

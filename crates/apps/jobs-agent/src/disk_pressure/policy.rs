@@ -262,7 +262,8 @@ mod tests {
     fn writers_are_killed_only_if_their_volume_grows_over_its_limit() {
         let mut policy = Policy::default();
         let mut judge = |mib: u64, growth: i64| {
-            let (volume, writers) = (("data".into(), 0), vec!["a".into(), "b".into()]);
+            let volume = ("data".into(), 0);
+            let writers = vec!["a".into(), "b".into()];
             let used = LimitUse {
                 volume,
                 limit: 160 << 20,
@@ -279,7 +280,8 @@ mod tests {
 
     #[test]
     fn growth_counts_only_on_a_disk_that_is_short() {
-        let (mut policy, growths) = (Policy::default(), [growth("db", 1), growth("hog", 40)]);
+        let mut policy = Policy::default();
+        let growths = [growth("db", 1), growth("hog", 40)];
         let mut judge =
             |elapsed, has_room| Some(policy.judge_disk(&growths, elapsed, SPACE, has_room)?.run);
         assert_eq!(

@@ -63,8 +63,10 @@ fn plan(
 
 /// Plans again from current records, because each mirror lags by a different amount.
 async fn write(client: &Client) -> Result<(), Error> {
-    let (network, names) = (NETWORK.read(client).await?, NAMES.read(client).await?);
-    let (nodes, jobs) = (NODES.read(client).await?, JOBS.read(client).await?);
+    let network = NETWORK.read(client).await?;
+    let names = NAMES.read(client).await?;
+    let nodes = NODES.read(client).await?;
+    let jobs = JOBS.read(client).await?;
     let Some((revision, changes)) = plan(&network, &names, &nodes, &jobs) else { return Ok(()) };
     let unchanged = Condition::Modified(RECORD_KEY.into(), revision);
     client.write_if(vec![unchanged], changes, None).await.map(drop)
@@ -72,8 +74,10 @@ async fn write(client: &Client) -> Result<(), Error> {
 
 /// Runs until it is dropped.
 pub(crate) async fn run(client: Client) {
-    let (mut network, mut names) = (NETWORK.follow(&client), NAMES.follow(&client));
-    let (mut nodes, mut jobs) = (NODES.follow(&client), JOBS.follow(&client));
+    let mut network = NETWORK.follow(&client);
+    let mut names = NAMES.follow(&client);
+    let mut nodes = NODES.follow(&client);
+    let mut jobs = JOBS.follow(&client);
     loop {
         let changed = tokio::select! {
             changed = network.changed() => changed,
@@ -85,8 +89,10 @@ pub(crate) async fn run(client: Client) {
             return;
         }
         let mut due = || {
-            let (network, names) = (network.borrow_and_update(), names.borrow_and_update());
-            let (nodes, jobs) = (nodes.borrow_and_update(), jobs.borrow_and_update());
+            let network = network.borrow_and_update();
+            let names = names.borrow_and_update();
+            let nodes = nodes.borrow_and_update();
+            let jobs = jobs.borrow_and_update();
             plan(network.as_ref()?, names.as_ref()?, nodes.as_ref()?, jobs.as_ref()?)
         };
         while due().is_some()
@@ -106,7 +112,8 @@ mod tests {
     #[test]
     fn network_begins_with_an_isolated_job_and_unreadable_records_free_nothing() {
         let job = |names: Option<NetworkNames>| Records::from([("db".to_owned(), names)]);
-        let (none, nodes) = (Records::new(), Records::new());
+        let none = Records::new();
+        let nodes = Records::new();
         assert_eq!(plan(&none, &Records::new(), &nodes, &job(Some(NetworkNames::new()))), None);
         let isolated = job(Some([("shop/default".into(), ["db".into()].into())].into()));
         let (revision, changes) = plan(&none, &Records::new(), &nodes, &isolated).unwrap();

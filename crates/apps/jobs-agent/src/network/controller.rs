@@ -151,13 +151,16 @@ impl Controller {
     }
 
     pub async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
-        let (mut probed_at, mut synced, mut maintained) = (Instant::now(), Ok(()), Ok(()));
+        let mut probed_at = Instant::now();
+        let mut synced = Ok(());
+        let mut maintained = Ok(());
         let mut batch = BATCH_MIN;
         loop {
             let interval = self.router.as_ref().map(|router| self.peers.interval(router.subnet()));
             let is_pending = synced.is_err() || !self.waiting.is_empty();
             let interval = interval.into_iter().chain(is_pending.then_some(RETRY_DELAY)).min();
-            let (mut request, mut is_due) = (None, false);
+            let mut request = None;
+            let mut is_due = false;
             let mut keepers = Vec::new();
             let (names, nodes, link_local) = match &mut self.sources {
                 Some(all) => {
@@ -347,11 +350,15 @@ impl Controller {
 
     /// Returns what is to be applied, once all records have been read.
     fn plan(&mut self, record: &NetworkRecord) -> Option<Plan> {
-        let (router, sources) = (self.router.as_ref()?, self.sources.as_mut()?);
+        let router = self.router.as_ref()?;
+        let sources = self.sources.as_mut()?;
         // The node's runtime waits while these borrows last, so nothing here blocks.
-        let (names, nodes) = (sources.names.borrow_and_update(), sources.nodes.borrow_and_update());
+        let names = sources.names.borrow_and_update();
+        let nodes = sources.nodes.borrow_and_update();
         let link_local = sources.link_local.borrow_and_update();
-        let (names, nodes, link_local) = (names.as_ref()?, nodes.as_ref()?, link_local.as_ref()?);
+        let names = names.as_ref()?;
+        let nodes = nodes.as_ref()?;
+        let link_local = link_local.as_ref()?;
         let node = &*self.settings.name;
         if record.subnet(node) != Some(router.subnet()) {
             return None;
@@ -374,10 +381,8 @@ impl Controller {
             policy.containers.insert(router.subnet().container(index), container);
         }
         policy.silent = self.peers.silent();
-        let (direct, zones) = (
-            topology.direct(|subnet| self.peers.is_usable(subnet)),
-            topology.zones(&own, names, &applications, &fenced_jobs),
-        );
+        let direct = topology.direct(|subnet| self.peers.is_usable(subnet));
+        let zones = topology.zones(&own, names, &applications, &fenced_jobs);
         add_zones(&mut policy, &zones, &direct);
         let named = |network| applications.get(network).map_or(0, BTreeMap::len);
         let has_all_names = zones.iter().all(|(network, zone)| zone.names.len() == named(network));
@@ -408,7 +413,8 @@ impl Controller {
         if let Some((record, nodes)) =
             stored.as_ref().zip(nodes.as_deref().and_then(Option::as_ref))
         {
-            let (node, liveness) = (&*self.settings.name, &self.peers.liveness);
+            let node = &*self.settings.name;
+            let liveness = &self.peers.liveness;
             let topology = Topology { node, record, nodes };
             for (name, subnet, _) in topology.others() {
                 if liveness.is_reached(subnet) && !topology.has_joined(node) {

@@ -60,7 +60,8 @@ impl NetworkHandle {
     ) -> io::Result<NetworkHandle> {
         let ((requests, received), (ready, reports)) =
             (mpsc::unbounded_channel(), oneshot::channel());
-        let (client, settings) = (client.clone(), settings.clone());
+        let client = client.clone();
+        let settings = settings.clone();
         let main = tokio::runtime::Handle::current();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // The kernel's changes and the firewall's programs block, and must not delay the node's session.

@@ -46,7 +46,8 @@ impl Peers {
 
     /// Returns the nodes whose keys the router is to have. Its own key is `own`.
     pub fn update(&mut self, own: [u8; 32], topology: &Topology<'_>) -> Vec<Peer> {
-        let (mut peers, mut hosts) = (Vec::<Peer>::new(), BTreeSet::new());
+        let mut peers = Vec::<Peer>::new();
+        let mut hosts = BTreeSet::new();
         self.applied = self.resolved();
         // A renamed node has the key of its old record, and a cloned one that of its original.
         let mut others = Vec::from_iter(topology.others());
@@ -79,7 +80,8 @@ impl Peers {
             return;
         }
         self.resolved_at = Some(Instant::now());
-        let (hosts, resolved) = (self.hosts.clone(), self.resolved.clone());
+        let hosts = self.hosts.clone();
+        let resolved = self.resolved.clone();
         // If the thread or a lookup fails, the last address stays.
         let _ = std::thread::Builder::new().spawn(move || {
             for host in hosts {

@@ -45,7 +45,8 @@ pub(crate) async fn drain_routed(bundle: &Path, timeout: Duration, has_successor
         let is_awaited = socket.is_asked && u128::from(socket.quiet_ms) < timeout.as_millis();
         is_routed(socket, &network) && (is_awaited || socket.quiet_ms < QUIET_MS)
     };
-    let (namespace, started) = (PeerNames::namespace(bundle), Instant::now());
+    let namespace = PeerNames::namespace(bundle);
+    let started = Instant::now();
 
     while started.elapsed() < timeout
         && sockets::list_in(&namespace).is_ok_and(|sockets| sockets.iter().any(is_busy))

@@ -71,7 +71,8 @@ impl<'a> Topology<'a> {
             for network in networks {
                 let Some(zone) = zones.get_mut(network) else { continue };
                 let has_name = node == self.node || self.is_live(node);
-                let (job, hostname) = (job.clone(), has_name.then(|| hostname.clone()));
+                let job = job.clone();
+                let hostname = has_name.then(|| hostname.clone());
                 let instance = instance_name(*task, node);
                 let is_unloaded = *is_unloaded;
                 zone.members.insert(*address, Member { job, instance, hostname, is_unloaded });
@@ -128,7 +129,8 @@ mod tests {
             networks: vec!["net".into()],
             is_unloaded: false,
         };
-        let (own, fenced) = ([container("a", 1, "web")], BTreeSet::from(["db".to_owned()]));
+        let own = [container("a", 1, "web")];
+        let fenced = BTreeSet::from(["db".to_owned()]);
         for (state, expected) in
             [(NodeState::Reloading, "web cache db"), (NodeState::Lost, "web cache")]
         {

@@ -172,11 +172,14 @@ pub(super) async fn commit(
     leadership: &Lock,
     txns: Vec<Transaction>,
 ) -> Result<(i64, Vec<Transaction>), Error> {
-    let (mut txns, mut writes) = (txns.into_iter(), JoinSet::new());
-    let (mut written, mut refused) = (0, Vec::new());
+    let mut txns = txns.into_iter();
+    let mut writes = JoinSet::new();
+    let mut written = 0;
+    let mut refused = Vec::new();
     loop {
         for txn in txns.by_ref().take(WRITES_MAX - writes.len()) {
-            let (client, sequencer) = (client.clone(), leadership.sequencer().clone());
+            let client = client.clone();
+            let sequencer = leadership.sequencer().clone();
             writes.spawn(synod_task::boxed(async move {
                 let write =
                     client.write_if(txn.conditions.clone(), txn.changes.clone(), Some(&sequencer));

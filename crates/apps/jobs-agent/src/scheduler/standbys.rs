@@ -16,7 +16,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(400);
 /// Runs until it is dropped, and does nothing while no job has a standby.
 pub(super) async fn run(client: &Client, leadership: &Lock, mut is_needed: watch::Receiver<bool>) {
     while is_needed.wait_for(|is_needed| *is_needed).await.is_ok() {
-        let (mut failovers, mut offers) = (FailoverWatch::default(), client.mirror(keys::OFFERS));
+        let mut failovers = FailoverWatch::default();
+        let mut offers = client.mirror(keys::OFFERS);
         while *is_needed.borrow() {
             if let Err(e) = round(client, leadership, &mut failovers).await {
                 tracing::warn!(error = %e, "cannot assign the standbys of volumes; retrying");

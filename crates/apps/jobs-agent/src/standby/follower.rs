@@ -72,8 +72,8 @@ impl Follower {
     }
 
     pub async fn run(mut self) {
-        let (interval, mut retry_delay) =
-            (Duration::from_millis(self.record.interval_ms), RETRY_DELAY);
+        let interval = Duration::from_millis(self.record.interval_ms);
+        let mut retry_delay = RETRY_DELAY;
         // A recovery needs the report while the source is down.
         let _ = self.open().await;
         self.site.publish(&self.report);
@@ -155,9 +155,11 @@ impl Follower {
     async fn open(&mut self) -> io::Result<(StandbyDir, Vec<u8>, bool)> {
         self.report.copied_ms = None;
         self.checked_at = Instant::now();
-        let (dir, mut report) = (self.dir.clone(), self.report.clone());
+        let dir = self.dir.clone();
+        let mut report = self.report.clone();
         let opened = on_thread(move || {
-            let (standby, mut encoded) = (StandbyDir::open(&dir)?, NO_TOKEN.to_vec());
+            let standby = StandbyDir::open(&dir)?;
+            let mut encoded = NO_TOKEN.to_vec();
             let (copied_ms, index) = standby.state()?.unzip();
             let mut index = index.unwrap_or_else(Index::empty);
             (report.bytes, report.empty) = (index.data_bytes(), index.empty_volumes());
@@ -235,7 +237,8 @@ impl Follower {
 
     /// Like [`Follower::open`], for a copy that the source knows by a token.
     async fn reopen(&self, token: NonZeroU64) -> io::Result<(StandbyDir, Vec<u8>, bool)> {
-        let (dir, copied_ms) = (self.dir.clone(), self.report.copied_ms);
+        let dir = self.dir.clone();
+        let copied_ms = self.report.copied_ms;
         on_thread(move || {
             let standby = StandbyDir::open(&dir)?;
             if standby.is_sealed()? || standby.is_flagged()? || standby.time()? != copied_ms {

@@ -60,7 +60,8 @@ fn make_directories(jobs_dir: &Path, id: u64, volumes: &[VolumeId]) -> io::Resul
 pub(super) async fn promote(site: &Site, id: u64, record: StandbyRecord) {
     let last = site.reports.borrow().get(&id).cloned().unwrap_or_default();
     let mut report = StandbyReport { id, application: record.application, ..last };
-    let (jobs_dir, volumes) = (site.agent.settings.dir.clone(), record.volumes);
+    let jobs_dir = site.agent.settings.dir.clone();
+    let volumes = record.volumes;
     let work = move || make_directories(&jobs_dir, id, &volumes);
 
     // The report of the damage has crossed the scheduler's decision, and its flag may not be on disk.

@@ -56,7 +56,8 @@ impl TaskRunner {
             let applied = synod_task::spawn_blocking(move || lease?.apply(&bundle)).await;
             let applied = applied.unwrap_or_else(|e| Err(io::Error::other(e)));
             if let (Err(e), false) = (&applied, is_failing) {
-                let (job, task) = (&*self.job, self.task);
+                let job = &*self.job;
+                let task = self.task;
                 tracing::warn!(job, task, error = %e, "cannot renew a task's lease; its network closes unless a retry succeeds");
             }
             is_failing = applied.is_err();

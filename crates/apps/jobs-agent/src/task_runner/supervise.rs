@@ -43,7 +43,9 @@ impl TaskRunner {
         let had_grant = !commands.is_closed();
         let (mut instance, mut gate) =
             if started.is_some() && had_grant { self.expose(job, &health) } else { (None, None) };
-        let (mut shutting_down, mut is_dirty, mut is_granted) = (false, false, true);
+        let mut shutting_down = false;
+        let mut is_dirty = false;
+        let mut is_granted = true;
         // The pending status write. A slow cluster must not block supervision.
         let mut status_write: PendingFuture<'_> = None;
         // The connection drain that precedes the stop signal.
@@ -161,7 +163,8 @@ impl TaskRunner {
     }
 
     fn log_start(&self) {
-        let (job, task) = (self.job.clone(), self.task);
+        let job = self.job.clone();
+        let task = self.task;
         JobEvent::Started { job, task, node: self.shared.settings.name.clone() }.log();
     }
 
@@ -172,7 +175,9 @@ impl TaskRunner {
     /// Registers the task if it is a service with a port. If its volumes are unloaded, returns its
     /// gate instead.
     fn expose(&self, job: &Job, health: &TaskHealth) -> (Option<Registration>, Option<LoadGate>) {
-        let (client, dir, spec) = (self.shared.client.clone(), self.dir(), self.instance_spec(job));
+        let client = self.shared.client.clone();
+        let dir = self.dir();
+        let spec = self.instance_spec(job);
         let Some(marker) = load_gate::closed_marker(&dir) else {
             let was_healthy = health.since_ms.is_some();
             let register = |spec| {
@@ -213,7 +218,9 @@ impl TaskRunner {
         health: TaskHealth,
     ) {
         let settings = &self.shared.settings;
-        let (node, address, token) = (settings.name.clone(), settings.address.clone(), self.token);
+        let node = settings.name.clone();
+        let address = settings.address.clone();
+        let token = self.token;
         let running = TaskState::Running { node, address, token, since_ms };
         let peaks = self.meter.lock().peaks().clone();
         let record = TaskRecord {

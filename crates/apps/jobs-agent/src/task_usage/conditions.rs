@@ -71,7 +71,8 @@ fn examine(shared: &Weak<Mutex<Volumes>>) {
     let mut locks = VolumeLocks::default();
     while let Some(shared) = shared.upgrade() {
         let mounted = locked(&shared).mounted();
-        let (now_ms, mut found) = (now_ms(), BTreeMap::new());
+        let now_ms = now_ms();
+        let mut found = BTreeMap::new();
         watched.retain(|dir, (watch, _)| mounted.contains_key(dir) && watch.watches() > 0);
         let roots: Vec<&Path> = mounted.keys().map(PathBuf::as_path).collect();
         if !roots.is_empty() {
@@ -139,7 +140,8 @@ impl TaskUsage {
         let runs = Vec::from_iter(self.lock().iter().filter_map(|((job, _), entry)| {
             Some((job.clone(), entry.run.clone().filter(|_| !entry.is_batch)?))
         }));
-        let (mut digests, mut pids) = (Vec::new(), BTreeMap::<String, BTreeSet<i32>>::new());
+        let mut digests = Vec::new();
+        let mut pids = BTreeMap::<String, BTreeSet<i32>>::new();
         for (job, run) in runs {
             let Some(watch) = &run.watch else { continue };
             pids.entry(job.clone()).or_default().extend(locked(watch).processes.keys());
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn service_learns_nothing_of_the_next_volume_with_the_same_name() {
-        let (usage, mut job) = (TaskUsage::default(), Job::service("web"));
+        let usage = TaskUsage::default();
+        let mut job = Job::service("web");
         job.volumes.push(synod_jobs::VolumeMount::new("data", "/srv"));
         usage.watch_volumes(&job, 0);
         for (dir, count) in [("first", 1), ("first", 1), ("second", 0)] {
@@ -193,7 +196,8 @@ mod tests {
 
     #[test]
     fn turning_the_recording_off_ends_the_watch() {
-        let (usage, mut job) = (TaskUsage::default(), Job::service("web"));
+        let usage = TaskUsage::default();
+        let mut job = Job::service("web");
         job.volumes.push(synod_jobs::VolumeMount::new("data", "/srv"));
         for (setting, count) in [("on", 1), ("off", 0)] {
             job.env.insert("SYNOD_RECORD_CALLS".into(), setting.into());

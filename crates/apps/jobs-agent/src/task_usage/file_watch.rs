@@ -135,7 +135,8 @@ impl FileWatch {
 
     /// Watches up to `spare` more directories. One that was renamed keeps its watch, under the new path.
     pub fn descend(&mut self, spare: usize) {
-        let (mut entries, dirs_max) = (0, DIRS_MAX.min(self.dirs.len() + spare));
+        let mut entries = 0;
+        let dirs_max = DIRS_MAX.min(self.dirs.len() + spare);
         while entries < ENTRIES_MAX
             && self.dirs.len() < dirs_max
             && let Some(path) = self.unwatched.pop_front()
@@ -160,10 +161,12 @@ impl FileWatch {
     fn drain(&mut self, now_ms: u64) -> BTreeMap<i32, Events> {
         let mut buffer = [MaybeUninit::<u8>::uninit(); 8 << 10];
         let mut reader = inotify::Reader::new(&self.queue, &mut buffer);
-        let (mut found, mut new_dirs) = (BTreeMap::<i32, Events>::new(), Vec::new());
+        let mut found = BTreeMap::<i32, Events>::new();
+        let mut new_dirs = Vec::new();
         for _ in 0..EVENTS_MAX {
             let Ok(event) = reader.next() else { break };
-            let (id, flags) = (event.wd(), event.events());
+            let id = event.wd();
+            let flags = event.events();
             if flags.contains(ReadFlags::IGNORED) {
                 self.dirs.remove(&id);
             } else if flags.contains(ReadFlags::QUEUE_OVERFLOW) {

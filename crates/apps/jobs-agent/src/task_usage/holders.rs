@@ -50,7 +50,8 @@ pub(super) fn file_locks() -> BTreeSet<(i32, String)> {
 /// Servers lock whole files for as long as they run, so such a lock counts only if it has a waiter.
 /// Databases such as SQLite lock a range for each transaction, and poll instead of waiting.
 fn parse_locks(table: &str) -> BTreeSet<(i32, String)> {
-    let (mut lines, mut found) = (table.lines().peekable(), BTreeSet::new());
+    let mut lines = table.lines().peekable();
+    let mut found = BTreeSet::new();
     while let Some(line) = lines.next() {
         let words = Vec::from_iter(line.split_whitespace());
         let [_, _, _, mode, pid, file, start, _] = words[..] else { continue };
@@ -86,7 +87,8 @@ pub(super) fn name_locks<'a>(locks: impl Iterator<Item = &'a (i32, String)>) -> 
 /// Returns a program's Unix sockets that may lead to another's listener. The table has no peers, but
 /// only the accepted end of a connection has a path.
 fn unix_clients(table: &str, own: &BTreeSet<u32>) -> Vec<u32> {
-    let (mut unnamed, mut accepted) = (Vec::new(), 0);
+    let mut unnamed = Vec::new();
+    let mut accepted = 0;
     for line in table.lines() {
         let words = Vec::from_iter(line.split_whitespace());
         let [_, _, _, _, "0001", state, inode, ref path @ ..] = words[..] else { continue };
@@ -127,7 +129,8 @@ pub(super) fn clients(processes: &BTreeMap<i32, String>, bundle: &Path) -> Vec<S
         sockets.retain(|one| one.remote.ip() == one.local.ip());
         let unix = unix_clients(&read(format!("/proc/{}/net/unix", pids[0])), &own);
         for id in sockets.iter().map(|one| one.inode).chain(unix) {
-            let (program, file) = (plain(name), String::new());
+            let program = plain(name);
+            let file = String::new();
             found.push(Sighting { kind: HoldKind::Client, program, file, id });
         }
     }

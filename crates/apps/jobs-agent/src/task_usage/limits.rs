@@ -74,7 +74,8 @@ impl LimitTracker {
 
 /// Returns why the file system of a volume takes no more writes.
 pub(super) fn of_volume(name: &str, dir: &Path) -> Option<ReachedLimit> {
-    let (disk, volume) = (statvfs(dir).ok()?, name.to_owned());
+    let disk = statvfs(dir).ok()?;
+    let volume = name.to_owned();
     if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
         Some(ReachedLimit::ReadOnly { volume })
     } else if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN {

@@ -56,7 +56,9 @@ impl VolumeLocks {
         let new = self.0.iter_mut().filter(|(_, held)| !held.is_examined);
         let due = new.filter(|(_, held)| now_ms >= held.since_ms + AGE_MIN_MS);
         for ((pid, file, is_exclusive), held) in due.take(LOOKUPS_MAX) {
-            let (pid, is_exclusive, since_ms) = (*pid, *is_exclusive, held.since_ms);
+            let pid = *pid;
+            let is_exclusive = *is_exclusive;
+            let since_ms = held.since_ms;
             held.is_examined = true;
             held.found = locate(pid, file, roots).map(|(root, path)| {
                 (root, FileLock { path, program: program(pid), pid, is_exclusive, since_ms })
@@ -85,7 +87,8 @@ mod tests {
         let files = roots.map(|root| fs::File::create(root.join("app.db")).unwrap());
         files[1].try_lock().unwrap();
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", files[1].as_raw_fd()));
-        let (table, mut locks) = (info.unwrap().replace("lock:", ""), VolumeLocks::default());
+        let table = info.unwrap().replace("lock:", "");
+        let mut locks = VolumeLocks::default();
         for (table, now_ms, count) in [(&*table, 0, 0), (&*table, AGE_MIN_MS, 1), ("", 9_000, 0)] {
             locks.observe(table, &roots, now_ms);
             assert_eq!(roots.map(|root| locks.within(root).len()), [0, count], "{table}");

@@ -54,7 +54,8 @@ impl Watch {
 
     /// Returns what the previous sample has seen too.
     fn lasting(&mut self, seen: Vec<Sighting>, now_ms: u64) -> Vec<Hold> {
-        let (earlier, mut holds) = (std::mem::take(&mut self.first_seen_ms), Vec::new());
+        let earlier = std::mem::take(&mut self.first_seen_ms);
+        let mut holds = Vec::new();
         for sighting in seen {
             let since_ms = earlier.get(&sighting).copied();
             self.first_seen_ms.insert(sighting.clone(), since_ms.unwrap_or(now_ms));
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn damaged_record_is_a_blind_spot_and_a_missing_one_is_not() {
-        let (mut watch, dir) = (Watch::default(), tempfile::tempdir().unwrap());
+        let mut watch = Watch::default();
+        let dir = tempfile::tempdir().unwrap();
         for (text, count) in [(None, 0), (Some("[{"), 1), (Some("[]"), 0)] {
             if let Some(text) = text {
                 std::fs::write(dir.path().join("holds.json"), text).unwrap();

@@ -37,7 +37,8 @@ impl Transfer {
         input: &mut dyn Read,
         output: &mut dyn Write,
     ) -> io::Result<()> {
-        let (earlier, dirs) = (Index::read(input)?, self.entries(DATA_DIR));
+        let earlier = Index::read(input)?;
+        let dirs = self.entries(DATA_DIR);
         let empty = earlier.empty_volumes();
         for (label, dir) in &dirs {
             // The standby may be all that is left of those files.
@@ -87,7 +88,8 @@ impl Transfer {
         drop(base);
         connection.end_part(output)?;
 
-        let (mut input, mut time) = (WithinReserve::new(input, &dir), [0; 8]);
+        let mut input = WithinReserve::new(input, &dir);
+        let mut time = [0; 8];
         let targets = self.entries(DATA_DIR);
         let labels = BTreeSet::from_iter(targets.keys().cloned());
         let (index, bytes) = standby.stage(&mut input, &labels)?;

@@ -45,7 +45,8 @@ impl Connection {
 
     /// Takes the pings that have arrived, or waits for one. The client's input must not have begun.
     pub fn await_pings(&self) -> io::Result<()> {
-        let (mut frames, ping) = (BufReader::new(&self.stream), FrameKind::Ping.encode(&[]));
+        let mut frames = BufReader::new(&self.stream);
+        let ping = FrameKind::Ping.encode(&[]);
         let mut frame = ping.clone();
         loop {
             frames.read_exact(&mut frame)?;

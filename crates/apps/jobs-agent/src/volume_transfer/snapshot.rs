@@ -93,8 +93,10 @@ impl Transfer {
         exporter: &mut Exporter,
         spool: &mut dyn Write,
     ) -> io::Result<PauseReport> {
-        let (_turn, at_ms) = (self.lock_pauses()?, synod_jobs::now_ms());
-        let (shims, started) = (shims_with(&self.jobs_dir, &self.volumes)?, Instant::now());
+        let _turn = self.lock_pauses()?;
+        let at_ms = synod_jobs::now_ms();
+        let shims = shims_with(&self.jobs_dir, &self.volumes)?;
+        let started = Instant::now();
         let permitted = permitted_pause(&self.jobs_dir, &shims)?.filter(|_| !self.is_for_standby);
         let limit = permitted.unwrap_or_default().max(PAUSE_MAX);
         let remedy = match self.is_for_standby {
@@ -104,7 +106,8 @@ impl Transfer {
             }
         };
 
-        let (deadline, mut effort) = (started + PAUSE_MAX, Effort::default());
+        let deadline = started + PAUSE_MAX;
+        let mut effort = Effort::default();
         let copied = Pause::new(&shims, deadline).and_then(|pause| {
             let (pass, has_ring) = inspect(&shims)?;
             while has_ring && exporter.has_new_writes() && Instant::now() < deadline {

@@ -27,7 +27,8 @@ impl Transfer {
     fn begin_update(&self, id: u64, input: &mut dyn Read) -> io::Result<Exporter> {
         let mut token = [0; 8];
         input.read_exact(&mut token)?;
-        let (token, dirs) = (u64::from_le_bytes(token), self.entries(DATA_DIR));
+        let token = u64::from_le_bytes(token);
+        let dirs = self.entries(DATA_DIR);
         match watched::take(id, &self.volumes, token) {
             Some(suspended) => Ok(Exporter::resume(suspended, dirs, watched::files_in_use())),
             None if token == 0 => Ok(Exporter::since(Index::read(input)?, dirs)),

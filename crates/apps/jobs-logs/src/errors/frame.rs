@@ -66,7 +66,8 @@ pub(super) fn location(line: &str) -> Option<String> {
         None => line.match_indices([':', '(']).find_map(|(end, _)| {
             // Bounded, so that a long line with many colons costs linear time.
             let near = &line[line.ceil_char_boundary(end.saturating_sub(LOCATION_BYTES_MAX))..end];
-            let (path, rest) = (near.rsplit([' ', '\t', '(']).next()?, &line[end + 1..]);
+            let path = near.rsplit([' ', '\t', '(']).next()?;
+            let rest = &line[end + 1..];
             let is_source = EXTENSIONS.contains(&path.rsplit_once('.')?.1);
             (is_source && rest.starts_with(|c: char| c.is_ascii_digit())).then_some((path, rest))
         })?,

@@ -130,7 +130,8 @@ fn parse_text(line: &str) -> Option<&str> {
         if start > PREFIX_BYTES_MAX {
             break;
         }
-        let (before, after) = (&line[..start], &line[start + word.len()..]);
+        let before = &line[..start];
+        let after = &line[start + word.len()..];
         let is_bracketed = before.ends_with('[') && after.starts_with(']');
         // That excludes a type such as `List[T]`, and a parameter of a URL.
         let is_apart = is_bracketed && (start == 1 || before[..start - 1].ends_with([' ', ']']));

@@ -87,7 +87,8 @@ fn group_id(scope: &str, message: &str) -> String {
 fn tells(message: &str, cause: &str) -> bool {
     let typed = cause.split_once(": ").filter(|(kind, _)| !kind.contains(' '));
     let [message, cause] = [message, typed.map_or(cause, |(_, text)| text)].map(without_quoted);
-    let (told, wanted) = (words(&message), words(&cause));
+    let told = words(&message);
+    let wanted = words(&cause);
     wanted.len() > 1 && told.windows(wanted.len()).any(|run| run == wanted)
 }
 
@@ -130,7 +131,8 @@ fn is_type_name(word: &str) -> bool {
 }
 
 fn without_quoted(text: &str) -> String {
-    let (mut kept, mut open) = (String::new(), None);
+    let mut kept = String::new();
+    let mut open = None;
     for c in text.chars() {
         match open {
             Some(quote) if c == quote => open = None,

@@ -217,8 +217,8 @@ fn trace_that_is_read_from_its_middle_makes_no_group_of_its_own() {
 #[test]
 fn any_mix_of_lines_gives_bounded_errors() {
     let all: String = TRACES.iter().map(|(trace, ..)| *trace).collect::<String>() + "é:(ü\x1b[";
-    let (pieces, mut rng) =
-        (Vec::from_iter(all.split_inclusive([' ', '\n'])), synod_base::Rng::new(1));
+    let pieces = Vec::from_iter(all.split_inclusive([' ', '\n']));
+    let mut rng = synod_base::Rng::new(1);
     let noise: String =
         (0..50_000).map(|_| pieces[rng.below(pieces.len() as u64) as usize]).collect();
     let endless = format!("ERROR {}\n{}", "é".repeat(9_000), "  at x\n".repeat(9_000));
@@ -279,7 +279,8 @@ fn data_is_no_cause() {
     for value in ["{ password: 'pw', status: 4 }", "{", "[ 'pw' ]", "undefined"] {
         assert_eq!(parse(&format!("Error: pay\n  [cause]: {value}"))[0].message, "Error: pay");
     }
-    let (start, link) = (PYTHON_TRACEBACK, PYTHON_CHAINS[1]);
+    let start = PYTHON_TRACEBACK;
+    let link = PYTHON_CHAINS[1];
     let miss = format!("{start}\nKeyError: 'token'\n\n{link}\n\n{start}\nOSError: gone");
     assert_eq!(parse(&miss)[0].message, "OSError: gone");
 }

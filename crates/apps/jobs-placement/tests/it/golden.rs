@@ -288,7 +288,8 @@ fn explanation_quotes_each_container_error_once() {
     };
     let errors = [("n1", "needs root"), ("n2", "needs root"), ("n3", "runc is missing")];
     let state = ClusterState { offers: errors.map(failing).into(), ..ClusterState::default() };
-    let (attribute, value) = (IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into());
+    let attribute = IMAGES_ATTRIBUTE.0.into();
+    let value = IMAGES_ATTRIBUTE.1.into();
     let constraints = vec![Constraint { attribute, operator: Operator::Is, value }];
     let image = PlacementRequest { constraints, ..request("web", 1, amounts(1, 1)) };
     assert_eq!(

@@ -49,7 +49,9 @@ fn state(rng: &mut Rng) -> ClusterState {
     let offer = |n: u64| {
         let machine = n % machines;
         let (total, gpus) = capacities[machine as usize].clone();
-        let (node, machine, ports) = (format!("n{n}"), machine.to_string(), (1_000, 1_005));
+        let node = format!("n{n}");
+        let machine = machine.to_string();
+        let ports = (1_000, 1_005);
         Offer { node, machine, total, gpus, ports, ..Offer::default() }
     };
     ClusterState {
@@ -76,7 +78,8 @@ fn request(rng: &mut Rng, since: u64) -> PlacementRequest {
 /// Checks that no machine is overcommitted and no exclusive resource has two holders.
 fn check(state: &ClusterState, context: &str) {
     let mut by_machine: BTreeMap<&str, Resources> = BTreeMap::new();
-    let (mut gpus, mut ports) = (BTreeMap::new(), BTreeMap::new());
+    let mut gpus = BTreeMap::new();
+    let mut ports = BTreeMap::new();
     let mut licences = 0;
     for running in &state.running {
         let offer = state.offers.iter().find(|o| o.node == running.node).unwrap();
@@ -120,7 +123,9 @@ fn keeps(state: &ClusterState, request: &PlacementRequest, at_ms: u64) {
 
 #[test]
 fn no_resource_is_granted_twice() {
-    let (mut placed, mut preempted, mut passed) = (0, 0, 0);
+    let mut placed = 0;
+    let mut preempted = 0;
+    let mut passed = 0;
     for seed in 0..150 {
         let rng = &mut Rng::new(seed);
         let mut state = state(rng);

@@ -35,7 +35,9 @@ impl Date {
 pub(crate) fn format_time(time: i64) -> String {
     let Date { year, month, day } = Date::from_days(time.div_euclid(DAY));
     let second = time.rem_euclid(DAY);
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
+    let hour = second / 3_600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
 }
 
@@ -97,7 +99,8 @@ impl ZoneRules {
     }
 
     fn new(zone: &TimeZone) -> Option<ZoneRules> {
-        let (zone, mut transitions) = (zone.as_ref(), Vec::new());
+        let zone = zone.as_ref();
+        let mut transitions = Vec::new();
         for transition in zone.transitions() {
             let time = transition.unix_leap_time();
             if time <= HISTORY_START {

@@ -153,7 +153,8 @@ impl Cron {
 impl Fields {
     /// Returns whether a day matches, counted from 1970.
     fn matches_day(&self, day: i64) -> bool {
-        let (date, weekday) = (Date::from_days(day), weekday(day));
+        let date = Date::from_days(day);
+        let weekday = weekday(day);
         let matches_weekday =
             self.weekdays.contains(weekday) || weekday == 0 && self.weekdays.contains(7);
         let matches_month_day = self.month_days.contains(date.day);
@@ -169,7 +170,8 @@ impl Fields {
     /// schedule follows elapsed time. Any other schedule runs once for a skipped or repeated local
     /// time.
     fn times_on(&self, day: i64, zone: &ZoneRules) -> Vec<i64> {
-        let (before, after) = (zone.offset_at((day - 1) * DAY), zone.offset_at((day + 2) * DAY));
+        let before = zone.offset_at((day - 1) * DAY);
+        let after = zone.offset_at((day + 2) * DAY);
         let is_hourly = (0..24).all(|hour| self.hours.contains(hour));
         let minutes = (0..DAY / 60).filter(|minute_of_day| {
             self.hours.contains(minute_of_day / 60) && self.minutes.contains(minute_of_day % 60)

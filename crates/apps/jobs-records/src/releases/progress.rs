@@ -50,7 +50,8 @@ impl From<String> for Failure {
 }
 
 fn unhealthy(name: &str, failure: &RolloutFailure, aftermath: Aftermath) -> Progress {
-    let (version, description) = (failure.version, failure.describe(name));
+    let version = failure.version;
+    let description = failure.describe(name);
     Progress::Failed(Failure {
         reason: format!("version {version} of {name} is unhealthy: {description}"),
         stderr: failure.stderr.clone(),
@@ -126,7 +127,8 @@ fn serves_during_restart(view: &JobSnapshot, record: &JobRecord) -> bool {
 }
 
 fn is_healthy(view: &JobSnapshot, record: &JobRecord) -> bool {
-    let (job, desired) = (&record.job, view.desired_count(&record.job));
+    let job = &record.job;
+    let desired = view.desired_count(&record.job);
     let tasks = (0..job.count).filter_map(|number| view.task(&job.name, number));
     // The exact count takes a pass over all grants.
     tasks.filter(|task| task.healthy_ms.is_some()).count() >= desired

@@ -139,7 +139,8 @@ impl<Spec> Content<Spec> {
                     failure_action: *failure_action,
                 })
             });
-        let (routes, secrets) = (self.routes.clone(), self.secrets.clone());
+        let routes = self.routes.clone();
+        let secrets = self.secrets.clone();
         Ok(Content { services: services.collect::<Result<_, E>>()?, routes, secrets })
     }
 }
@@ -508,14 +509,16 @@ impl Run {
         let error = self.failures().next().map_or(&self.error, |(_, failure)| &failure.reason);
         let is_completed = |s: &&Step| matches!(s.state, StepState::Finished | StepState::Skipped);
         let completed = self.steps.iter().filter(is_completed).map(|step| step.job.clone());
-        let (number, state) = (self.number(), self.state);
+        let number = self.number();
+        let state = self.state;
         Outcome { number, state, error: error.clone(), completed: completed.collect() }
     }
 
     /// Changes the state, and returns the event that records it.
     pub fn enter(&mut self, application: &str, state: RunState, error: &str) -> JobEvent {
         (self.state, self.error) = (state, error.to_owned());
-        let (application, run) = (application.to_owned(), self.kind.clone());
+        let application = application.to_owned();
+        let run = self.kind.clone();
         JobEvent::RunChanged { application, run, state, error: self.outcome().error }
     }
 }

@@ -129,7 +129,8 @@ pub fn unfinished_release(
     // The steps do not show a failure to switch routes or secrets.
     let mut is_unfinished = run.state == RunState::Failed && run.failures().next().is_none();
     for (job, settled) in run.settled() {
-        let (live, step) = (view.record(job).filter(|record| !record.stopped), run.step(job));
+        let live = view.record(job).filter(|record| !record.stopped);
+        let step = run.step(job);
         let differs = live.map(|record| fingerprint(&record.job)) != *settled;
         let lacks_change = step.is_some_and(|step| is_outstanding(view, step, now_ms));
         let is_stop = step.is_none_or(|step| step.action == Action::Stop);

@@ -78,8 +78,8 @@ impl JobSnapshot {
         let Some((mut state, request)) = self.state_after_stop(grant_key, now_ms) else {
             return false;
         };
-        let (first_drained, others) =
-            (state.pending.len(), plan(&state, usize::MAX).placements.len());
+        let first_drained = state.pending.len();
+        let others = plan(&state, usize::MAX).placements.len();
         state.pending.push(request);
         let plan = plan(&state, usize::MAX);
         let placed = plan.placements.iter().any(|grant_key| grant_key.request == first_drained);

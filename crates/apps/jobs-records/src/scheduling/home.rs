@@ -11,7 +11,8 @@ const PREFERRED: i32 = 50;
 const AVOIDED: i32 = -100;
 
 fn affinity(node: &str, weight: i32) -> Affinity {
-    let (attribute, value) = (NODE_ATTRIBUTE.into(), node.into());
+    let attribute = NODE_ATTRIBUTE.into();
+    let value = node.into();
     Affinity { to: Constraint { attribute, operator: Operator::Is, value }, weight }
 }
 

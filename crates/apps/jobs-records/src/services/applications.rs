@@ -77,11 +77,13 @@ pub fn applications(
     secret: &str,
     instances: impl Fn(&str) -> Vec<(String, InstanceRecord)>,
 ) -> Applications {
-    let (mut by_network, mut all_names) = (Applications::new(), Applications::new());
+    let mut by_network = Applications::new();
+    let mut all_names = Applications::new();
     let mut last_resorts = Vec::new();
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
-        let (mut healthy, mut all) = (Vec::new(), Vec::new());
+        let mut healthy = Vec::new();
+        let mut all = Vec::new();
         for (name, instance) in instances(&job.name) {
             let found = endpoint(&job.name, &name, &instance, secret)
                 .map(|found| Endpoint { is_direct: isolation.dns_round_robin, ..found });
@@ -226,7 +228,8 @@ mod tests {
     }
 
     fn service(application: &str, name: &str, port: Option<u16>) -> Job {
-        let (application, name) = (application.to_owned(), name.to_owned());
+        let application = application.to_owned();
+        let name = name.to_owned();
         let mut job = Job { application, name, is_service: true, ..Job::default() };
         job.extras.ports.push(Port { name: "web".into(), number: port });
         job
@@ -240,8 +243,8 @@ mod tests {
     #[test]
     fn fixed_port_stays_with_its_application_while_no_instance_runs() {
         let mut view = JobSnapshot::default();
-        let (blog, shop) =
-            (service("blog", "blog-web", Some(80)), service("shop", "shop-web", Some(80)));
+        let blog = service("blog", "blog-web", Some(80));
+        let shop = service("shop", "shop-web", Some(80));
         add(&mut view, &blog, false);
         let refusal = Err("port 80 belongs to another application".to_owned());
         assert_eq!(view.check_claims(&shop), refusal);
@@ -309,10 +312,8 @@ mod tests {
                 ..Isolation::default()
             }
         };
-        let (db, web) = (
-            job_on_networks("shop", "db", &["back"]),
-            job_on_networks("shop", "web", &["back", "edge"]),
-        );
+        let db = job_on_networks("shop", "db", &["back"]);
+        let web = job_on_networks("shop", "web", &["back", "edge"]);
         let other = job_on_networks("blog", "cache", &["back", "edge"]);
         let job = |isolation: &Isolation| Job {
             is_service: true,
@@ -334,7 +335,8 @@ mod tests {
             let isolation = Isolation { names: vec!["db".into()], ..Isolation::default() };
             let job = Job { count: 3, isolation: Some(isolation), ..Job::service("db") };
             let instance = |(task, healthy): (usize, &Option<bool>)| {
-                let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
+                let address = "a:1".to_owned();
+                let tags = vec![relay_tag(2, "id")];
                 let (healthy, active) = (*healthy, *healthy == Some(true));
                 (
                     task.to_string(),
@@ -360,12 +362,14 @@ mod tests {
 
     #[test]
     fn name_leads_to_the_primary_only_if_there_is_exactly_one() {
-        let (names, primary_check) = (vec!["db".into()], Some(Default::default()));
+        let names = vec!["db".into()];
+        let primary_check = Some(Default::default());
         let isolation = Some(Isolation { names, primary_check, ..Isolation::default() });
         let job = Job { count: 3, isolation, ..Job::service("db") };
         let resolve = |claims: [bool; 2], name: &str| {
             let instance = |(task, active): (usize, bool)| {
-                let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
+                let address = "a:1".to_owned();
+                let tags = vec![relay_tag(2, "id")];
                 (
                     format!("{task}@n"),
                     InstanceRecord { address, tags, active, ..Default::default() },
@@ -422,7 +426,8 @@ mod tests {
             is_starting: true,
             ..Endpoint::default()
         };
-        let (shop, blog) = (&summaries["shop/default"], &summaries["blog/default"]);
+        let shop = &summaries["shop/default"];
+        let blog = &summaries["blog/default"];
         assert_eq!(shop["db"], [healthy]);
         let by_instance = shop.iter().skip(1).map(|(name, at)| format!("{name} {}", at[0].address));
         assert_eq!(

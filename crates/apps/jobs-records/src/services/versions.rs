@@ -207,7 +207,8 @@ impl JobRecord {
         let previous = if rollout.in_progress && !rollout.is_rollback() {
             rollout.previous.clone()
         } else {
-            let (job, origin) = (self.job.clone(), rollout.origin.clone());
+            let job = self.job.clone();
+            let origin = rollout.origin.clone();
             Some(Box::new(ServiceVersion { number: rollout.version, job, origin }))
         };
         let caution = previous.as_ref().and_then(|old| Caution::of_update(&old.job, &job));
@@ -228,7 +229,8 @@ impl JobRecord {
     pub fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
         let previous = self.rollout.previous.as_ref()?;
         let job = previous.job.with_size_of(&self.job);
-        let (version, past) = (previous.number, self.rollout.past.clone());
+        let version = previous.number;
+        let past = self.rollout.past.clone();
         let rollout = Rollout {
             version,
             in_progress: true,

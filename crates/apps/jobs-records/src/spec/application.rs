@@ -273,8 +273,8 @@ impl JobSnapshot {
         let counted =
             || self.active_jobs_of(name).filter(|other| !is_trial(&self.pending_loads, &other.job));
         let others = counted().filter(|other| other.job.name != record.job.name);
-        let (used, needed) =
-            (self.sum_reservations(counted()), self.sum_reservations(others.chain([record])));
+        let used = self.sum_reservations(counted());
+        let needed = self.sum_reservations(others.chain([record]));
         needed.iter().try_for_each(|(kind, needed)| {
             application.check_quota(name, *kind, used[kind], *needed)
         })

@@ -38,7 +38,8 @@ fn isolation_changes(old: &Isolation, new: &Isolation) -> BTreeSet<String> {
             other => other,
         }));
     }
-    let (old, new) = (&old.container.mounts, &new.container.mounts);
+    let old = &old.container.mounts;
+    let new = &new.container.mounts;
     let changed = old.iter().chain(new).filter(|one| !old.contains(one) || !new.contains(one));
     words.extend(changed.map(|mount| mount_word(mount).to_owned()));
     // Only the order of the mounts may differ.
@@ -52,7 +53,8 @@ impl JobRecord {
     /// Returns the names of the settings that submitting `job` would change, in alphabetical order.
     /// The list is empty only if nothing differs.
     pub fn changed_fields(&self, job: &Job) -> Vec<String> {
-        let (old, new) = (self.job.to_stored(), job.to_stored());
+        let old = self.job.to_stored();
+        let new = job.to_stored();
         let mut names = differing(&old, &new);
         if let (Some(old), Some(new)) = (&old.isolation, &new.isolation)
             && names.remove("isolation")

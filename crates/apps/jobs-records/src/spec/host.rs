@@ -57,7 +57,8 @@ impl Job {
 
     /// Constrains the job to one node.
     pub fn pin_to(&mut self, node: &str) {
-        let (attribute, value) = (NODE_ATTRIBUTE.into(), node.into());
+        let attribute = NODE_ATTRIBUTE.into();
+        let value = node.into();
         self.constraints.push(JobConstraint { attribute, equals: true, value });
     }
 

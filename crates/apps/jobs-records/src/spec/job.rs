@@ -462,7 +462,8 @@ impl Job {
     /// Returns the resources each task needs.
     pub fn resources(&self) -> Requirements {
         let ExtraResources { disk, bandwidth, gpus, ports, licences } = &self.extras;
-        let (cores, memory) = (self.cores_milli, self.memory);
+        let cores = self.cores_milli;
+        let memory = self.memory;
         Requirements {
             amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: 0 },
             gpus: gpus.clone(),

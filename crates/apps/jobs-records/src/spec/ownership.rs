@@ -162,7 +162,8 @@ mod tests {
             job.set_application(application);
             job
         };
-        let (first, mut view) = (service("wiki-test", "db"), JobSnapshot::default());
+        let first = service("wiki-test", "db");
+        let mut view = JobSnapshot::default();
         let record = JobRecord { stopped: true, ..JobRecord::from_submission(&first, None, 0) };
         view.jobs.insert(first.name.clone(), stored(record));
         let volume = VolumeRecord { application: "wiki-test".into(), ..VolumeRecord::default() };

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn backoff_grows_and_resets_after_a_healthy_run() {
-        let (mut backoff, mut pauses) = (None, Vec::new());
+        let mut backoff = None;
+        let mut pauses = Vec::new();
         for _ in 0..100 {
             let next = RestartBackoff::after_run(backoff.as_ref(), 1, 5, 1_000);
             pauses.push(next.remaining_ms(1_000) / 1_000);

@@ -417,7 +417,8 @@ impl JobSnapshot {
                 self.explain_unplaceable_at(job, now_ms).filter(|w| !w.fits_empty)
         {
             let explanation = self.redact(explanation, Visibility::Applications(&|_: &str| false));
-            let (name, needs) = (&job.name, job.resources());
+            let name = &job.name;
+            let needs = job.resources();
             let message = format!("no node can run job {name:?}: it needs {needs}\n{explanation}");
             return Err(JobError::Invalid(message));
         }

@@ -382,7 +382,8 @@ impl fmt::Display for JobEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             JobEvent::Placed { job, task, node, extras, near } => {
-                let (with, reason) = (format_extras(extras), placement_reason(node, near));
+                let with = format_extras(extras);
+                let reason = placement_reason(node, near);
                 write!(f, "{job}/{task} is placed on {node}{with}: {reason}")
             }
             JobEvent::Reserved { owner, node, extras } => {
@@ -399,7 +400,9 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} was lost when the session of {node} ended: {next}")
             }
             JobEvent::Delayed { job, task, delay, wait_ms, .. } => {
-                let (lost, total, s) = (delay.lost_workers, delay.workers, wait_ms.div_ceil(1_000));
+                let lost = delay.lost_workers;
+                let total = delay.workers;
+                let s = wait_ms.div_ceil(1_000);
                 write!(f, "rescheduling of {job}/{task} is delayed by {s} s: ")?;
                 write!(f, "{lost} of {total} workers were lost at once")
             }
@@ -443,7 +446,8 @@ impl fmt::Display for JobEvent {
                 write!(f, "all instances of {job} are healthy with version {version}")
             }
             JobEvent::RollingBack { job, to, failed } => {
-                let (version, reason) = (failed.version, failed.describe(job));
+                let version = failed.version;
+                let reason = failed.describe(job);
                 write!(f, "rolling {job} back to version {to}: version {version} failed: {reason}")
             }
             JobEvent::RunSubmitted { job, run } => write!(f, "{job} is due: submitted {run}"),

@@ -109,7 +109,8 @@ pub struct NodeRecord {
 impl NodeRecord {
     /// Builds the record that accompanies an offer.
     pub fn new(offer: &NodeOffer, session: i64, since_ms: u64) -> NodeRecord {
-        let (machine, attributes) = (offer.machine.clone(), offer.attributes.clone());
+        let machine = offer.machine.clone();
+        let attributes = offer.attributes.clone();
         NodeRecord { state: offer.state(), since_ms, session, machine, attributes, network: None }
     }
 
@@ -199,7 +200,8 @@ impl JobSnapshot {
 
     /// Decides which losses to record and which node records to delete.
     pub fn node_upkeep(&self, now_ms: u64) -> NodeUpkeep {
-        let (mut changes, mut retained) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut retained = Vec::new();
         for (node, stored) in &self.nodes {
             let record = &stored.record;
             let (state, since_ms) = record.absent_state(now_ms);

@@ -414,7 +414,8 @@ pub struct Attempt {
 impl Attempt {
     /// Creates an attempt without output or version.
     pub fn new(node: &str, end: RunEnd, at_ms: u64) -> Attempt {
-        let (node, address) = (node.to_owned(), String::new());
+        let node = node.to_owned();
+        let address = String::new();
         Attempt { node, end, at_ms, stalled: false, address, token: 0, version: 0 }
     }
 

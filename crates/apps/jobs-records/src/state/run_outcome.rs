@@ -15,8 +15,8 @@ fn truncate_middle(error: String) -> String {
         return error;
     }
     let half = (ERROR_MAX - ELLIPSIS.len()) / 2;
-    let (head, tail) =
-        (error.floor_char_boundary(half), error.ceil_char_boundary(error.len() - half));
+    let head = error.floor_char_boundary(half);
+    let tail = error.ceil_char_boundary(error.len() - half);
     format!("{}{ELLIPSIS}{}", &error[..head], &error[tail..])
 }
 
@@ -97,7 +97,8 @@ pub fn task_record(
         other => other,
     };
     let requeue = |end: RunEnd, paused: bool| {
-        let (node, address) = (node.clone(), address.clone());
+        let node = node.clone();
+        let address = address.clone();
         let attempt =
             Attempt { node, end: end.clone(), at_ms, stalled: paused, address, token, version };
         (end, TaskRecord::transition(previous, TaskState::Waiting).with_attempt(attempt))

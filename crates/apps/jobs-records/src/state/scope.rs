@@ -186,7 +186,8 @@ impl Selection<'_> {
 
     /// Adds the records that belong to no job: nodes, settings, volumes and the services' load.
     fn add_context(&mut self, scope: &Scope) -> Result<(), JobError> {
-        let (mut context, mut from) = (Entries::new(), Bytes::from(keys::ROOT));
+        let mut context = Entries::new();
+        let mut from = Bytes::from(keys::ROOT);
         for skipped in [keys::GRANTS, keys::JOBS, synod_jobs_network::PREFIX, keys::TASKS] {
             context.extend((self.read)(from, skipped.into(), 0)?);
             from = prefix_end(skipped);
@@ -220,7 +221,8 @@ impl Selection<'_> {
                     offer.volume_sizes.retain(|size| visibility.includes(&size.application));
                     let missing = offer.missing_volumes.iter().flatten();
                     if has_usage || offer.orphaned_volumes.iter().chain(missing).next().is_some() {
-                        let (orphaned_volumes, missing_volumes) = (Vec::new(), None);
+                        let orphaned_volumes = Vec::new();
+                        let missing_volumes = None;
                         entry.value =
                             encode(&NodeOffer { orphaned_volumes, missing_volumes, ..offer });
                     }
@@ -450,7 +452,8 @@ mod tests {
 
     #[test]
     fn no_scope_shows_another_application() {
-        let (entries, is_shop) = (keyspace(450), |application: &str| application == "shop");
+        let entries = keyspace(450);
+        let is_shop = |application: &str| application == "shop";
         let shop = Visibility::Applications(&is_shop);
         for scope in
             [Scope::Prefix(String::new()), Scope::Page { after: "".into(), application: None }]
@@ -467,7 +470,8 @@ mod tests {
 
     #[test]
     fn unreadable_job_is_selected_for_those_who_may_own_it() {
-        let (mut entries, is_shop) = (keyspace(1), |application: &str| application == "shop");
+        let mut entries = keyspace(1);
+        let is_shop = |application: &str| application == "shop";
         entries.values_mut().for_each(|entry| entry.value = "{".into());
         let all = |sees| select(&entries, Scope::Prefix(String::new()), sees).unwrap();
         assert_eq!(all(Visibility::All), ["job/blog-0000", "job/shop-web", "offer/n"]);

@@ -118,7 +118,8 @@ impl JobSnapshot {
     }
 
     fn earlier_runs(&self, record: &JobRecord) -> Vec<Run> {
-        let (job, mut runs) = (&record.job.name, Vec::new());
+        let job = &record.job.name;
+        let mut runs = Vec::new();
         for number in 0..self.shown_tasks(record).min(INSTANCES_MAX) {
             for attempt in self.task(job, number).into_iter().flat_map(|task| &task.attempts) {
                 runs.extend(attempt.output_location(job, number).map(|(_, run)| Run {

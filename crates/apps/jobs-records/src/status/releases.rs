@@ -80,7 +80,8 @@ impl JobRecord {
             (false, true) => "deploying",
             (false, false) => "current",
         };
-        let (specs, mut releases) = (self.versions(), Vec::new());
+        let specs = self.versions();
+        let mut releases = Vec::new();
         for (index, &(version, spec, origin)) in specs.iter().enumerate() {
             let changes = specs.get(index + 1).map(|&(_, older, _)| {
                 let record = JobRecord { job: older.clone(), ..JobRecord::default() };

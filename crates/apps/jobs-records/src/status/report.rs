@@ -246,7 +246,8 @@ impl JobSnapshot {
         let capacity = free_capacity(&state);
         // Count a machine once, even if several nodes share it.
         let mut machines: Vec<&str> = Vec::new();
-        let (mut total, mut free) = (Resources::default(), Resources::default());
+        let mut total = Resources::default();
+        let mut free = Resources::default();
         for (offer, node) in state.offers.iter().zip(&capacity.nodes) {
             if !machines.contains(&&*offer.machine) {
                 machines.push(&offer.machine);

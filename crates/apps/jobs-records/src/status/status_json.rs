@@ -7,7 +7,8 @@ use synod_jobs_placement::{Explanation, Holder, RejectReason, Shortfall};
 /// Returns the reason why tasks wait, as `--output json` prints it.
 pub fn explanation_json(explanation: &Explanation) -> Value {
     let shortfall_json = |shortfall: &Shortfall| {
-        let (resource, missing) = (shortfall.resource.name(), shortfall.missing());
+        let resource = shortfall.resource.name();
+        let missing = shortfall.missing();
         json!({ "of": resource, "needs": shortfall.needed, "has": shortfall.available, "missing": missing })
     };
     let holder = |holder: &Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });

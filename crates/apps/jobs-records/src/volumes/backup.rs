@@ -151,8 +151,8 @@ pub fn automatic_dumps(view: &JobSnapshot, copied: &[VolumeId]) -> Vec<Automatic
 
 /// Returns why the files of a volume are not copied, if they are not.
 fn obstacle_to_copy(view: &JobSnapshot, key: &VolumeKey) -> Option<DumpAction> {
-    let (is_unused, skip) =
-        (view.volume_users(key).is_empty(), |reason| Some(DumpAction::Skip(reason)));
+    let is_unused = view.volume_users(key).is_empty();
+    let skip = |reason| Some(DumpAction::Skip(reason));
     let record = view.volumes.get(key).map(|stored| &stored.record);
     // A job that cannot be read may use the volume, and may have a dump command.
     let users = record
@@ -226,7 +226,8 @@ pub fn dump_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
         let service = volume_user(&view.grants, &view.jobs, key).unwrap_or_default();
         instances.entry((service, key.1)).or_default().insert(key.clone());
     }
-    let (mut targets, mut copied) = (Vec::new(), BTreeSet::new());
+    let mut targets = Vec::new();
+    let mut copied = BTreeSet::new();
     for ((service, instance), keys) in instances {
         if let Some(action) = dump_action(view, service, instance) {
             targets.push(target(view, &keys, action));

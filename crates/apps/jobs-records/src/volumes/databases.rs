@@ -135,7 +135,8 @@ impl Database {
 
     /// Returns whether the volume at `path` has data that a dump stands for.
     pub fn keeps_data_in(self, job: &Job, path: &str) -> bool {
-        let (words, path) = (job.shell_words(), path.trim_end_matches('/'));
+        let words = job.shell_words();
+        let path = path.trim_end_matches('/');
         let (usual, flag): (&[&str], _) = match self {
             Database::Postgresql => {
                 let mut dirs =
@@ -256,7 +257,9 @@ fn unquoted(word: &str) -> &str {
 /// Splits a shell script into words, which keep their quotes and substitutions. Operators separate
 /// words, so no word redirects anything or starts another command outside a substitution.
 fn split_script(script: &str) -> Vec<String> {
-    let (mut words, mut word, mut open) = (Vec::new(), String::new(), Vec::new());
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut open = Vec::new();
     let mut chars = script.chars();
     while let Some(c) = chars.next() {
         match (open.last().copied(), c) {
@@ -289,7 +292,8 @@ impl Job {
     fn shell_words(&self) -> Vec<String> {
         let entrypoint =
             self.isolation.iter().flat_map(|i| i.container.entrypoint.iter().flatten());
-        let (mut words, mut is_script) = (Vec::new(), false);
+        let mut words = Vec::new();
+        let mut is_script = false;
         let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
         for argument in entrypoint.chain(&self.command) {
             match argument.split_once([' ', '=']).filter(|_| argument.starts_with("--")) {

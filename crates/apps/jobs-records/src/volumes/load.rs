@@ -217,16 +217,20 @@ pub fn next_load_step(
     now_ms: u64,
 ) -> LoadStep {
     let LoadRequest { job, instance, replace, abandon, .. } = request;
-    let (marked_at, service) = (marked_at(&view.pending_loads, request), &job.name);
+    let marked_at = marked_at(&view.pending_loads, request);
+    let service = &job.name;
     if has_begun && marked_at.is_none() {
         return LoadStep::Refuse("another command has changed the volume meanwhile".into());
     }
-    let (mut lost, mut with_data, mut needs_load) = (Vec::new(), Vec::new(), false);
+    let mut lost = Vec::new();
+    let mut with_data = Vec::new();
+    let mut needs_load = false;
     for key in job.volume_keys(*instance) {
         if let Err(reason) = check_volume_readable(view, &key) {
             return LoadStep::Refuse(reason);
         }
-        let (condition, label) = (volume_condition(view, service, &key), keys::label(&key));
+        let condition = volume_condition(view, service, &key);
+        let label = keys::label(&key);
         needs_load |= !condition.has_data();
         if let Some(other) =
             volume_user(&view.grants, &view.jobs, &key).filter(|user| user != service)
@@ -298,7 +302,8 @@ fn begin_load(
 ) -> JobWrite {
     let mut write = JobWrite::fenced(view, now_ms);
     for key in request.job.volume_keys(request.instance) {
-        let (record, mark) = (keys::volume(&key.0, key.1), keys::pending_load(&key.0, key.1));
+        let record = keys::volume(&key.0, key.1);
+        let mark = keys::pending_load(&key.0, key.1);
         write.require(record.clone(), view.volumes.get(&key));
         write.require(mark.clone(), view.pending_loads.get(&key));
         write.changes.extend(lost.contains(&key).then_some(Change::Delete(record)));
@@ -325,7 +330,8 @@ pub fn finish_load(
     marked_at(pending_loads, request)?;
     let mut write = JobWrite::default();
     for key in request.job.volume_keys(request.instance) {
-        let (record, mark) = (keys::volume(&key.0, key.1), keys::pending_load(&key.0, key.1));
+        let record = keys::volume(&key.0, key.1);
+        let mark = keys::pending_load(&key.0, key.1);
         let volume = volumes.get(&key)?;
         write.require(record.clone(), Some(volume));
         write.require(mark.clone(), pending_loads.get(&key));
@@ -339,7 +345,8 @@ pub fn finish_load(
 
 /// Builds the write that lets clients reach an unloaded volume as it is.
 pub fn cancel_load(pending_loads: &PendingLoadTable, key: &VolumeKey) -> JobWrite {
-    let (mut write, mark) = (JobWrite::default(), keys::pending_load(&key.0, key.1));
+    let mut write = JobWrite::default();
+    let mark = keys::pending_load(&key.0, key.1);
     write.require(mark.clone(), pending_loads.get(key));
     write.changes.push(Change::Delete(mark));
     write

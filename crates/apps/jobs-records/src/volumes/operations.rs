@@ -460,7 +460,8 @@ pub fn next_step(
 /// Returns the finished operations to forget. `ended` has the oldest first. Neither a team nor dry runs
 /// displace the history of others.
 pub fn surplus(ended: &[Operation]) -> Vec<&Operation> {
-    let (mut counts, mut totals) = (BTreeMap::new(), BTreeMap::new());
+    let mut counts = BTreeMap::new();
+    let mut totals = BTreeMap::new();
     let is_surplus = |one: &&Operation| {
         let class = (one.is_confined, one.request.is_read_only());
         let count = counts.entry((class, one.request.application.clone())).or_insert(0);

@@ -40,7 +40,8 @@ impl VolumeId {
         let (rest, created_ms) = dir.rsplit_once('.')?;
         let (name, instance) = rest.rsplit_once('.')?;
         validate_name("volume", name).ok()?;
-        let (instance, created_ms) = (instance.parse().ok()?, created_ms.parse().ok()?);
+        let instance = instance.parse().ok()?;
+        let created_ms = created_ms.parse().ok()?;
         Some(VolumeId { name: name.into(), instance, created_ms })
     }
 
@@ -97,7 +98,8 @@ pub fn describe_namesake_orphans(view: &JobSnapshot, job: &Job) -> Vec<String> {
         let is_wanted =
             job.mounts(&key.0) && key.1 < job.count && !condition.has_data() && !has_peer;
         (is_wanted && !matches!(condition, VolumeCondition::Stranded(_))).then(|| {
-            let (label, created_ms) = (keys::label(&key), orphan.created_ms);
+            let label = keys::label(&key);
+            let created_ms = orphan.created_ms;
             format!(
                 "{node} has other data of a volume {label}; to use that data, run {}",
                 synod_advice::volume_adopt_replacing(node, &label, created_ms)
@@ -114,7 +116,8 @@ pub fn check_orphan_removal(
     node: &str,
     orphan: &VolumeId,
 ) -> Result<u64, String> {
-    let (key, label) = (orphan.key(), keys::label(&orphan.key()));
+    let key = orphan.key();
+    let label = keys::label(&orphan.key());
     check_volume_readable(view, &key)?;
     let Some(current) = view.volumes.get(&key).map(|stored| &stored.record) else {
         return Err(format!(
@@ -147,8 +150,10 @@ pub fn adopt_volume(
 ) -> Result<JobWrite, String> {
     check_postgres_orphan(view, orphan)?;
 
-    let (key, mut write) = (orphan.key(), JobWrite::fenced(view, now_ms));
-    let (stored, user) = (view.volumes.get(&key), volume_user(&view.grants, &view.jobs, &key));
+    let key = orphan.key();
+    let mut write = JobWrite::fenced(view, now_ms);
+    let stored = view.volumes.get(&key);
+    let user = volume_user(&view.grants, &view.jobs, &key);
     let current = stored.map(|stored| &stored.record);
     if let Some(current) = current.filter(|_| !replace) {
         let is_lost = !view.offers.contains_key(&current.node)

@@ -38,7 +38,8 @@ impl VolumeProtection {
 
 impl Job {
     fn protection_of(&self, mount: &VolumeMount, is_excluded: bool) -> (String, Vec<String>) {
-        let (name, mut warnings) = (&self.name, Vec::new());
+        let name = &self.name;
+        let mut warnings = Vec::new();
         let database = self.database_in(mount).map(|found| (found, self.obstacle_to_dump(found)));
         let has_command = !mount.shared && self.command_in(DUMP_VARIABLE).is_some();
         let backup = match database {

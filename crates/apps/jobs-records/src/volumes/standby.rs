@@ -243,7 +243,8 @@ fn standby_status(
         Some(node) => Some(format!("{node} is down")),
         None => choose_standby_node(view, group, now_ms).err(),
     };
-    let (copied_ms, is_current) = (report.copied_ms, age_ms.is_some_and(|ms| ms <= old_ms));
+    let copied_ms = report.copied_ms;
+    let is_current = age_ms.is_some_and(|ms| ms <= old_ms);
     StandbyStatus {
         node,
         copied_ms,

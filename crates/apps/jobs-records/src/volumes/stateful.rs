@@ -129,7 +129,8 @@ pub(crate) fn reserved_capacity(
     }
     let mut reservations = Vec::new();
     for (key, volume) in view.volumes.iter().filter(|(key, _)| !in_use.contains(*key)) {
-        let (name, task) = (key.0.as_str(), key.1);
+        let name = key.0.as_str();
+        let task = key.1;
         // An instance that is placed gets this volume, and its ports, with its next version.
         let user = users
             .get(name)

@@ -221,9 +221,11 @@ pub fn plan_move(
     node: &str,
     now_ms: u64,
 ) -> Result<VolumeSwitch, String> {
-    let (group, mut records) = (volume_group(&view.jobs, &view.volumes, key), BTreeMap::new());
+    let group = volume_group(&view.jobs, &view.volumes, key);
+    let mut records = BTreeMap::new();
     for key in &group {
-        let (label, stored) = (keys::label(key), view.volumes.get(key));
+        let label = keys::label(key);
+        let stored = view.volumes.get(key);
         let record = &stored.ok_or_else(|| format!("volume {label:?} not found"))?.record;
         if !view.offers.contains_key(&record.node) {
             return Err(format!(
@@ -317,7 +319,8 @@ fn check_fit(
     jobs: &[&Job],
     now_ms: u64,
 ) -> Result<(), String> {
-    let (mut after, node) = (view.clone().without_trials(), &switch.node);
+    let mut after = view.clone().without_trials();
+    let node = &switch.node;
     for (key, record) in &switch.records {
         // Recorded ports stay reserved, but in one plan another task of the group could take them.
         let record = VolumeRecord { ports: BTreeMap::new(), ..record.clone() };
@@ -377,15 +380,16 @@ pub fn next_switch_step(
         if let Err(reason) = check_volume_readable(view, key) {
             return SwitchStep::Refuse(reason);
         }
-        let (label, stored, hold) =
-            (keys::label(key), view.volumes.get(key), view.volume_holds.get(key));
+        let label = keys::label(key);
+        let stored = view.volumes.get(key);
+        let hold = view.volume_holds.get(key);
         // A service that has started meanwhile may have written to a new volume.
         if stored.filter(|stored| !stored.record.removing).map(|s| s.record.created_ms) != *replaced
         {
             return SwitchStep::Refuse(format!("volume {label} was changed meanwhile"));
         }
-        let (record_key, hold_key) =
-            (keys::volume(&key.0, key.1), keys::volume_hold(&key.0, key.1));
+        let record_key = keys::volume(&key.0, key.1);
+        let hold_key = keys::volume_hold(&key.0, key.1);
         write.require(record_key.clone(), stored);
         write.require(hold_key.clone(), hold);
         write.changes.extend(match hold.map(|hold| hold.session == session) {

@@ -276,8 +276,10 @@ fn end_trial_volume(
     mark: &PendingLoad,
     now_ms: u64,
 ) -> Option<JobWrite> {
-    let (record_key, mark_key) = (keys::volume(&key.0, key.1), keys::pending_load(&key.0, key.1));
-    let (stored, mut write) = (view.volumes.get(key), JobWrite::fenced(view, now_ms));
+    let record_key = keys::volume(&key.0, key.1);
+    let mark_key = keys::pending_load(&key.0, key.1);
+    let stored = view.volumes.get(key);
+    let mut write = JobWrite::fenced(view, now_ms);
     // The node may have received files that were never recorded.
     let planned = |(node, created_ms)| VolumeRecord { node, created_ms, ..Default::default() };
     let record = stored.map(|one| one.record.clone()).or(mark.directory.clone().map(planned));

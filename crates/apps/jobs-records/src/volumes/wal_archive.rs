@@ -48,7 +48,8 @@ impl Job {
         };
         let s = time_ms / 1_000;
         let suffix = format!("-at-{:02}{:02}{:02}", s / 3_600 % 24, s / 60 % 60, s % 60);
-        let (name, mut volume) = (format!("{}{suffix}", self.name), volume.clone());
+        let name = format!("{}{suffix}", self.name);
+        let mut volume = volume.clone();
         volume.name += &suffix;
         validate_name("service", &name).and(validate_name("volume", &volume.name))?;
         let host = name.strip_prefix(&format!("{}-", original.application)).unwrap_or(&name);
@@ -225,7 +226,8 @@ mod tests {
             loaded_from: source.into(),
             ..VolumeRecord::default()
         };
-        let (own, mut view) = (record("shop", "today"), JobSnapshot::default());
+        let own = record("shop", "today");
+        let mut view = JobSnapshot::default();
         assert_eq!(has_begun_copy(&view.jobs, &view.volumes, &copy, &own), Ok(false));
         let found = [own.clone(), record("bank", "today"), record("shop", "")].map(|record| {
             let stored = Stored { record, created: 1, modified: 1, session: 0 };

@@ -35,7 +35,8 @@ fn calls_are_what_the_clients_sent_however_the_bytes_are_split() {
 
 #[test]
 fn fuzz_conversations() {
-    let (captures, mut rng) = (captures(), Rng::new(1));
+    let captures = captures();
+    let mut rng = Rng::new(1);
     let mut below = |limit: usize| rng.below(limit as u64) as usize;
     let mutants = if std::env::var_os("TEST_SHORT").is_some() { MUTANTS / 4 } else { MUTANTS };
     for i in 0..mutants {

@@ -45,7 +45,8 @@ fn encrypted_and_foreign_bytes_are_no_longer_parsed_but_still_counted() {
         &[(Client, &command("CLIENT REPLY OFF"))],
     ];
     for turns in conversations {
-        let (mut parser, mut calls) = (Parser::default(), Vec::new());
+        let mut parser = Parser::default();
+        let mut calls = Vec::new();
         turns.iter().for_each(|(side, bytes)| parser.feed(*side, bytes, 0, &mut calls));
         assert_eq!([Client, Server].map(|side| parser.skippable(side)), [usize::MAX; 2]);
         [Client, Server, Server].iter().for_each(|side| parser.skip(*side, 9, 0, &mut calls));
@@ -55,7 +56,8 @@ fn encrypted_and_foreign_bytes_are_no_longer_parsed_but_still_counted() {
 
 #[test]
 fn payload_need_not_be_seen() {
-    let (mut parser, mut calls) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut calls = Vec::new();
     parser.feed(Client, &command("GET a"), 10, &mut calls);
     parser.feed(Server, format!("$1000000\r\n{:100}", "").as_bytes(), 20, &mut calls);
     assert_eq!(parser.skippable(Server), 999_901);
@@ -67,7 +69,8 @@ fn payload_need_not_be_seen() {
 #[test]
 fn command_behind_a_blocking_one_is_not_slow() {
     let pipeline = [command("BLPOP a 0"), command("GET a")].concat();
-    let (mut parser, mut calls) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut calls = Vec::new();
     parser.feed(Client, &pipeline, 0, &mut calls);
     parser.feed(Server, b"*-1\r\n", 9_000, &mut calls);
     parser.feed(Server, b"|1\r\n+a\r\n+b\r\n_\r\n", 9_005, &mut calls);

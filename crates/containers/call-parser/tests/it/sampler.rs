@@ -31,7 +31,8 @@ impl Wire {
     fn packet(&mut self, port: u16, side: Side, flags: u8, payload: &[u8]) -> Vec<u8> {
         // The numbers wrap around in the middle of the conversations.
         let next = self.next.entry(port).or_insert([u32::MAX - 100, 0]);
-        let (mut ends, from) = ([(CLIENT, port), (SERVER, 6379)], side as usize);
+        let mut ends = [(CLIENT, port), (SERVER, 6379)];
+        let from = side as usize;
         ends.rotate_left(from);
         let mut packet = vec![0x45, 0, 0, 0, 0, 0, 0, 0, 64, 6, 0, 0];
         packet.extend(ends.iter().flat_map(|(address, _)| *address));
@@ -90,7 +91,8 @@ impl Wire {
 #[test]
 fn packets_give_the_calls_that_the_bytes_give_despite_retransmissions() {
     for (name, bytes, _) in crate::captures::captures() {
-        let (turns, mut wire) = (turns(&bytes), Wire::default());
+        let turns = turns(&bytes);
+        let mut wire = Wire::default();
         wire.open(40_000);
         for (side, bytes) in &turns {
             for part in bytes.chunks(1_400) {
@@ -123,7 +125,9 @@ fn connection_is_read_again_after_a_gap_and_a_refusal_counts() {
 
 #[test]
 fn refusal_does_not_count_for_the_instance_that_was_tried() {
-    let (mut wire, mut sampler, mut counted) = (Wire::default(), Sampler::default(), Vec::new());
+    let mut wire = Wire::default();
+    let mut sampler = Sampler::default();
+    let mut counted = Vec::new();
     for (side, flags, callee) in [(Side::Client, SYN, "0@n1"), (Side::Server, RST | ACK, "")] {
         let packet = wire.packet(40_000, side, flags, b"");
         let segment = Segment::parse(&packet, Ipv4Addr::from(CLIENT)).unwrap();

@@ -134,7 +134,8 @@ fn literal(rng: &mut Rng, dialect: Dialect, has_escapes: bool) -> Vec<u8> {
 fn no_value_survives_in_any_mode_or_at_any_cut() {
     let mut rng = Rng::new(1);
     for _ in 0..20_000 {
-        let (dialect, has_escapes) = ([Postgres, MySql][rng.below(2) as usize], rng.below(2) == 0);
+        let dialect = [Postgres, MySql][rng.below(2) as usize];
+        let has_escapes = rng.below(2) == 0;
         let mut text = b"SELECT a FROM t WHERE b".to_vec();
         for _ in 0..4 {
             let between: [&[u8]; 6] = match dialect {

@@ -22,7 +22,8 @@ fn shape_in_use_replaces_one_of_a_finished_migration() {
 
 #[test]
 fn endless_shapes_and_codes_make_few_series_and_displace_no_busy_shape() {
-    let (mut table, mut seen) = (StatementTable::default(), std::collections::BTreeSet::new());
+    let mut table = StatementTable::default();
+    let mut seen = std::collections::BTreeSet::new();
     for period in 1..=360 {
         for i in 0..300 {
             table.record(&call("busy", Some(&i.to_string())), 1);

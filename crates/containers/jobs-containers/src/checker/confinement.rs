@@ -81,7 +81,8 @@ impl<'a> Confinement<'a> {
         if [user.uid, user.gid].iter().chain(&user.additional_gids).any(|id| *id == u32::MAX) {
             return Err(Errno::INVAL.into());
         }
-        let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+        let uid = Uid::from_raw(user.uid);
+        let gid = Gid::from_raw(user.gid);
 
         // A program can only reopen its streams, as with `>/dev/stderr`, if it owns them.
         let input = OwnedFd::from(io::pipe()?.0);
@@ -198,7 +199,8 @@ impl<'a> Confinement<'a> {
         // kept the container from tracing this process.
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
 
-        let (kept, inheritable) = (self.capabilities, CapabilitySet::empty());
+        let kept = self.capabilities;
+        let inheritable = CapabilitySet::empty();
         Ok(set_capabilities(
             None,
             CapabilitySets { effective: kept, permitted: kept, inheritable },

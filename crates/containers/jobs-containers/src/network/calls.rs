@@ -240,7 +240,8 @@ impl Counts {
     fn snapshot(&mut self) -> (Vec<Calls>, Vec<StatementCalls>) {
         self.requests.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
         self.statements.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
-        let (mut calls, mut statements) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut statements = Vec::new();
         for (callee, (tallies, _)) in &self.requests {
             let (service, instance) = &**callee;
             for (protocol, &(Tally { classes, buckets, sum_us }, abandoned)) in tallies {
@@ -330,7 +331,8 @@ mod tests {
 
     /// Replays a connection, in which `>` marks what the container sends, and returns the counts.
     fn classes(script: &[&str]) -> [u64; CLASSES.len()] {
-        let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
+        let log = CallLog::default();
+        let dir = tempfile::tempdir().unwrap();
         let callee = Arc::new(("db".to_owned(), "0@n1".to_owned()));
         let mut meter = Meter::new(&log, callee);
         for step in script {
@@ -347,7 +349,8 @@ mod tests {
 
     #[test]
     fn call_that_the_container_gives_up_on_is_counted_as_abandoned() {
-        let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
+        let log = CallLog::default();
+        let dir = tempfile::tempdir().unwrap();
         let mut meter = Meter::new(&log, Arc::new(("api".to_owned(), "0@n1".to_owned())));
         meter.observe(Side::Client, b"GET /a HTTP/1.1\r\n\r\n", 0);
         meter.observe(Side::Server, b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n", 0);
@@ -380,8 +383,10 @@ mod tests {
 
     #[test]
     fn sampled_call_counts_with_its_weight() {
-        let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
-        let (mut parser, mut calls) = (Parser::default(), Vec::new());
+        let log = CallLog::default();
+        let dir = tempfile::tempdir().unwrap();
+        let mut parser = Parser::default();
+        let mut calls = Vec::new();
         parser.feed(Side::Client, b"*2\r\n$4\r\nincr\r\n$3\r\nkey\r\n", 0, &mut calls);
         parser.feed(Side::Server, b"-OOM no room\r\n", 5, &mut calls);
         log.count(&Arc::new(("cache".to_owned(), "0@n1".to_owned())), &calls[0], 30);

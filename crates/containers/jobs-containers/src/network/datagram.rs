@@ -23,7 +23,8 @@ const LOCAL_AT: usize = size_of::<cmsghdr>() + offset_of!(in_pktinfo, ipi_spec_d
 
 #[allow(unsafe_code)]
 pub(super) fn report_destinations(socket: &UdpSocket) -> io::Result<()> {
-    let (on, size) = (1 as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
+    let on = 1 as libc::c_int;
+    let size = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and the option's value is one `c_int`.
     let status = unsafe {
         libc::setsockopt(socket.as_raw_fd(), IPPROTO_IP, IP_PKTINFO, (&raw const on).cast(), size)
@@ -58,7 +59,8 @@ pub(super) async fn reply(socket: &UdpSocket, data: &[u8], route: Route) -> io::
     let mut control = header.concat();
     control.resize(CONTROL_BYTES, 0);
     control[LOCAL_AT..][..4].copy_from_slice(&local.octets());
-    let (client, buffers) = (SockAddr::from(route.client), [IoSlice::new(data)]);
+    let client = SockAddr::from(route.client);
+    let buffers = [IoSlice::new(data)];
     let send = || {
         let message =
             MsgHdr::new().with_addr(&client).with_buffers(&buffers).with_control(&control);

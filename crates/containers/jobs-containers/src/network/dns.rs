@@ -142,7 +142,9 @@ impl Server {
         while let Ok(permit) = self.in_flight.clone().acquire_owned().await {
             buffer.clear();
             let Ok((_, client)) = socket.recv_buf_from(&mut buffer).await else { continue };
-            let (server, socket, query) = (self.clone(), socket.clone(), buffer.clone());
+            let server = self.clone();
+            let socket = socket.clone();
+            let query = buffer.clone();
             synod_task::spawn(async move {
                 if let Some(response) = server.respond(&query, Transport::Udp).await {
                     let _ = socket.send_to(&response, client).await;
@@ -171,7 +173,8 @@ impl Server {
 
     /// Returns `None` for a message that is not a query.
     async fn respond(&self, bytes: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let (query, start) = (Message::from_vec(bytes).ok()?, Instant::now());
+        let query = Message::from_vec(bytes).ok()?;
+        let start = Instant::now();
         let response = self.answer(&query, bytes, transport).await?;
         // Resolvers also ask for an IPv6 address, which many names lack.
         if let [question] = &query.queries[..]
@@ -514,7 +517,8 @@ mod tests {
 
     #[test]
     fn services_resolve_in_both_directions_and_other_names_are_forwarded() {
-        let (range, address) = (Range::avoiding(&[]), Ipv4Addr::new(10, 72, 0, 3));
+        let range = Range::avoiding(&[]);
+        let address = Ipv4Addr::new(10, 72, 0, 3);
         let attachment =
             Attachment { dir: PathBuf::new(), range, address, has_ipv6: false, mtu: None };
         let networks = vec!["shop/default".into(), "/edge".into()];

@@ -39,7 +39,8 @@ impl FenceLease {
 
     /// Returns the rules that open the gate for the rest of the lease, if there is a rest.
     fn script(&self, since_boot_ms: u64) -> Option<String> {
-        let (ms, end) = (self.since_boot_ms.saturating_sub(since_boot_ms), self.unix_ms / 1_000);
+        let ms = self.since_boot_ms.saturating_sub(since_boot_ms);
+        let end = self.unix_ms / 1_000;
         (ms >= TIMEOUT_MIN_MS).then(|| {
             format!(
                 "flush set inet synod_fence lease

@@ -71,7 +71,8 @@ impl Gateway {
         client.read_exact(&mut start).await?;
         let protocol = if start == *HTTP2_START { "h2" } else { "http/1.1" };
         let Upstreams { etcd, s3, ca } = serde_json::from_slice(&fs::read(dir.join(SETTINGS))?)?;
-        let (is_etcd, identity) = (position < ETCD_HOSTS.len(), dir.join(IDENTITY));
+        let is_etcd = position < ETCD_HOSTS.len();
+        let identity = dir.join(IDENTITY);
         let (urls, first) = if is_etcd { (etcd, position) } else { (s3, 0) };
         let mut access = Access::default();
         if let Some(ca) = ca.filter(|_| urls.iter().any(|url| url.starts_with("https:"))) {

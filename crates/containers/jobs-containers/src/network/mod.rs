@@ -191,7 +191,8 @@ impl Network {
         let container = Arc::new(Namespace::create()?);
         let (ready, is_ready) = oneshot::channel();
         let (mut failed, failure) = oneshot::channel();
-        let (namespace, permits) = (container.clone(), connections.clone());
+        let namespace = container.clone();
+        let permits = connections.clone();
         // A dedicated thread can switch namespaces, and keeps traffic from delaying the shim's
         // deadline handling.
         std::thread::Builder::new().name("network".into()).spawn(move || {

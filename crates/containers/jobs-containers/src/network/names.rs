@@ -90,10 +90,12 @@ impl NameTable {
         let is_new = |name: &&String| !taken.contains(name);
         let names = existing_names().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
-        let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
+        let own_names = self.own_names.clone();
+        let extra_hosts = self.extra_hosts.clone();
         let retired =
             existing_names().filter(|name| !services.contains_key(*name)).cloned().collect();
-        let (services, admission) = (names.map(entry).collect(), self.admission.clone());
+        let services = names.map(entry).collect();
+        let admission = self.admission.clone();
         let membership = self.membership.clone();
         NameTable { own_names, membership, services, retired, extra_hosts, admission, ..*self }
     }

@@ -233,7 +233,8 @@ pub(super) async fn pump(
     poll_fn(|cx| {
         // The directions take turns. One that is pending stays so until the task is woken, and tokio
         // makes a socket pending once the task has had its share of the thread.
-        let (mut is_up_ready, mut is_down_ready) = (true, true);
+        let mut is_up_ready = true;
+        let mut is_down_ready = true;
         while is_up_ready || is_down_ready {
             is_up_ready =
                 is_up_ready && up.poll_step(cx, client, server, meter.as_mut())?.is_ready();

@@ -130,7 +130,8 @@ impl Recorder {
     fn observe(&mut self, time_us: u64) {
         self.last_packet_us = time_us;
         let attachment = &self.callees.membership.attachment;
-        let (own, range) = (attachment.address, attachment.range.net());
+        let own = attachment.address;
+        let range = attachment.range.net();
         let segment = Segment::parse(&self.packet, own);
         if let Some(segment) = segment.filter(|one| range.contains(one.server.ip())) {
             let count = |callee: &Callee, call: &Call, weight| self.log.count(callee, call, weight);
@@ -157,7 +158,8 @@ impl Recorder {
         if ended.is_empty() {
             return;
         }
-        let (hosts, mut names) = (PeerNames::load(&self.bundle).hosts, BTreeMap::new());
+        let hosts = PeerNames::load(&self.bundle).hosts;
+        let mut names = BTreeMap::new();
         for (server, outcome, latency_us) in ended {
             let name = names.entry(server).or_insert_with(|| host_name(server.into(), &hosts));
             self.log.count_attempt(AttemptKind::Connect, name, (outcome, latency_us));

@@ -124,7 +124,8 @@ impl Relay {
 
     /// Authenticates a caller at the relay's port, and carries its connection.
     async fn admit(&self, client: &mut TcpStream) -> io::Result<()> {
-        let (from, peer) = (client.peer_addr()?.ip().to_canonical(), Peer::watch(client)?);
+        let from = client.peer_addr()?.ip().to_canonical();
+        let peer = Peer::watch(client)?;
         let to = client.local_addr()?.ip().to_canonical();
         let mut first = [0];
         timeout(CONNECT_TIMEOUT, client.peek(&mut first)).await??;
@@ -195,7 +196,8 @@ impl Relay {
         from: IpAddr,
         port: u16,
     ) -> io::Result<bool> {
-        let (opened, to) = (Instant::now(), SocketAddrV4::new(self.attachment.address, port));
+        let opened = Instant::now();
+        let to = SocketAddrV4::new(self.attachment.address, port);
         shortcut.offer(line).await?;
 
         while let Ok(order) = Order::read(line).await

@@ -86,7 +86,8 @@ impl RelayedCalls {
         let is_primary = instance.route == Route::Primary;
         let is_replaced = || is_primary && self.has_other_primary(name, &instance);
         let callee = Arc::new((instance.service.clone(), instance.instance.clone()));
-        let (meter, stale) = (Meter::new(&self.calls, callee), until_stale(peer, is_replaced));
+        let meter = Meter::new(&self.calls, callee);
+        let stale = until_stale(peer, is_replaced);
         let copied = copy(client, &mut server, Some(meter), Some(stale)).await;
         copied.inspect_err(|_| drop(server.tcp().map(TcpStream::set_zero_linger)))
     }
@@ -115,7 +116,8 @@ impl RelayedCalls {
         destination: SocketAddrV4,
     ) -> io::Result<(Stream, Endpoint)> {
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let (deadline, mut service) = (Instant::now() + INSTANCE_TIMEOUT, String::new());
+        let deadline = Instant::now() + INSTANCE_TIMEOUT;
+        let mut service = String::new();
         while Instant::now() < deadline {
             let zones = self.membership.zones()?;
             let instances = zones.endpoints(name).ok_or(ErrorKind::HostUnreachable)?;

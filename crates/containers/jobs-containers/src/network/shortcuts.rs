@@ -47,7 +47,8 @@ pub(super) fn hand_over(socket: TcpStream, mailbox: &[u8], token: &[u8]) -> io::
     // This thread's poller would otherwise wake for the socket for as long as the balancer has it.
     let socket = socket.into_std()?;
 
-    let (sockets, mut space) = ([socket.as_fd()], [MaybeUninit::uninit(); SPACE_BYTES]);
+    let sockets = [socket.as_fd()];
+    let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&sockets));
 

@@ -38,7 +38,9 @@ impl Tap {
             sll_halen: 0,
             sll_addr: [0; 8],
         };
-        let (fd, on, size) = (socket.as_raw_fd(), 1 as libc::c_int, size_of_val(&address) as u32);
+        let fd = socket.as_raw_fd();
+        let on = 1 as libc::c_int;
+        let size = size_of_val(&address) as u32;
         // SAFETY: the descriptor is open, and each pointer comes with the size of its value.
         unsafe {
             let on = (&raw const on).cast();
@@ -86,7 +88,8 @@ impl Tap {
     /// Returns how many packets the filter has selected since the last call, including the dropped ones.
     pub fn take_count(&self) -> io::Result<u64> {
         let mut counts = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };
-        let (fd, mut size) = (self.0.as_raw_fd(), size_of_val(&counts) as libc::socklen_t);
+        let fd = self.0.as_raw_fd();
+        let mut size = size_of_val(&counts) as libc::socklen_t;
         // SAFETY: the kernel writes at most `size` bytes to `counts`.
         check(unsafe {
             let counts = (&raw mut counts).cast();

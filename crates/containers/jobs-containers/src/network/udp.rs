@@ -67,7 +67,8 @@ async fn serve(
     host_socket: Arc<UdpSocket>,
     target: u16,
 ) {
-    let (mut flows, mut buffer) = (BTreeMap::<Route, Flow>::new(), vec![0; DATAGRAM_MAX]);
+    let mut flows = BTreeMap::<Route, Flow>::new();
+    let mut buffer = vec![0; DATAGRAM_MAX];
     let mut sweeps = tokio::time::interval(IDLE_TIMEOUT);
     loop {
         let received = tokio::select! {
@@ -102,7 +103,8 @@ fn open_flow(
 ) -> io::Result<Flow> {
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
     let container = redirect::aim(&*socket, route.client.ip(), to)?;
-    let (inside, host_socket) = (socket.clone(), host_socket.clone());
+    let inside = socket.clone();
+    let host_socket = host_socket.clone();
     let last_used = Arc::new(LastUse(Mutex::new(Instant::now())));
     let last_reply = last_used.clone();
     let mut replies = tokio::task::JoinSet::new();

@@ -121,7 +121,8 @@ impl Zone {
             cache.clear();
         }
 
-        let (router_dir, inode) = (router_dir.to_owned(), file.metadata()?.ino());
+        let router_dir = router_dir.to_owned();
+        let inode = file.metadata()?.ino();
         let cached = Cached { zone: zone.clone(), router_dir, path, inode, _file: file };
         cache.insert(network.to_owned(), cached);
         Ok(zone)

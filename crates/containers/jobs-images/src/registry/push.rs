@@ -29,8 +29,11 @@ struct SavedImage {
 
 /// Returns a file's digest and size, and the suffix of a layer's media type for its compression.
 fn describe(path: &Path) -> io::Result<(Digest, u64, &'static str)> {
-    let (mut file, mut sum) = (File::open(path)?, Context::new(&SHA256));
-    let (mut buffer, mut size, mut suffix) = (vec![0; 256 << 10], 0, "");
+    let mut file = File::open(path)?;
+    let mut sum = Context::new(&SHA256);
+    let mut buffer = vec![0; 256 << 10];
+    let mut size = 0;
+    let mut suffix = "";
     loop {
         let count = file.read(&mut buffer)?;
         if count == 0 {

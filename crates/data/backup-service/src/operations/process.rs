@@ -163,9 +163,11 @@ async fn forward(
     kind: fn(String) -> Line,
     events: &mpsc::Sender<Event>,
 ) -> Option<String> {
-    let (mut reader, mut error) = (BufReader::new(stream?), None);
+    let mut reader = BufReader::new(stream?);
+    let mut error = None;
     loop {
-        let (mut bytes, mut limited) = (Vec::new(), (&mut reader).take(OUTPUT_BYTES_MAX as u64));
+        let mut bytes = Vec::new();
+        let mut limited = (&mut reader).take(OUTPUT_BYTES_MAX as u64);
         if !matches!(limited.read_until(b'\n', &mut bytes).await, Ok(1..)) {
             return error;
         }

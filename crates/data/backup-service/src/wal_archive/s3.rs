@@ -96,7 +96,8 @@ impl Call {
     pub fn parse(head: &Parts, message: &[u8]) -> Option<Call> {
         let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
         let query: BTreeMap<String, String> = query.into_owned().collect();
-        let (has, upload) = (|name: &str| query.contains_key(name), query.get("uploadId").cloned());
+        let has = |name: &str| query.contains_key(name);
+        let upload = query.get("uploadId").cloned();
         let path = head.uri.path().strip_prefix(PATH)?.trim_start_matches('/');
         let keys = match (head.method.as_str(), path) {
             ("GET", "") => vec![query.get("prefix")?.clone()],
@@ -141,7 +142,8 @@ impl Call {
         content: Vec<u8>,
         turn: Turn,
     ) -> Result<Response<Body>, BackupError> {
-        let (name, mut done) = (&self.name, Response::new(Body::empty()));
+        let name = &self.name;
+        let mut done = Response::new(Body::empty());
         // A part's tag is its length, so the node needs no memory of an upload.
         done.headers_mut().insert(ETAG, content.len().into());
         match &self.operation {

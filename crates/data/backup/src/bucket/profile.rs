@@ -18,7 +18,8 @@ impl Profile {
     pub fn load(variable: Variables<'_>, read: Files<'_>) -> Result<Profile, String> {
         let chosen = variable("AWS_PROFILE");
         let name = chosen.clone().unwrap_or_else(|| "default".into());
-        let (mut profile, mut exists) = (Profile { name, keys: BTreeMap::new() }, false);
+        let mut profile = Profile { name, keys: BTreeMap::new() };
+        let mut exists = false;
         let mut paths = Vec::new();
         // The later file takes precedence.
         for (setting, file) in
@@ -53,7 +54,9 @@ impl Profile {
 
     /// Adds the profile's keys from a file, and returns whether it has a section there.
     fn add(&mut self, text: &str, is_config: bool) -> bool {
-        let (mut exists, mut is_inside, mut is_nested) = (false, false, false);
+        let mut exists = false;
+        let mut is_inside = false;
+        let mut is_nested = false;
         for line in text.trim_start_matches('\u{feff}').lines() {
             let content = line.trim();
             if let Some((title, _)) =

@@ -169,7 +169,8 @@ fn serve_roles(head: &str, expiration: &str) -> String {
         });
         response(200, &credentials.to_string())
     };
-    let (path, has) = (head.split(' ').nth(1).unwrap(), |text: &str| head.contains(text));
+    let path = head.split(' ').nth(1).unwrap();
+    let has = |text: &str| head.contains(text);
     match path.trim_start_matches("/latest/meta-data/iam/security-credentials") {
         "/b/whoami" if has("x-amz-security-token: session") => {
             response(200, head.split("Credential=").nth(1).unwrap().split('/').next().unwrap())

@@ -61,7 +61,8 @@ fn unreadable_manifest_or_catalog_stops_pruning_before_it_deletes() {
         flip_bit(&path);
         verify(&repository, &first, &no_progress).expect("nothing was deleted");
     }
-    let (name, mut newer) = (format!("backups/{}", second.id), serde_json::json!(second));
+    let name = format!("backups/{}", second.id);
+    let mut newer = serde_json::json!(second);
     newer["metrics"] = "a list of chunks".into();
     let key = BackupKey::derive(&[1; 32]).unwrap();
     let file = key.seal(&name, newer.to_string().as_bytes()).unwrap();
@@ -85,7 +86,8 @@ fn pruning_spares_the_chunks_of_a_running_backup() {
 fn backup_whose_lock_was_broken_leaves_no_manifest() {
     let dir = tempfile::tempdir().unwrap();
     let (repository, mut cluster, [_, second]) = two_backups(dir.path());
-    let (other, locks) = (repository.clone(), dir.path().join("target/locks"));
+    let other = repository.clone();
+    let locks = dir.path().join("target/locks");
     cluster.dump = noise(8, 1_000);
     cluster.meanwhile = Some(Box::new(move || {
         // The backup seems to have been dead since 1970, so its new dump is deleted.

@@ -24,7 +24,8 @@ fn insertion_into_a_dump_sends_only_the_chunks_around_it() {
 
 #[test]
 fn bucket_reader_returns_every_object() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::populated_cluster());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::populated_cluster();
     let repository = open(dir.path(), 1).unwrap();
     let manifest = cluster.back_up(&repository).unwrap();
     let missing = BucketReader::open(&repository, &manifest, "c");
@@ -40,9 +41,11 @@ fn bucket_reader_returns_every_object() {
 
 #[test]
 fn comparison_finds_missing_changed_and_extra_keys_and_damaged_objects() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::default();
     (0..3).for_each(|name| cluster.put(name, 1_000));
-    let (repository, data_dir) = (open(dir.path(), 1).unwrap(), dir.path().join("a"));
+    let repository = open(dir.path(), 1).unwrap();
+    let data_dir = dir.path().join("a");
     let manifest = cluster.back_up(&repository).unwrap();
     restore_into(&repository, &data_dir).unwrap();
     let mut saved = Vec::new();
@@ -62,7 +65,8 @@ fn comparison_finds_missing_changed_and_extra_keys_and_damaged_objects() {
         }
     };
     assert!(!has_mismatch(&saved) && has_mismatch(&saved[1..]));
-    let (mut changed, mut extra) = (saved.clone(), saved.clone());
+    let mut changed = saved.clone();
+    let mut extra = saved.clone();
     changed[0].value = "other".into();
     extra.push(KeyValue { key: "z".into(), ..KeyValue::default() });
     assert!(has_mismatch(&changed) && has_mismatch(&extra));
@@ -76,8 +80,10 @@ fn comparison_finds_missing_changed_and_extra_keys_and_damaged_objects() {
 
 #[test]
 fn unreadable_backup_is_reported_and_not_taken_for_absent() {
-    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
-    let (repository, manifests) = (open(dir.path(), 1).unwrap(), dir.path().join("target/backups"));
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::default();
+    let repository = open(dir.path(), 1).unwrap();
+    let manifests = dir.path().join("target/backups");
     let first = cluster.back_up(&repository).unwrap();
     flip_bit(&manifests.join(&first.id));
     let later = UNIX_EPOCH + Duration::from_secs(9);

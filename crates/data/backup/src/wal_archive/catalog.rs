@@ -165,8 +165,10 @@ impl Series {
         if !chain.passes(base.timeline, base.stop_lsn) {
             return Ok(None);
         }
-        let (mut files, mut segment) = (Vec::from_iter(history.map(|_| name)), first);
-        let (mut listed, mut entries) = (String::new(), Vec::new());
+        let mut files = Vec::from_iter(history.map(|_| name));
+        let mut segment = first;
+        let mut listed = String::new();
+        let mut entries = Vec::new();
         loop {
             let name = chain.name(segment);
             let dir = format!("{}/{}", base.wal_dir, &name[..DIR_NAME_BYTES]);
@@ -193,11 +195,13 @@ impl Series {
     /// Extends the windows to a mark whose segment the primary has archived or dropped.
     pub fn advance(&self, mark: Option<Mark>, now_ms: u64) -> Result<Progress> {
         let (bases, stored) = self.catalog()?;
-        let (mut marks, mut has_gap) = (stored.clone(), false);
+        let mut marks = stored.clone();
+        let mut has_gap = false;
         marks.retain(|label, _| bases.iter().any(|base| base.label == *label));
         for (index, base) in bases.iter().enumerate().rev().take(2) {
             let Some(mark) = mark else { break };
-            let (old, next) = (stored.get(&base.label), bases.get(index + 1));
+            let old = stored.get(&base.label);
+            let next = bases.get(index + 1);
             let meets_next = old.zip(next).is_some_and(|(old, next)| {
                 old.time_ms >= next.ended_ms && stored.contains_key(&next.label)
             });
@@ -493,7 +497,8 @@ impl Window {
     pub fn spans(windows: &[Window]) -> Vec<(u64, u64)> {
         let mut spans: Vec<(u64, u64)> = Vec::new();
         for window in windows.iter().filter(|window| window.covers(window.start_ms())) {
-            let (start, end) = (window.start_ms(), window.mark.time_ms);
+            let start = window.start_ms();
+            let end = window.mark.time_ms;
             match spans.last_mut() {
                 Some(last) if (last.0..=last.1).contains(&start) => last.1 = last.1.max(end),
                 _ => spans.push((start, end)),

@@ -134,7 +134,8 @@ fn check_series(
     intact: &mut BTreeSet<String>,
     count: &mut impl FnMut(usize),
 ) -> Result<Findings> {
-    let (mut findings, mut files) = (Findings::default(), BTreeSet::new());
+    let mut findings = Findings::default();
+    let mut files = BTreeSet::new();
     if findings.collect(MARKS, series.read_text(MARKS))?.is_some() {
         files.insert(BACKUP_INFO.to_owned());
     }
@@ -161,14 +162,16 @@ pub fn check(
     cluster: &str,
     progress: ProgressFn<'_>,
 ) -> Result<Vec<Damage>> {
-    let (mut damage, mut done) = (Vec::new(), 0_u64);
+    let mut damage = Vec::new();
+    let mut done = 0_u64;
     let mut count = |bytes: usize| {
         done += bytes as u64;
         progress("checking WAL archives", done, None);
     };
     for archive in WalArchive::all(repository, "archives", cluster)? {
         for series in archive.all_series()? {
-            let (root, mut intact) = (series.root(), BTreeSet::new());
+            let root = series.root();
+            let mut intact = BTreeSet::new();
             if check_series(&series, &mut intact, &mut count)?.0.is_empty() {
                 continue;
             }

@@ -123,7 +123,8 @@ pub fn find_deleted(
 ) -> Result<Vec<Damage>> {
     let mut damage = Vec::new();
     for archive in WalArchive::all(repository, RECEIPTS, cluster)? {
-        let (service, all) = (archive.root.rsplit('/').next().unwrap_or(""), archive.receipted()?);
+        let service = archive.root.rsplit('/').next().unwrap_or("");
+        let all = archive.receipted()?;
         for (index, series) in all.iter().enumerate() {
             let is_last = index + 1 == all.len();
             let find = || match series.loss(|| is_needed(service, series.revision, is_last)) {

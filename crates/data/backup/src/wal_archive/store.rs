@@ -79,7 +79,9 @@ pub(super) fn walk(
     dir: &str,
     list: impl Fn(&str) -> Result<Vec<(String, Option<u64>)>>,
 ) -> Result<Vec<(String, u64)>> {
-    let (mut dirs, mut files, mut visited) = (vec![dir.to_owned()], Vec::new(), 0);
+    let mut dirs = vec![dir.to_owned()];
+    let mut files = Vec::new();
+    let mut visited = 0;
     while let Some(dir) = dirs.pop() {
         for (name, length) in list(&dir)? {
             let name = if dir.is_empty() { name } else { format!("{dir}/{name}") };
@@ -265,7 +267,9 @@ impl Series {
     /// Returns a file's length and its pieces, or [`BackupError::NotFound`].
     pub fn read(&self, name: &str) -> Result<(u64, impl Iterator<Item = Result<Vec<u8>>> + use<>)> {
         let (whole, Parts { upload, count, bytes }) = self.load(name)?;
-        let (series, name, mut seen) = (self.clone(), name.to_owned(), 0);
+        let series = self.clone();
+        let name = name.to_owned();
+        let mut seen = 0;
         let parts = (1..=count).map(move |number| {
             let (part, _) = series.load(&part_name(&name, &upload, number))?;
             seen += part.len() as u64;

@@ -211,7 +211,8 @@ pg_data/empty={"size":0}
 pg_data/large={"reference":"0F","size":9}
 pg_data/small={"bni":1,"size":3}
 "#;
-    let (large, bundle) = ("backup/db/0F/pg_data/large.zst", "backup/db/1F/bundle/1");
+    let large = "backup/db/0F/pg_data/large.zst";
+    let bundle = "backup/db/1F/bundle/1";
     for name in ["backup/db/1F/backup.manifest", "archive/db/archive.info", large, bundle] {
         series.put(name, manifest.into()).unwrap();
     }

@@ -91,7 +91,8 @@ fn roll_forward(
     copy: &VolumeCopy<'_>,
     saved: &ApplicationKeys,
 ) -> OpResult<Option<Replay>> {
-    let (recovery, copied_ms) = (plan.recovery, copy.backup.created_ms());
+    let recovery = plan.recovery;
+    let copied_ms = copy.backup.created_ms();
     let has_original = job.replica_keys().any(|key| {
         volume_condition(&plan.view, &job.name, &key).has_data()
             && plan.view.volumes.get(&key).is_some_and(|v| v.record.data_id() <= copied_ms)
@@ -184,7 +185,8 @@ fn advise_copy(job: &Job, reason: &str) -> String {
 
 /// Plans the restore of a database.
 pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpResult {
-    let (recovery, name) = (plan.recovery, &job.name);
+    let recovery = plan.recovery;
+    let name = &job.name;
     let conditions =
         Vec::from_iter(job.replica_keys().map(|key| volume_condition(&plan.view, name, &key)));
     let has_data = conditions.iter().any(VolumeCondition::has_data);
@@ -205,7 +207,8 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpRes
         recovery.replica,
     )?;
     plan.check_copy(job, &copy)?;
-    let (seed, source) = (copy.volumes.instance, describe_copy(recovery.history, &copy));
+    let seed = copy.volumes.instance;
+    let source = describe_copy(recovery.history, &copy);
     let work = if has_data && !recovery.replace {
         let directories = unconfirmed(plan, job, &copy);
         if directories.is_empty() {
@@ -273,7 +276,8 @@ impl<'a> DatabaseRestore<'a> {
 
     /// Succeeds once the database runs with the data. Returns the moment to which it was rolled forward.
     pub fn run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> OpResult<Option<String>> {
-        let (job, seed) = (&self.job, self.copy.volumes.instance);
+        let job = &self.job;
+        let seed = self.copy.volumes.instance;
         let is_rolled = match &self.work {
             Work::Switch(_, replay) => replay.is_some(),
             Work::Confirm(directories) => directories.iter().any(|id| {
@@ -290,7 +294,9 @@ impl<'a> DatabaseRestore<'a> {
     }
 
     fn reseed(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> OpResult {
-        let (recovery, job, seed) = (plan.recovery, &self.job, self.copy.volumes.instance);
+        let recovery = plan.recovery;
+        let job = &self.job;
+        let seed = self.copy.volumes.instance;
         let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
         let (switch, replay) = match &self.work {
             Work::Confirm(directories) => {

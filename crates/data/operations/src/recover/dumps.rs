@@ -257,7 +257,8 @@ impl<'a> Plan<'a> {
     }
 
     fn add(&mut self, job: &Job, instance: u32) -> OpResult {
-        let (copy, mut covered) = (self.find_copy(job, instance), job.clone());
+        let copy = self.find_copy(job, instance);
+        let mut covered = job.clone();
         // The other volumes of a database, such as that of its init scripts, are restored as files.
         if let Some(copy) = copy.filter(|copy| copy.volumes.database.is_some()) {
             covered.volumes.retain(|mount| copy.volumes.has(&mount.name));
@@ -278,7 +279,8 @@ impl<'a> Plan<'a> {
         }
 
         self.check_copy(job, &copy)?;
-        let (mut load, mut effects) = (Load::new(job, instance, copy), Vec::new());
+        let mut load = Load::new(job, instance, copy);
+        let mut effects = Vec::new();
         load.request.replace = self.recovery.replace;
         for (condition, key) in &conditions {
             let label = volume_label(key);
@@ -297,7 +299,8 @@ impl<'a> Plan<'a> {
                 _ => {}
             }
         }
-        let (label, source) = (load.label(), describe_copy(self.recovery.history, &copy));
+        let label = load.label();
+        let source = describe_copy(self.recovery.history, &copy);
         self.lines.push(match next_load_step(&self.view, &load.request, false, now_ms()) {
             LoadStep::Refuse(reason) => return Err(reason),
             LoadStep::Keep => format!("{label}: keep its data"),
@@ -364,8 +367,8 @@ impl<'a> Plan<'a> {
             })
         };
         let labels: Vec<String> = conditions.iter().map(|(_, key)| volume_label(key)).collect();
-        let (label, advice) =
-            (format!("volume {}", labels.join(", ")), conditions.iter().find_map(advise));
+        let label = format!("volume {}", labels.join(", "));
+        let advice = conditions.iter().find_map(advise);
         match advice {
             Some(advice) if has_command => return Err(format!("no backup has its dump; {advice}")),
             Some(advice) => {
@@ -474,7 +477,8 @@ mod tests {
 
     #[test]
     fn names_owned_by_another_application_are_not_recovered() {
-        let (shop, blog) = (Some("shop"), Some("blog"));
+        let shop = Some("shop");
+        let blog = Some("blog");
         let check_saved = |saved: JobSnapshot, live: JobSnapshot| {
             check_owner(&saved, &saved.jobs["db"].record.job, &live, "db")
         };

@@ -86,7 +86,8 @@ fn add<'a>(
     copy: VolumeCopy<'a>,
 ) -> OpResult {
     plan.check_copy(job, &copy)?;
-    let (label, replace) = (volume_label(key), plan.recovery.replace);
+    let label = volume_label(key);
+    let replace = plan.recovery.replace;
     let record = plan.view.volumes.get(key).map(|stored| &stored.record);
     let effect = match condition {
         VolumeCondition::Removing => return Err("it is being removed".into()),
@@ -180,7 +181,8 @@ impl<'a> Restore<'a> {
 
     /// Sends the files to a node, and switches the volumes to them.
     fn try_run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> OpResult {
-        let (recovery, view) = (plan.recovery, loader.view()?);
+        let recovery = plan.recovery;
+        let view = loader.view()?;
         // The user has approved the plan, and nothing that has happened since.
         for key in self.records.keys() {
             let state = |view: &JobSnapshot| {

@@ -61,7 +61,8 @@ fn find_window(
         if let Some(index) = windows.iter().rposition(|window| window.covers(time_ms)) {
             return Ok(windows.swap_remove(index));
         }
-        let (spans, name) = (Window::spans(&windows), &job.name);
+        let spans = Window::spans(&windows);
+        let name = &job.name;
         let Some((_, end_ms)) = spans.last() else {
             return Err(format!("database {name} has no WAL archive in this target yet"));
         };
@@ -160,7 +161,8 @@ impl Restore<'_> {
 /// clients may have written since.
 pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> OpResult {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
-    let (view, name) = (loader.view()?, &job.name);
+    let view = loader.view()?;
+    let name = &job.name;
     let records = Vec::from_iter(view.volumes.iter().filter(|(key, _)| job.owns(&key.0)));
     let unconfirmed = records.iter().filter(|(_, stored)| stored.record.is_unconfirmed);
     let volumes = Vec::from_iter(unconfirmed.map(|(key, _)| (*key).clone()));
@@ -212,7 +214,9 @@ pub(super) fn restore(
         fits.map_err(|reason| format!("nothing was changed: {reason}"))?;
     }
 
-    let (time, base, name) = (iso(time_ms), iso(replay.window.start_ms()), &job.name);
+    let time = iso(time_ms);
+    let base = iso(replay.window.start_ms());
+    let name = &job.name;
     let owner = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
     let record = VolumeRecord {
         application: owner.unwrap_or_default().into(),
@@ -242,8 +246,8 @@ fn report(
     base: Option<&str>,
 ) -> OpResult {
     let Recovery { context, dry_run, .. } = *recovery;
-    let (service, volumes) =
-        (&restored.name, Vec::from_iter(restored.own_volumes().map(|v| &v.name)));
+    let service = &restored.name;
+    let volumes = Vec::from_iter(restored.own_volumes().map(|v| &v.name));
     let reached = (!dry_run).then(|| replay::reached(context, loader, (service, 0))).transpose()?;
     let volume = json!({
         "service": service, "instance": 0, "kind": "files", "names": volumes, "created": base,
@@ -255,8 +259,8 @@ fn report(
 
     if !dry_run {
         for volume in volumes.into_iter().filter(|_| service != name) {
-            let (stop, remove) =
-                (synod_advice::job_stop(service), synod_advice::volume_remove(volume));
+            let stop = synod_advice::job_stop(service);
+            let remove = synod_advice::volume_remove(volume);
             context.advise(&format!(
                 "{name} is unchanged. When you are done with the copy, run {stop} and {remove}"
             ));

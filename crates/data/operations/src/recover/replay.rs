@@ -45,7 +45,8 @@ impl Replay {
     }
 
     pub fn write_tar(&self, out: impl Write) -> io::Result<()> {
-        let (window, mut tar) = (&self.window, tar::Builder::new(out));
+        let window = &self.window;
+        let mut tar = tar::Builder::new(out);
         let header = |length| {
             let mut header = tar::Header::new_gnu();
             header.set_size(length);
@@ -83,7 +84,8 @@ impl Replay {
     pub fn send(&self, context: &Context, loader: &Loader<'_>, switch: &VolumeSwitch) -> OpResult {
         let label = switch.copies().first().map(|id| volume_label(&id.key())).unwrap_or_default();
         context.note(&format!("restoring the files and the WAL of {label} to {}", switch.node));
-        let (request, progress) = ((VolumeOperation::Receive, switch.copies()), context.progress());
+        let request = (VolumeOperation::Receive, switch.copies());
+        let progress = context.progress();
         let remote =
             RemoteCommand::start_transfer(context, &loader.view()?, &switch.node, request)?;
         let mut out = BufWriter::with_capacity(FRAME_BYTES_MAX, Metered::new(remote, &progress));

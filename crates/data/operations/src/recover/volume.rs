@@ -50,7 +50,8 @@ impl<'a> Recovery<'a> {
         (replace, dry_run): (bool, bool),
     ) -> OpResult<Recovery<'a>> {
         let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
-        let (runtime, only) = (new_runtime()?, Some(volumes));
+        let runtime = new_runtime()?;
+        let only = Some(volumes);
         Ok(Recovery {
             repository,
             manifest,
@@ -230,7 +231,8 @@ impl<'a> Restore<'a> {
         if self.request.replica.is_some() {
             return Err(format!("--replica: volume {} belongs to no replicated database", key.0));
         }
-        let (label, mut jobs) = (volume_label(&key), view.jobs_with([&key]));
+        let label = volume_label(&key);
+        let mut jobs = view.jobs_with([&key]);
         let is_used = !jobs.is_empty();
         if !is_used {
             let specs =
@@ -276,7 +278,8 @@ impl<'a> Restore<'a> {
             }
             loader.finish(&mut plan.loads);
         }
-        let (counts, now) = (plan.into_counts(), loader.view().unwrap_or_else(|_| view.clone()));
+        let counts = plan.into_counts();
+        let now = loader.view().unwrap_or_else(|_| view.clone());
         let created_ms = |view: &JobSnapshot| view.volumes.get(&key).map(|s| s.record.created_ms);
         if let Some(old) = view.volumes.get(&key).filter(|_| condition.has_data())
             && created_ms(&now) != created_ms(&view)
@@ -369,8 +372,9 @@ impl NodeRecovery<'_> {
                 labels.join(", ")
             ));
         }
-        let (mut empty, mut restored, mut refusals) =
-            (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut empty = BTreeSet::new();
+        let mut restored = BTreeSet::new();
+        let mut refusals = Vec::new();
         for (LostVolume { key, has_data, is_replica, .. }, label) in lost.into_iter().zip(labels) {
             let has_copy = history.is_some_and(|h| h.last_copy(&key.0, key.1, None).is_some());
             let flag = format!("`--start-empty {label}`");
@@ -424,7 +428,8 @@ impl NodeRecovery<'_> {
     ) -> Vec<String> {
         let mut emptied = Vec::new();
         for key in keys {
-            let (label, created) = (volume_label(key), view.volumes[key].created);
+            let label = volume_label(key);
+            let created = view.volumes[key].created;
             jobs.context.note(&format!(
                 "volume {label}: start empty; this abandons it on {}",
                 self.request.node
@@ -488,7 +493,8 @@ impl NodeRecovery<'_> {
         }
         standbys.review()?;
         let promoted = standbys.keys();
-        let (view, is_partial) = (jobs.view()?, history.is_none() && !waiting.is_empty());
+        let view = jobs.view()?;
+        let is_partial = history.is_none() && !waiting.is_empty();
         let [empty, mut restored] = match is_partial {
             true => [standbys.added.clone(), BTreeSet::new()],
             false if has_begun && self.lost(&view).is_empty() => Default::default(),

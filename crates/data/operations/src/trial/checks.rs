@@ -127,7 +127,8 @@ impl Examination<'_> {
             return Ok(Ok(Effect::Nothing));
         }
         // These may be cut off, because a part of the files is enough to show new ones.
-        let (job, script) = (&self.subject.job, self.on_volumes(file_census::SCRIPT));
+        let job = &self.subject.job;
+        let script = self.on_volumes(file_census::SCRIPT);
         let after = self.stage.check(job, &script)?;
         std::thread::sleep(began.elapsed().clamp(WATCH_MIN, WATCH_MAX));
         Ok(match (after, self.stage.check(job, &script)?) {
@@ -184,8 +185,10 @@ impl Examination<'_> {
         began: Instant,
     ) -> Result<(), Halt> {
         self.check = CONTENT;
-        let (subject, plan) = (self.subject, self.stage.plan);
-        let (bytes, had_data) = (plan.copy.dump.bytes, plan.original_bytes >= NOT_EMPTY_BYTES);
+        let subject = self.subject;
+        let plan = self.stage.plan;
+        let bytes = plan.copy.dump.bytes;
+        let had_data = plan.original_bytes >= NOT_EMPTY_BYTES;
         if had_data && bytes <= HEADER_BYTES {
             return Err(Halt::Failed(format!("the dump is empty: it has only {bytes} bytes")));
         } else if had_data && subject.database.is_none() {
@@ -244,7 +247,8 @@ impl Examination<'_> {
         if dirs.is_empty() {
             return Ok(unsearched);
         }
-        let (job, builtin) = (self.start_for_sqlite(), Builtin::CheckSqlite { dirs, known });
+        let job = self.start_for_sqlite();
+        let builtin = Builtin::CheckSqlite { dirs, known };
         let report = match job.and_then(|job| self.stage.run_builtin(&job, &builtin)) {
             Ok(Ok(json)) => serde_json::from_str::<SqliteReport>(&json).map_err(|e| e.to_string()),
             Ok(Err((code, text))) => Err(format!("exit code {code}: {text}")),
@@ -256,7 +260,8 @@ impl Examination<'_> {
 
     /// Takes over the paths of a service that has left the volume, and so may have been renamed.
     fn inherit_sqlite_files(&mut self) {
-        let (name, subjects) = (&self.subject.service.name, &self.stage.plan.subjects);
+        let name = &self.subject.service.name;
+        let subjects = &self.stage.plan.subjects;
         let files = &mut self.findings.sqlite_files;
         let former =
             files.keys().find(|old| subjects.iter().all(|one| one.service.name != **old)).cloned();
@@ -505,7 +510,8 @@ pub(super) fn examine(
             findings.passed.insert(READ.into());
             for subject in &plan.subjects {
                 let is_proven = subject.lone_spec().is_some_and(|spec| proven.contains(&spec));
-                let (stage, findings) = (&stage, &mut findings);
+                let stage = &stage;
+                let findings = &mut findings;
                 let mut one = Examination {
                     stage,
                     subject,

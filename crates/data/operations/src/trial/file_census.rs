@@ -118,12 +118,15 @@ mod tests {
     #[test]
     fn archive_with_only_a_log_is_empty() {
         let pack = |name: &str| {
-            let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+            let mut builder = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
             header.set_size(4);
             builder.append_data(&mut header, name, &b"text"[..]).unwrap();
             builder.into_inner().unwrap()
         };
-        let (log, rows, mut zipped) = (pack("app.log"), pack("rows"), Vec::new());
+        let log = pack("app.log");
+        let rows = pack("rows");
+        let mut zipped = Vec::new();
         let level = flate2::Compression::fast();
         flate2::read::GzEncoder::new(&log[..], level).read_to_end(&mut zipped).unwrap();
         assert!(is_empty_archive(&log) && is_empty_archive(&zipped));

@@ -67,8 +67,10 @@ fn temporary_name(volume: &str, id: u64) -> String {
 /// Returns a copy of a service that has its own volumes, has no clients, and can reach nothing. It gets
 /// only the settings that are named here, so that a new one cannot lead it to the real service's data.
 pub(crate) fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
-    let (real, name) = (service.isolation.as_ref()?, format!("{:.90}-verify", service.name));
-    let (mut env, mut volumes) = (service.env.clone(), Vec::<VolumeMount>::new());
+    let real = service.isolation.as_ref()?;
+    let name = format!("{:.90}-verify", service.name);
+    let mut env = service.env.clone();
+    let mut volumes = Vec::<VolumeMount>::new();
     env.insert(TRIAL_VARIABLE.into(), "1".into());
     for mount in &service.volumes {
         env.insert(mount.variable(), mount.path.clone());
@@ -334,7 +336,8 @@ mod tests {
         let volumes = vec![shared("/data"), shared("/again")];
         let mut db = Job { volumes, image, count: 3, ..Job::service("shop-db") };
         assert_eq!(temporary_service(&db, 0, 0), None);
-        let (application, names) = ("shop".into(), vec!["db".into()]);
+        let application = "shop".into();
+        let names = vec!["db".into()];
         db.isolation =
             Some(Isolation { application, names, etcd: true, s3: true, ..Isolation::default() });
         let copy = temporary_service(&db, 2, 0).unwrap();

@@ -194,7 +194,8 @@ impl<'a> Stage<'a> {
                 return archive::write(replay, writer);
             }
 
-            let (progress, mut done) = (context.progress(), 0);
+            let progress = context.progress();
+            let mut done = 0;
             for chunk in copy.dump.read(repository) {
                 let chunk = chunk?;
                 // The other end has the reason.
@@ -228,7 +229,9 @@ impl<'a> Stage<'a> {
 
     /// Waits until a job runs steadily. Returns whether it has become healthy within `patience`.
     pub fn await_health(&self, job: &Job, patience: Duration) -> Result<bool, Halt> {
-        let (started, mut running, mut healthy) = (Instant::now(), None, None::<(i64, Instant)>);
+        let started = Instant::now();
+        let mut running = None;
+        let mut healthy = None::<(i64, Instant)>;
         loop {
             let view = self.view()?;
             let exits = view.task(&job.name, 0).map_or(0, |task| task.attempts.len());
@@ -293,7 +296,8 @@ impl<'a> Stage<'a> {
 
     /// Returns the whole dump, if it is smaller than `bytes_max`.
     pub fn small_dump(&self, bytes_max: u64) -> Result<Option<Vec<u8>>, Halt> {
-        let (dump, mut bytes) = (self.plan.copy.dump, Vec::new());
+        let dump = self.plan.copy.dump;
+        let mut bytes = Vec::new();
         if dump.bytes >= bytes_max {
             return Ok(None);
         }
@@ -319,7 +323,8 @@ impl<'a> Stage<'a> {
 }
 
 fn read_output(mut remote: RemoteCommand) -> Result<String, CommandError> {
-    let (started, mut output) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut output = Vec::new();
     remote.end_input();
     while let Some(piece) = remote.next_output()? {
         output.extend(piece);

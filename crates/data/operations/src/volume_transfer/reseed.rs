@@ -131,7 +131,8 @@ impl Reseeder<'_> {
 
     /// Call it before the stop: no later view says which replica was the primary.
     fn note_orphans(&self, view: &JobSnapshot) {
-        let (primary, mut times) = (sole_primary(view, self.job), BTreeMap::<_, Vec<_>>::new());
+        let primary = sole_primary(view, self.job);
+        let mut times = BTreeMap::<_, Vec<_>>::new();
         for key in self.job.replica_keys() {
             let record = view.volumes.get(&key).map(|stored| &stored.record);
             let Some(old) = record.filter(|record| record.initialized) else { continue };

@@ -24,7 +24,8 @@ impl VolumeSaver<'_> {
         target: &DumpTarget,
         ids: &[VolumeId],
     ) -> Result<Vec<InstanceVolumes>, BackupError> {
-        let (planned, mut dumps) = (automatic_dumps(&self.view, ids), Vec::new());
+        let planned = automatic_dumps(&self.view, ids);
+        let mut dumps = Vec::new();
         // These come first, because their success spares the server the second fork of a flush.
         for dump in planned.iter().filter(|dump| dump.is_preferred) {
             dumps.extend(self.dump_automatically(target, dump)?);
@@ -249,7 +250,8 @@ fn with_automatic_dumps(
     mut files: InstanceVolumes,
     dumps: Vec<RankedDump>,
 ) -> Vec<InstanceVolumes> {
-    let (mut before, mut after) = (Vec::new(), Vec::new());
+    let mut before = Vec::new();
+    let mut after = Vec::new();
     for (mut dump, rank) in dumps {
         match (dump.omission_reason(), files.omission_reason()) {
             (Some(reason), _) => {

@@ -40,7 +40,8 @@ impl<'a> Output<'a> {
         budget: &'a mut DumpBudget,
         progress: ProgressFn<'a>,
     ) -> Self {
-        let (charged_at, unread) = (Instant::now(), Cursor::default());
+        let charged_at = Instant::now();
+        let unread = Cursor::default();
         Output { command, budget, progress, charged_at, bytes: 0, unread, has_ended: false }
     }
 
@@ -86,7 +87,8 @@ impl<'a> Output<'a> {
 
     /// Stores the output as it is. `start` is the part that has been read.
     pub fn store_whole(mut self, repository: &Repository, start: &[u8]) -> Stored {
-        let (mut writer, mut buffer) = (DumpWriter::new(repository), vec![0; FRAME_BYTES_MAX]);
+        let mut writer = DumpWriter::new(repository);
+        let mut buffer = vec![0; FRAME_BYTES_MAX];
         // The queue has room, so this neither waits nor discards any output.
         let _ = self.command.input.try_send(FrameKind::Stdin.encode(&[]));
         writer.write(start)?;

@@ -46,8 +46,11 @@ pub(super) fn stage(
     pins: &File,
     out: &mut dyn Write,
 ) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let (mut decoder, mut encoder) = (Decoder::new(input)?, Encoder::default());
-    let (mut volume, mut known, mut pinned) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut decoder = Decoder::new(input)?;
+    let mut encoder = Encoder::default();
+    let mut volume = Vec::new();
+    let mut known = BTreeSet::new();
+    let mut pinned = Vec::new();
     for position in 0_u64.. {
         let record = decoder.read()?;
         encoder.write(out, &record)?;
@@ -77,7 +80,8 @@ pub(super) fn apply(
     pins: &File,
     check: &mut dyn FnMut() -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut decoder, mut volume) = (Decoder::new(input)?, Vec::new());
+    let mut decoder = Decoder::new(input)?;
+    let mut volume = Vec::new();
     for position in 0_u64.. {
         let record = decoder.read()?;
         match &record {

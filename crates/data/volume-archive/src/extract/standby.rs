@@ -128,7 +128,8 @@ impl StandbyDir {
 
     fn read_state(&self, name: &str) -> io::Result<Option<(u64, Index)>> {
         let Some(file) = if_found(File::open(self.dir.join(name)))? else { return Ok(None) };
-        let (mut input, mut time) = (BufReader::new(file), [0; 8]);
+        let mut input = BufReader::new(file);
+        let mut time = [0; 8];
         input.read_exact(&mut time)?;
         Ok(Some((u64::from_le_bytes(time), Index::read(&mut input)?)))
     }
@@ -264,7 +265,8 @@ impl StandbyDir {
         }
         let (_, index) = self.state()?.ok_or_else(|| damaged("its index is missing"))?;
         for (number, (name, expected)) in index.trees.iter().enumerate() {
-            let (tree, own) = (self.tree(number)?, pinned.iter().filter(|pin| pin.0 == *name));
+            let tree = self.tree(number)?;
+            let own = pinned.iter().filter(|pin| pin.0 == *name);
             own.filter_map(|pin| expected.at(&pin.1)).try_for_each(|inode| tree.compare(inode))?;
         }
         Ok(())
@@ -307,8 +309,8 @@ impl StandbyDir {
         if self.is_sealed()? {
             return Err(io::Error::other("a recovery has taken this copy"));
         }
-        let (stage, names) =
-            (self.dir.join(STAGE), || volumes.iter().map(|name| name.as_bytes().to_vec()));
+        let stage = self.dir.join(STAGE);
+        let names = || volumes.iter().map(|name| name.as_bytes().to_vec());
         let pins = create_dir(&stage)?;
         let stream = File::create_new(stage.join(STREAM))?;
         let pinned = if self.dir.join(STATE).try_exists()? {
@@ -360,7 +362,8 @@ impl StandbyDir {
 
     /// Applies the committed stream, which ends with this index.
     fn apply(&self, index: &Index, check: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        let (stage, mut trees) = (self.dir.join(STAGE), self.trees(index.trees.keys().cloned())?);
+        let stage = self.dir.join(STAGE);
+        let mut trees = self.trees(index.trees.keys().cloned())?;
         let stream = BufReader::new(File::open(stage.join(STREAM))?);
         delta::apply(stream, &mut trees, &File::open(&stage)?, check)?;
         self.publish(&self.dir.join(NEXT_STATE), STATE)

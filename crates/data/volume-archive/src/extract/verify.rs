@@ -15,7 +15,8 @@ type Check<'a> = &'a mut dyn FnMut() -> io::Result<()>;
 
 /// Gives an inode the hashes of a file's blocks. Returns whether it had others.
 fn rehash(inode: &mut Inode, file: &File, seed: u64, check: Check<'_>) -> io::Result<bool> {
-    let (mut differs, length) = (false, inode.length);
+    let mut differs = false;
+    let length = inode.length;
     let mut sender = Sender {
         encoder: &mut Encoder::default(),
         out: &mut io::sink(),

@@ -56,7 +56,8 @@ impl Watcher {
         checked(unsafe {
             libc::fanotify_mark(queue.as_raw_fd(), mark, mask, root.as_raw_fd(), std::ptr::null())
         })?;
-        let (device, changes) = (root.metadata()?.dev(), Changes::default());
+        let device = root.metadata()?.dev();
+        let changes = Changes::default();
         Ok(Watcher { device, root, queue, changes, events: 0, is_complete: true })
     }
 
@@ -70,7 +71,8 @@ impl Watcher {
 
     /// Empties the kernel's queue, and returns the files and directories that it says were written.
     pub fn poll(&mut self) -> Vec<u64> {
-        let (mut buffer, mut written) = (vec![0; BUFFER_BYTES], Vec::new());
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut written = Vec::new();
         while self.events < EVENTS_MAX {
             match self.queue.read(&mut buffer) {
                 Ok(count @ 1..) => {
@@ -122,7 +124,8 @@ impl Watcher {
     fn resolve<'a>(&self, bytes: &'a [u8]) -> io::Result<(Option<u64>, &'a [u8])> {
         let length = HANDLE_HEADER_BYTES + u32::from_ne_bytes(field(bytes, 0)?) as usize;
         let (handle, rest) = split(bytes, length)?;
-        let (root, flags) = (self.root.as_raw_fd(), libc::O_PATH | libc::O_CLOEXEC);
+        let root = self.root.as_raw_fd();
+        let flags = libc::O_PATH | libc::O_CLOEXEC;
         // SAFETY: the handle is as long as its header says, and nothing else owns the new descriptor.
         let opened = unsafe {
             let result = libc::syscall(libc::SYS_open_by_handle_at, root, handle.as_ptr(), flags);

@@ -51,7 +51,8 @@ impl Stored {
 
     /// Copies a quiet directory, checks the result, and returns the number of bytes that were read.
     fn copy(&mut self, root: &Path, pass: Pass) -> u64 {
-        let (mut exporter, mut stream) = (self.begin(root), Vec::new());
+        let mut exporter = self.begin(root);
+        let mut stream = Vec::new();
         exporter.pass(&mut stream, &Pass { is_last: true, ..pass }).unwrap();
         let read_bytes = exporter.effort().read_bytes;
         self.commit(exporter, stream).unwrap();
@@ -60,7 +61,8 @@ impl Stored {
     }
 
     fn restore(&mut self) -> TempDir {
-        let (mut unpacker, mut stream) = (Unpacker::new(self.catalog()).unwrap(), Vec::new());
+        let mut unpacker = Unpacker::new(self.catalog()).unwrap();
+        let mut stream = Vec::new();
         let mut unread = BTreeMap::from_iter(self.packs.iter().cloned().enumerate());
         let mut read_once = |at| Ok(unread.remove(&at).expect("each pack is read once"));
         while let Some(piece) = unpacker.next_piece(&mut read_once).unwrap() {
@@ -102,7 +104,8 @@ impl Mapping {
         if file.metadata().unwrap().len() == 0 {
             file.set_len(2 * BLOCK_BYTES as u64).unwrap();
         }
-        let (anywhere, access) = (std::ptr::null_mut(), libc::PROT_READ | libc::PROT_WRITE);
+        let anywhere = std::ptr::null_mut();
+        let access = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: the kernel chooses an unused address.
         let byte =
             unsafe { libc::mmap(anywhere, 1, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
@@ -141,11 +144,14 @@ fn work(root: &Path, rng: &mut Rng, mapping: &mut Option<Mapping>) -> Pass {
 fn every_copy_equals_the_directory_at_its_last_pass() {
     synod_testkit::require_program("rsync", "apt-get install rsync");
     for seed in 0..std::env::var("SEEDS").map_or(8, |count| count.parse().unwrap()) {
-        let (mut source, rng) = (tempdir().unwrap(), &mut Rng::new(seed));
-        let (mut stored, mut mapping) = (Stored::default(), None);
+        let mut source = tempdir().unwrap();
+        let rng = &mut Rng::new(seed);
+        let mut stored = Stored::default();
+        let mut mapping = None;
         for round in 0..8 {
             let root = source.path();
-            let (mut exporter, mut stream) = (stored.begin(root), Vec::new());
+            let mut exporter = stored.begin(root);
+            let mut stream = Vec::new();
             exporter.postpone_busy_files(File::open(std::env::temp_dir()).unwrap());
             if rng.below(4) > 0 {
                 exporter.watch();
@@ -184,7 +190,8 @@ fn hundred_files() -> TempDir {
 
 #[test]
 fn files_are_read_only_if_their_times_do_not_prove_them_unchanged() {
-    let (source, mut stored) = (hundred_files(), Stored::default());
+    let source = hundred_files();
+    let mut stored = Stored::default();
     let root = source.path();
     let is_reliable = kernel::has_reliable_times(&File::open(root).unwrap());
     let only = |bytes: u64| if is_reliable { bytes } else { 1_000 };
@@ -207,7 +214,8 @@ fn files_are_read_only_if_their_times_do_not_prove_them_unchanged() {
 
     let set_back: fn(&mut crate::index::Tree) = |tree| tree.clock_offset_ns += 60 * SECOND_NS;
     for event in [set_back, |tree| tree.origin = "another boot".into()] {
-        let (mut catalog, packs) = (stored.catalog(), stored.packs.clone());
+        let mut catalog = stored.catalog();
+        let packs = stored.packs.clone();
         catalog.index.trees.values_mut().for_each(event);
         stored.catalog = Some(encoded(&catalog));
         assert_eq!(stored.copy(root, next_tick()), 1_000);
@@ -237,7 +245,8 @@ fn time_is_trusted_only_when_no_write_can_still_have_it() {
 /// Runs `change` before the last pass of a watched copy, and checks the copy. Returns that pass's effort
 /// if the kernel reports changes.
 fn effort_after<T>(change: impl FnOnce(&Path, &mut Pass) -> T) -> Option<Effort> {
-    let (source, mut stream) = (hundred_files(), Vec::new());
+    let source = hundred_files();
+    let mut stream = Vec::new();
     let mut exporter = Exporter::new([("data".into(), source.path().into())]);
     let is_watched = exporter.watch();
     exporter.pass(&mut stream, &next_tick()).unwrap();
@@ -293,9 +302,11 @@ impl Resumed {
             Some(suspended) => Exporter::resume(suspended, [("data".into(), root.into())], in_use),
             None => self.stored.begin(root),
         };
-        let (is_watched, mut stream) = (exporter.is_watched() || exporter.watch(), Vec::new());
+        let is_watched = exporter.is_watched() || exporter.watch();
+        let mut stream = Vec::new();
         exporter.pass(&mut stream, &Pass { is_last: true, ..pass }).unwrap();
-        let (has_changes, entries) = (exporter.has_changes(), exporter.effort().entries);
+        let has_changes = exporter.has_changes();
+        let entries = exporter.effort().entries;
         let (index, _) = self.suspended.insert(exporter.suspend(&mut stream).unwrap());
         if has_changes {
             index.write(&mut stream).unwrap();
@@ -309,8 +320,10 @@ impl Resumed {
 #[test]
 fn resumed_streams_miss_no_change() {
     for seed in 0..std::env::var("SEEDS").map_or(2, |count| count.parse().unwrap()) {
-        let (source, rng) = (tempdir().unwrap(), &mut Rng::new(seed));
-        let (mut copy, mut mapping) = (Resumed::default(), None);
+        let source = tempdir().unwrap();
+        let rng = &mut Rng::new(seed);
+        let mut copy = Resumed::default();
+        let mut mapping = None;
         for _ in 0..12 {
             copy.update(source.path(), work(source.path(), rng, &mut mapping), &[]);
             copy.suspended.take_if(|_| rng.below(6) == 0);
@@ -320,7 +333,8 @@ fn resumed_streams_miss_no_change() {
 
 #[test]
 fn resumed_stream_skips_an_idle_volume_and_finds_unreported_writes() {
-    let (source, mut copy) = (hundred_files(), Resumed::default());
+    let source = hundred_files();
+    let mut copy = Resumed::default();
     let root = &source.path().join("dir");
     copy.update(root, next_tick(), &[]);
     // Other programs on the file system can spoil the reports of one attempt.
@@ -344,7 +358,9 @@ fn resumed_stream_skips_an_idle_volume_and_finds_unreported_writes() {
 
 #[test]
 fn cost_of_a_restore_does_not_grow_with_the_number_of_copies() {
-    let (source, mut stored, rng) = (tempdir().unwrap(), Stored::default(), &mut Rng::new(1));
+    let source = tempdir().unwrap();
+    let mut stored = Stored::default();
+    let rng = &mut Rng::new(1);
     let mut write = |number: u64, count: u64| {
         let content = rng.below(u64::MAX).to_le_bytes().repeat(1_000);
         fs::write(source.path().join((number + rng.below(count)).to_string()), content).unwrap();
@@ -352,7 +368,8 @@ fn cost_of_a_restore_does_not_grow_with_the_number_of_copies() {
     (0..50).for_each(|number| write(number, 1));
     for _ in 0..60 {
         write(0, 50);
-        let (mut exporter, mut stream) = (stored.begin(source.path()), Vec::new());
+        let mut exporter = stored.begin(source.path());
+        let mut stream = Vec::new();
         exporter.pass(&mut stream, &now()).unwrap();
         stored.commit(exporter, stream).unwrap();
         assert!(stored.packs.len() <= 10 && stored.catalog().pack_bytes() <= 500_000);
@@ -362,12 +379,14 @@ fn cost_of_a_restore_does_not_grow_with_the_number_of_copies() {
 
 #[test]
 fn copy_that_lacks_a_block_is_refused() {
-    let (source, mut stored) = (hundred_files(), Stored::default());
+    let source = hundred_files();
+    let mut stored = Stored::default();
     stored.copy(source.path(), now());
     let mut unpacker = Unpacker::new(stored.catalog()).unwrap();
     assert!(unpacker.next_piece(&mut |_| Ok(vec![1; 1_000])).is_err());
     stored.catalog = Some(encoded(&Catalog { packs: Vec::new(), ..stored.catalog() }));
-    let (mut exporter, mut stream) = (stored.begin(source.path()), Vec::new());
+    let mut exporter = stored.begin(source.path());
+    let mut stream = Vec::new();
     exporter.pass(&mut stream, &now()).unwrap();
     assert!(stored.commit(exporter, stream).unwrap_err().to_string().contains("block is missing"));
 }

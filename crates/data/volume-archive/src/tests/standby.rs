@@ -172,7 +172,9 @@ fn damaged_copy_can_be_salvaged() {
 fn standby_has_the_last_whole_stream_wherever_it_is_cut() {
     let mut crashes = 0;
     for seed in 0..30 {
-        let (dir, rng, mut expected) = (site(), &mut Rng::new(seed), None);
+        let dir = site();
+        let rng = &mut Rng::new(seed);
+        let mut expected = None;
         let site = dir.path();
         for time in 0..6 {
             let stream = delta(site, || {
@@ -212,7 +214,8 @@ fn standby_has_the_last_whole_stream_wherever_it_is_cut() {
 fn rotation_survives_a_crash_at_every_step() {
     for steps in 0.. {
         let dir = site();
-        let (site, rows) = (dir.path(), dir.path().join("rows"));
+        let site = dir.path();
+        let rows = dir.path().join("rows");
         fs::create_dir(rows.join("log")).unwrap();
         fs::write(rows.join("log/1"), "old").unwrap();
         receive(site, &delta(site, || {}), 1, u64::MAX).unwrap();
@@ -231,7 +234,8 @@ fn rotation_survives_a_crash_at_every_step() {
 #[test]
 fn delta_has_only_changed_blocks_and_a_damaged_copy_is_not_used() {
     let dir = site();
-    let (site, file) = (dir.path(), File::create(dir.path().join("rows/table")).unwrap());
+    let site = dir.path();
+    let file = File::create(dir.path().join("rows/table")).unwrap();
     file.write_all_at(&vec![1; 8 * BLOCK_BYTES], 0).unwrap();
     receive(site, &delta(site, || {}), 1, u64::MAX).unwrap();
     assert_eq!(Vec::from_iter(open(site).state().unwrap().unwrap().1.empty_volumes()), ["files"]);
@@ -248,7 +252,8 @@ fn delta_has_only_changed_blocks_and_a_damaged_copy_is_not_used() {
 #[test]
 fn stream_without_changes_only_advances_the_time_of_an_existing_copy() {
     let dir = site();
-    let (site, mut unchanged) = (dir.path(), Vec::new());
+    let site = dir.path();
+    let mut unchanged = Vec::new();
     Exporter::new([]).finish(&mut unchanged).unwrap().write(&mut unchanged).unwrap();
     assert!(receive(site, &unchanged, 1, u64::MAX).is_err());
     fs::write(site.join("rows/table"), "row").unwrap();
@@ -263,9 +268,12 @@ fn stream_without_changes_only_advances_the_time_of_an_existing_copy() {
 #[test]
 fn verified_stream_repairs_blocks_and_holes_of_unchanged_files() {
     // The source needs a file system whose times are trusted.
-    let (dir, source) = (site(), tempfile::tempdir().unwrap());
-    let (site, rows) = (dir.path(), source.path());
-    let (block, copy) = (BLOCK_BYTES as u64, site.join("standby/trees/1"));
+    let dir = site();
+    let source = tempfile::tempdir().unwrap();
+    let site = dir.path();
+    let rows = source.path();
+    let block = BLOCK_BYTES as u64;
+    let copy = site.join("standby/trees/1");
     let table = File::create(rows.join("table")).unwrap();
     table.write_all_at(&vec![1; 4 * BLOCK_BYTES], block).unwrap();
     fs::hard_link(rows.join("table"), rows.join("link")).unwrap();
@@ -273,7 +281,8 @@ fn verified_stream_repairs_blocks_and_holes_of_unchanged_files() {
         let mut base = open(site).state()?.map_or_else(Index::empty, |(_, index)| index);
         let is_damaged = open(site).verify(&mut base, &mut || Ok(()))?;
         let dirs = names().into_iter().zip([site.join("files"), rows.to_owned()]);
-        let (mut exporter, mut stream) = (Exporter::since(base, dirs), Vec::<u8>::new());
+        let mut exporter = Exporter::since(base, dirs);
+        let mut stream = Vec::<u8>::new();
         let began = SystemTime::now() + Duration::from_secs(60);
         exporter.pass(&mut stream, &Pass { began, is_last: true, ..Pass::default() })?;
         exporter.finish(&mut stream)?.write(&mut stream)?;
@@ -294,8 +303,9 @@ fn verified_stream_repairs_blocks_and_holes_of_unchanged_files() {
 #[test]
 fn next_stream_repairs_a_damaged_copy() {
     let dir = site();
-    let (site, rows, copy) =
-        (dir.path(), dir.path().join("rows"), dir.path().join("standby/trees/1"));
+    let site = dir.path();
+    let rows = dir.path().join("rows");
+    let copy = dir.path().join("standby/trees/1");
     fs::create_dir(rows.join("log")).unwrap();
     for name in ["log/1", "table", "dropped"] {
         fs::write(rows.join(name), name).unwrap();

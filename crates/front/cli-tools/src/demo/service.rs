@@ -50,7 +50,8 @@ pub(super) async fn serve(service: Service, proxy: String, client: Client) -> Cl
         let (stream, _) = listener.accept().await.map_err(|e| format!("cannot accept: {e}"))?;
         let instance = instance.clone();
         let handler = service_fn(move |request: Request<_>| {
-            let (instance, is_check) = (instance.clone(), request.uri().path() == HEALTH_PATH);
+            let instance = instance.clone();
+            let is_check = request.uri().path() == HEALTH_PATH;
             async move {
                 let status = if is_check { StatusCode::OK } else { instance.handle().await };
                 let mut response = Response::new(Full::new(Bytes::from(format!("{status}\n"))));

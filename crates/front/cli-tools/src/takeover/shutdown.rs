@@ -37,7 +37,8 @@ pub(super) async fn wait(
 ) -> CliResult {
     let confirmation = signal(SignalKind::user_defined1());
     let mut confirmation = confirmation.map_err(|e| format!("cannot listen for SIGUSR1: {e}"))?;
-    let (mut running, mut sees_all) = (JoinSet::new(), !members.is_empty());
+    let mut running = JoinSet::new();
+    let mut sees_all = !members.is_empty();
     for member in members {
         if let Some((url, connection)) = connect_member(connect, member).await {
             running.spawn(synod_task::boxed(wait_stopped(url, connection)));

@@ -85,7 +85,8 @@ mod tests {
     /// Runs the switch against scripted responses; returns its result and the requests that it
     /// sent.
     fn switch(responses: Vec<CliResult<Option<i64>>>) -> (CliResult<i64>, Vec<AlarmAction>) {
-        let (mut responses, mut sent) = (responses.into_iter(), Vec::new());
+        let mut responses = responses.into_iter();
+        let mut sent = Vec::new();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let result = runtime.block_on(raise_alarm(async |action| {
             sent.push(action);

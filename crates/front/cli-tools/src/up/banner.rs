@@ -44,7 +44,8 @@ pub(super) fn print_banner(
     };
     let running =
         children.iter_mut().filter_map(|child| child.try_wait().ok()).filter(Option::is_none);
-    let (running, startup_time) = (running.count(), startup_time.as_secs_f64());
+    let running = running.count();
+    let startup_time = startup_time.as_secs_f64();
     if running == nodes.len() {
         print_line(&format!("{running} nodes are up after {startup_time:.1} s"))
     } else {

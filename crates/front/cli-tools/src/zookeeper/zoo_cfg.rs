@@ -124,7 +124,8 @@ pub fn translate(text: &str, id: Option<&str>) -> Result<String, String> {
     let mut toml = String::new();
     for property in &entries {
         // Values are left out, because they include passwords.
-        let (line, name) = (property.line, property.name.escape_debug());
+        let line = property.line;
+        let name = property.name.escape_debug();
         let _ = writeln!(toml, "# line {line}, {name}: {}", property.outcome());
     }
     let by_name: BTreeMap<&str, &Property<'_>> =
@@ -147,7 +148,8 @@ fn addresses(properties: &Properties<'_>, id: Option<&str>) -> Result<Translated
     }
     voters.retain(|_, member| !member.is_observer);
     let mut settings: Translated = Vec::new();
-    let (mut host, mut client) = ("0.0.0.0", None);
+    let mut host = "0.0.0.0";
+    let mut client = None;
     if !voters.is_empty() {
         let id = id.ok_or("dataDir has no myid file: pass this server's ID with --id")?;
         let own_server = voters
@@ -198,7 +200,8 @@ fn limits(properties: &Properties<'_>) -> Result<Translated, String> {
         settings.push(("zookeeper-max-request-bytes", bytes.into()));
         // A log entry must fit the request and its expanded ACLs, and a segment must fit four
         // entries.
-        let (entry, default) = (bytes + (512 << 10), Settings::default());
+        let entry = bytes + (512 << 10);
+        let default = Settings::default();
         if entry > default.max_request_bytes as u64 {
             settings.push(("max-request-bytes", entry.into()));
             settings.push(("segment-bytes", default.segment_bytes.max(4 * entry).into()));

@@ -29,7 +29,8 @@ enum AlarmCommand {
 
 impl AlarmArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let (c, cell) = (&self.connect, &self.cell);
+        let c = &self.connect;
+        let cell = &self.cell;
         let channel = c.open().await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };

@@ -158,7 +158,8 @@ impl GrantApplicationArgs {
     }
 
     async fn check_leftovers(&self, c: &ConnectArgs) -> CliResult {
-        let (name, jobs) = (&self.application, JobClient::new(c.client().await?));
+        let name = &self.application;
+        let jobs = JobClient::new(c.client().await?);
         if c.in_time(is_abandoned(&jobs, name)).await? {
             return Err(format!(
                 "application {name} has no owner, but it has stopped jobs or releases, whose settings and logs the role would see: \
@@ -234,7 +235,8 @@ impl GrantApplicationArgs {
         stale.retain(|old| !permissions.contains(old));
         revoke_all(c, auth, &self.role, stale).await?;
         for permission in permissions {
-            let (name, perm) = (self.role.clone(), Some(permission));
+            let name = self.role.clone();
+            let perm = Some(permission);
             c.call(auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }))
                 .await?;
         }

@@ -105,7 +105,8 @@ impl Relay {
     }
 
     async fn handle(&self, request: Request<Incoming>) -> CliResult<Reply> {
-        let (headers, code) = (request.headers(), request.uri().path().strip_prefix(LINK_PATH));
+        let headers = request.headers();
+        let code = request.uri().path().strip_prefix(LINK_PATH);
         if headers.get(header::ORIGIN).is_some_and(|origin| *origin != self.origin) {
             return Ok(reply(StatusCode::FORBIDDEN, "cross-origin request denied"));
         }
@@ -133,7 +134,8 @@ impl Relay {
         let body =
             Limited::new(body, REQUEST_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.endpoints.len());
+        let first = self.preferred.load(Ordering::Relaxed);
+        let count = self.endpoints.len();
         let mut failures = Vec::new();
         for index in (first..count).chain(0..first) {
             let endpoint = &self.endpoints[index];

@@ -93,8 +93,8 @@ impl CredentialArgs {
                 let (request, key) = credential::request(name, owner, ttl)?;
                 let issued: IssuedCredential =
                     post(connect, &endpoint, CREDENTIALS_PATH, json!(request)).await?;
-                let (mut entry, expiry) =
-                    (json!(issued.info), format_timestamp(issued.info.expires_ms));
+                let mut entry = json!(issued.info);
+                let expiry = format_timestamp(issued.info.expires_ms);
                 let new = Credential::new(issued, &key);
                 entry["credential"] = new.to_text().into();
                 connect.print_raw(entry, new.to_text());

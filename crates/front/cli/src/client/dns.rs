@@ -76,7 +76,8 @@ fn parse_zone(text: &str) -> CliResult<String> {
 
 impl DnsArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let (connect, client) = (&self.connect, &self.connect.client().await?);
+        let connect = &self.connect;
+        let client = &self.connect.client().await?;
         let zones = connect.in_time(status::read(client)).await?;
         match self.command {
             DnsCommand::Status if zones.is_empty() => {

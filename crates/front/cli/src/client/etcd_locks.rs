@@ -26,7 +26,8 @@ impl EtcdSession {
         let channel = c.open().await?;
         let mut client = LeaseClient::new(channel.clone());
         let lease = c.call(client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await?;
-        let (id, ttl) = (lease.id, lease.ttl);
+        let id = lease.id;
+        let ttl = lease.ttl;
         let renew_task = synod_task::spawn(async move {
             let mut last_renewal = tokio::time::Instant::now();
             loop {

@@ -439,7 +439,8 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, shows_all: bool) -> St
         out += "\nUse `--all` to see the rest of the evidence.\n";
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
-        let (summary, remedy) = (printable(&warning.summary), printable(&scoped(&warning.remedy)));
+        let summary = printable(&warning.summary);
+        let remedy = printable(&scoped(&warning.remedy));
         out += &format!("\n{summary} (warning)\n  do    {remedy}\n");
     }
     let anomalies = diagnosis.anomalies.iter().filter(|_| is_shown("anomalies".into()));

@@ -197,8 +197,9 @@ pub(super) async fn add_note(
         client.write_if(Vec::new(), changes, None).await
     };
     connect.in_time(store).await?;
-    let (origin, since_ms, date) =
-        (verdict.origin, verdict.since_ms, format_date(verdict.since_ms));
+    let origin = verdict.origin;
+    let since_ms = verdict.since_ms;
+    let date = format_date(verdict.since_ms);
     let text = format!("saved a note on the incident at {origin} that began at {date} UTC");
     connect.print(json!({"origin": origin, "since_ms": since_ms, "key": key}), text);
     Ok(())

@@ -119,8 +119,10 @@ impl FileArgs {
             }
             FileCommand::Set(set) => self.set(files().await?, set).await,
             FileCommand::Del { path, generation, sequencer } => {
-                let (path, sequencer) = (path.clone(), sequencer_text(sequencer));
-                let (generation, wait_ms) = (*generation, self.wait_ms());
+                let path = path.clone();
+                let sequencer = sequencer_text(sequencer);
+                let generation = *generation;
+                let wait_ms = self.wait_ms();
                 let delete = v1::FileDeleteRequest { path, generation, sequencer, wait_ms };
                 let response =
                     self.with_longer_timeout().call(files().await?.delete(delete)).await?;
@@ -212,7 +214,8 @@ impl FileArgs {
             response => self.connect.call(async { response }).await?,
         };
 
-        let (generation, created) = (response.generation, response.created);
+        let generation = response.generation;
+        let created = response.created;
         let json = serde_json::json!({ "generation": generation, "created": created });
         self.connect.print(json, format!("generation {generation}"));
         Ok(())

@@ -101,7 +101,8 @@ async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     if connect.is_json() {
         return Ok(());
     }
-    let (uses, end) = (new.info.uses, format_timestamp(new.info.expires_ms));
+    let uses = new.info.uses;
+    let end = format_timestamp(new.info.expires_ms);
     let (noun, command) = match new.info.scope.is_worker() {
         true => ("worker", "synod worker --join TOKEN"),
         false => ("machine", "synod join TOKEN"),
@@ -129,15 +130,16 @@ async fn list(connect: &ConnectArgs) -> CliResult {
         entry
     };
     let row = |token: TokenInfo| {
-        let (used, end) =
-            (format!("{} of {}", token.used, token.uses), format_timestamp(token.expires_ms));
+        let used = format!("{} of {}", token.used, token.uses);
+        let end = format_timestamp(token.expires_ms);
         let role = match token.scope {
             TokenScope::Worker if token.storage => "jobs, storage",
             TokenScope::Worker => "jobs",
             TokenScope::Machine => "machines",
             TokenScope::Member => "machines, voters",
         };
-        let (state, hosts) = (state(&token), token.hosts.join(","));
+        let state = state(&token);
+        let hosts = token.hosts.join(",");
         [token.id, state, used, end, role.into(), token.created_by, hosts]
     };
     let headings = ["id", "state", "used", "expires", "for", "creator", "hosts"];

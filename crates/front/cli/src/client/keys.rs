@@ -232,7 +232,8 @@ pub struct WatchArgs {
 
 impl WatchArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let (mut next, mut seen) = (self.from, 0);
+        let mut next = self.from;
+        let mut seen = 0;
         loop {
             let channel = self.connect.open().await?;
             match self.follow(channel, &mut next, &mut seen).await {
@@ -300,7 +301,8 @@ impl WatchArgs {
     fn print(&self, event: &synod_api_proto::mvccpb::Event) {
         let Some(kv) = &event.kv else { return };
         let kind = if event.r#type == 1 { "delete" } else { "put" };
-        let (key, value) = (display_bytes(&kv.key), display_bytes(&kv.value));
+        let key = display_bytes(&kv.key);
+        let value = display_bytes(&kv.value);
         let text = format!("{} {kind} {key}\t{value}", kv.mod_revision);
         self.connect.print_raw(json!({ "event": kind, "kv": kv_json(kv) }), text);
     }

@@ -64,7 +64,8 @@ impl LeaseArgs {
     }
 
     pub(crate) async fn run(self) -> CliResult {
-        let (c, cell) = (&self.connect, &self.cell);
+        let c = &self.connect;
+        let cell = &self.cell;
         let channel = c.open().await?;
         let mut client = LeaseClient::new(channel.clone());
         match self.command {
@@ -103,7 +104,8 @@ impl LeaseArgs {
                     return Err(format!("lease {id} not found"));
                 }
                 let keys: Vec<String> = lease.keys.iter().map(|k| display_bytes(k)).collect();
-                let (left, granted) = (lease.ttl, lease.granted_ttl);
+                let left = lease.ttl;
+                let granted = lease.granted_ttl;
                 let json = json!({ "id": id, "left_s": left, "granted_s": granted, "keys": keys });
                 c.print_raw(json, format!("{left} of {granted} s left; keys: {}", keys.join(" ")));
             }

@@ -369,7 +369,8 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResu
         return Ok(());
     }
     let line = |role: &str, p: &v1::LockParty, since: u64| {
-        let (owner, age) = (format_owner(&p.owner), format_age(since));
+        let owner = format_owner(&p.owner);
+        let age = format_age(since);
         println!("{role:<8} {owner:<24} {:<10} {age:>8}  token {}", mode(p), p.token);
     };
     lock_state.holders.iter().for_each(|p| line("holds", p, p.held_ms));

@@ -108,7 +108,8 @@ impl MemberArgs {
                 print(c, &c.call(client.member_list(request)).await?.members);
             }
             MemberCommand::Add { peer_url, learner } => {
-                let (peer_ur_ls, is_learner) = (vec![peer_url.clone()], learner);
+                let peer_ur_ls = vec![peer_url.clone()];
+                let is_learner = learner;
                 let request = pb::MemberAddRequest { peer_ur_ls, is_learner };
                 let added = c.call(client.member_add(request)).await?;
                 print(c, added.member.as_slice());
@@ -190,7 +191,8 @@ fn print(c: &ConnectArgs, members: &[pb::Member]) {
             (false, true) => "voter",
             (false, false) => "not started",
         };
-        let (peers, clients) = (m.peer_ur_ls.join(","), m.client_ur_ls.join(","));
+        let peers = m.peer_ur_ls.join(",");
+        let clients = m.client_ur_ls.join(",");
         [format!("{:x}", m.id), m.name.clone(), state.to_owned(), peers, clients]
     };
     let json = |m: &pb::Member| {

@@ -48,7 +48,9 @@ pub(crate) async fn get_hedged<T>(
     path: &str,
     accept: impl Fn(u16, String) -> Result<T, String>,
 ) -> Result<(String, T), HedgeFailure> {
-    let (mut requests, mut reasons, mut all_responded) = (JoinSet::new(), Vec::new(), true);
+    let mut requests = JoinSet::new();
+    let mut reasons = Vec::new();
+    let mut all_responded = true;
     let timeout = connect.time_limit();
     for (endpoint, i) in connect.endpoints.iter().cloned().zip(0..) {
         let path = path.to_owned();

@@ -165,7 +165,8 @@ impl NotifyArgs {
             } => {
                 synod_notify::validate_name(&name)?;
                 let url = url.filter(|url| url != "-").map_or_else(read_url, Ok)?.trim().to_owned();
-                let (period_s, skip_test) = (every.map(|period| period.as_secs()), no_test);
+                let period_s = every.map(|period| period.as_secs());
+                let skip_test = no_test;
                 let request = AddRequest {
                     name,
                     url,

@@ -20,9 +20,11 @@ pub(crate) async fn follow(
     once: bool,
 ) -> CliResult {
     let mut observer = client.observe(name);
-    let (mut last_leader, mut reached) = (None, false);
+    let mut last_leader = None;
+    let mut reached = false;
     loop {
-        let (timeout, next) = (connect.time_limit(), observer.next());
+        let timeout = connect.time_limit();
+        let next = observer.next();
         let observation = match reached {
             true => next.await,
             false => tokio::time::timeout(timeout, next)

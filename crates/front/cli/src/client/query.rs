@@ -144,7 +144,8 @@ fn print_table(results: &[Value]) {
 
 /// Formats a native histogram as the PromQL docs do, with each bucket's bounds.
 fn histogram_text(histogram: &Value) -> String {
-    let (count, sum) = (as_text(&histogram["count"]), as_text(&histogram["sum"]));
+    let count = as_text(&histogram["count"]);
+    let sum = as_text(&histogram["sum"]);
     let mut text = format!("{{count:{count}, sum:{sum}");
     for bucket in items(&histogram["buckets"]) {
         // The boundary rule says which bounds are inclusive.
@@ -154,7 +155,9 @@ fn histogram_text(histogram: &Value) -> String {
             Some(2) => ('(', ')'),
             _ => ('[', ']'),
         };
-        let (lower, upper, count) = (as_text(&bucket[1]), as_text(&bucket[2]), as_text(&bucket[3]));
+        let lower = as_text(&bucket[1]);
+        let upper = as_text(&bucket[2]);
+        let count = as_text(&bucket[3]);
         text += &format!(", {open}{lower},{upper}{close}:{count}");
     }
     text + "}"
@@ -237,7 +240,8 @@ pub(super) fn sparkline(values: &[f64], min: f64, max: f64) -> String {
 pub(super) async fn targets(connect: &ConnectArgs) -> CliResult {
     let row = |t: &Value| {
         let duration_ms = t["lastScrapeDuration"].as_f64().unwrap_or(0.0) * 1_000.0;
-        let (labels, error) = (&t["labels"], as_text(&t["lastError"]));
+        let labels = &t["labels"];
+        let error = as_text(&t["lastError"]);
         let colon = if error.is_empty() { "" } else { ": " };
         let scrape_summary =
             format!("every {}, took {duration_ms:.1} ms", as_text(&t["scrapeInterval"]));

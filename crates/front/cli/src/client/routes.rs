@@ -112,8 +112,8 @@ impl RouteCommand {
                 let kept_probe = old.probe.filter(|_| options.keeps("probe"));
                 let seen = old.options;
 
-                let (own, all_paths) =
-                    (own.check(client, route, service).await?, options.all_paths);
+                let own = own.check(client, route, service).await?;
+                let all_paths = options.all_paths;
                 let options = options.apply(route, seen.clone())?;
                 let is_plain = options.is_empty() && !route.starts_with("*.");
                 if !is_plain {
@@ -194,7 +194,8 @@ async fn set(
     synod_kv_coordination::check_service_name("service", &target.service)?;
     target.validate(route)?;
     let route = route_key(route)?.split_off(ROUTES.len());
-    let (routes, mut changes) = (visible_routes(client).await?, RouteChanges::default());
+    let routes = visible_routes(client).await?;
+    let mut changes = RouteChanges::default();
     for (name, other) in &routes {
         if all_paths && host_of(name) == host_of(&route) && other.service == target.service {
             changes.seen.insert(name.clone(), other.options.clone());

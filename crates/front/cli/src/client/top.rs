@@ -221,7 +221,8 @@ impl ClusterMetrics {
         metrics.reads = metrics.keep_warnings(reads_past);
         let alerts = metrics.keep_warnings(alerts);
         for alert in items(&alerts["alerts"]) {
-            let (labels, text) = (&alert["labels"], |value: &Value| as_text(value).to_owned());
+            let labels = &alert["labels"];
+            let text = |value: &Value| as_text(value).to_owned();
             metrics.alerts.push(Alert {
                 severity_rank: severity_rank(as_text(&labels["severity"])),
                 state: text(&alert["state"]),
@@ -508,7 +509,8 @@ mod tests {
         assert!(text.ends_with("node n2 did not answer\n"), "{text}");
         let json = metrics.json();
         assert_eq!((&json["leader"], &json["puts_per_second"]), (&json!("n1"), &json!(4.0)));
-        let (n1, n2) = (&json["nodes"][0], &json["nodes"][1]);
+        let n1 = &json["nodes"][0];
+        let n2 = &json["nodes"][1];
         assert_eq!((&n1["role"], &n1["behind_entries"]), (&json!("leader"), &json!(2.0)));
         assert_eq!((&n1["up"], &n1["reaches"]), (&json!(true), &json!({"n2": false})));
         let unseen = [&n2["role"], &n2["memory_bytes"], &n2["behind_entries"]];

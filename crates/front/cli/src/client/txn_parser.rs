@@ -85,7 +85,9 @@ pub(super) fn comparison(key: Vec<u8>, result: CompareResult, operand: TargetUni
         TargetUnion::Lease(_) => CompareTarget::Lease,
         TargetUnion::Value(_) => CompareTarget::Value,
     };
-    let (result, target, key) = (result.into(), target.into(), key.into());
+    let result = result.into();
+    let target = target.into();
+    let key = key.into();
     pb::Compare { result, target, key, target_union: Some(operand), ..Default::default() }
 }
 
@@ -206,7 +208,8 @@ fn parse_operation(line: &str) -> CliResult<pb::RequestOp> {
 
 /// Splits a line into arguments: bare, single-quoted, or double-quoted with escapes.
 fn split_args(line: &str) -> CliResult<Vec<OsString>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim());
+    let mut words = Vec::new();
+    let mut rest = line.trim();
     while let Some(first) = rest.chars().next() {
         let quote_error = || format!("{line:?}: unclosed quote or unknown escape sequence");
         let (word, left) = match first {
@@ -279,7 +282,8 @@ mod tests {
     use super::*;
 
     fn put(key: &[u8], value: &[u8]) -> Option<Request> {
-        let (key, value) = (key.to_vec().into(), value.to_vec().into());
+        let key = key.to_vec().into();
+        let value = value.to_vec().into();
         Some(Request::RequestPut(pb::PutRequest { key, value, ..Default::default() }))
     }
 

@@ -265,7 +265,8 @@ mod tests {
     const MARK: &str = "00112233445566aa";
 
     fn args(prefix: &str) -> ResolveArgs {
-        let (postgres, name) = (String::new(), "left".into());
+        let postgres = String::new();
+        let name = "left".into();
         ResolveArgs { postgres, name, prefix: prefix.into(), every: None }
     }
 

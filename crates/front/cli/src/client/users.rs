@@ -250,7 +250,8 @@ impl RoleArgs {
             }
             RoleCommand::GrantPermission { role, right: kind, keys } => {
                 let perm = keys.permission(kind);
-                let (access, range) = (format_access(&perm), format_key_range(&perm));
+                let access = format_access(&perm);
+                let range = format_key_range(&perm);
                 let message = format!("role {role} has {access} on {range}");
                 let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
                 (c.call(auth.role_grant_permission(grant)).await.map(drop), message)
@@ -356,7 +357,8 @@ fn print_names(connect: &ConnectArgs, kind: &str, names: &[String]) -> CliResult
 
 fn print_permissions(connect: &ConnectArgs, permissions: &[Permission]) {
     let json = |permission: &Permission| {
-        let (key, end) = (text_or_base64(&permission.key), text_or_base64(&permission.range_end));
+        let key = text_or_base64(&permission.key);
+        let end = text_or_base64(&permission.range_end);
         json!({ "right": format_access(permission), "key": key, "range_end": end })
     };
     let row = |permission| [format_access(permission), format_key_range(permission)];

@@ -30,7 +30,8 @@ pub(super) fn format(report: &ZoneReport) -> String {
     let mut out = String::new();
     for loss in &report.zones {
         let quorum = if loss.keeps_quorum { "kept" } else { "LOST" };
-        let (left, total) = (report.voters.saturating_sub(loss.voters), report.voters);
+        let left = report.voters.saturating_sub(loss.voters);
+        let total = report.voters;
         out += &format!("\nIf zone {} is lost:\n", printable(&loss.zone));
         out += &format!("  quorum    {quorum}, with {left} of {total} voters\n");
         if let Some(objects) = loss.objects {

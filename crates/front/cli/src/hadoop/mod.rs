@@ -72,7 +72,8 @@ fn expand_paths(list: &str) -> Result<Vec<String>, String> {
             expanded.push(path);
             continue;
         };
-        let (before, rest) = (&path[..begin], &path[begin + 1..]);
+        let before = &path[..begin];
+        let rest = &path[begin + 1..];
         let mut depth = 1;
         let end = rest.find(|sign| {
             depth += i32::from(sign == '{') - i32::from(sign == '}');

@@ -272,7 +272,8 @@ async fn remove(
     intent: Intent,
     (dry_run, yes): (bool, bool),
 ) -> CliResult {
-    let (plan, name) = (application.submit(intent.clone(), true).await?, application.name);
+    let plan = application.submit(intent.clone(), true).await?;
+    let name = application.name;
     let json = json!({ "application": name, "dry_run": dry_run, "deletions": plan.deletions });
     let lines = plan.deletions.iter().map(|deletion| format!("{deletion}: delete"));
     application.connect.print_lines(json, lines);

@@ -165,7 +165,8 @@ async fn release(
 ) -> CliResult {
     let Application { connect, jobs, name } = application;
     let plan = application.submit(intent, false).await?;
-    let (number, follow) = (plan.release.unwrap_or(0), synod_advice::release_follow(name));
+    let number = plan.release.unwrap_or(0);
+    let follow = synod_advice::release_follow(name);
     if detach && connect.is_json() {
         println!("{}", json!({ "application": name, "release": number }));
     } else if plan.steps.iter().any(|step| step.action != Action::Unchanged) || detach {
@@ -356,8 +357,8 @@ fn print_plan(
         line!("uses {path}, which is outside the project");
     }
     for synod_compose::Group { services, volumes } in project.groups() {
-        let (services, volumes) =
-            (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
+        let services = Vec::from_iter(services).join(", ");
+        let volumes = Vec::from_iter(volumes).join(", ");
         line!("on one machine, to share {volumes}: {services}");
     }
     for synod_compose::Siblings { services, is_cluster, unchecked } in project.siblings() {
@@ -372,8 +373,8 @@ fn print_plan(
         }
     }
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
-        let (used, node) =
-            (Vec::from_iter(job.host_resources()), job.named_node().unwrap_or("each node"));
+        let used = Vec::from_iter(job.host_resources());
+        let node = job.named_node().unwrap_or("each node");
         let written = Vec::from_iter(job.written_host_paths()).join(", ");
         let warning =
             if written.is_empty() { written } else { format!("; in no backup: {written}") };

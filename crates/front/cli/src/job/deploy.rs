@@ -214,8 +214,8 @@ impl DeployArgs {
             self.name = qualified_name(application, &self.name);
         }
         let jobs = ready::connect(&self.connect).await?;
-        let (client, jobs) =
-            (jobs.client(), jobs.for_job(&self.name).with_take_over(self.take_over));
+        let client = jobs.client();
+        let jobs = jobs.for_job(&self.name).with_take_over(self.take_over);
         let view = match self.anyway {
             true => with_timeout(&self.connect, jobs.view()).await?,
             false => ready::view(&self.connect, &jobs).await?,
@@ -649,8 +649,10 @@ impl RolloutProgress {
 
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
     pub fn report(&mut self, view: &JobSnapshot, stored_job: &Stored<JobRecord>) {
-        let (record, name) = (&stored_job.record, &stored_job.record.job.name);
-        let (healthy, desired) = (view.healthy_count(record), view.desired_count(&record.job));
+        let record = &stored_job.record;
+        let name = &stored_job.record.job.name;
+        let healthy = view.healthy_count(record);
+        let desired = view.desired_count(&record.job);
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
             note(&format!("{name}: {healthy} of {desired} instances are healthy"));
             self.started = Instant::now();

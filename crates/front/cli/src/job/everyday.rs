@@ -181,7 +181,8 @@ impl ServiceExecArgs {
 
     /// Wraps the command in the programs that apply `--workdir`, `--env` and `-u`.
     fn argv(&self) -> CliResult<Vec<String>> {
-        let (mut argv, variables) = (self.process.change_directory(), self.process.variables()?);
+        let mut argv = self.process.change_directory();
+        let variables = self.process.variables()?;
         if !variables.is_empty() {
             argv.push("env".into());
             argv.extend(variables.iter().map(|(name, value)| format!("{name}={value}")));

@@ -82,7 +82,8 @@ pub(super) fn terminal_kind() -> String {
 }
 
 fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
-    let (mut bytes, mut has_sent) = (vec![0; FRAME_BYTES_MAX], false);
+    let mut bytes = vec![0; FRAME_BYTES_MAX];
+    let mut has_sent = false;
     loop {
         let count = match io::stdin().read(&mut bytes) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
@@ -136,7 +137,8 @@ async fn print_output(
     printer: &mut Printer,
 ) -> io::Result<i32> {
     // The first output is held back if it may turn out to be the runtime's only words.
-    let (mut is_first, mut held) = (true, None::<(FrameKind, Vec<u8>)>);
+    let mut is_first = true;
+    let mut held = None::<(FrameKind, Vec<u8>)>;
     loop {
         let (kind, data) = FrameKind::read(&mut output).await?;
         let code = data.first().copied().map_or(1, i32::from);

@@ -248,7 +248,8 @@ impl Reporter<'_> {
     }
 
     fn report(&mut self, view: &JobSnapshot, step: &Step) {
-        let (connect, name) = (self.connect, &step.job);
+        let connect = self.connect;
+        let name = &step.job;
         let new = || (StepState::Waiting, RolloutProgress::new());
         let (seen, progress) = self.seen.entry(name.clone()).or_insert_with(new);
         let before = std::mem::replace(seen, step.state.clone());
@@ -360,7 +361,8 @@ fn warn_of_missing_instances(view: &JobSnapshot, record: &synod_jobs_records::Jo
 }
 
 fn print_finished(connect: &ConnectArgs, job: &synod_jobs_records::Job, has_run: bool) {
-    let (name, target) = (&job.name, super::compose::scope::target_of(job));
+    let name = &job.name;
+    let target = super::compose::scope::target_of(job);
     let restart = scoped(&synod_advice::restart(target).to_string());
     let text = match has_run {
         true => format!("{name}: finished"),

@@ -63,7 +63,8 @@ pub(super) fn read(path: &Path, is_service: bool) -> CliResult<Vec<JobFile>> {
     let with_path = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());
     let text = read_job_file(path).map_err(|e| with_path(&e))?.map_err(|e| with_path(&e))?;
     let groups = parse_file(&text, is_service);
-    let (mut files, mut warned) = (Vec::new(), BTreeSet::new());
+    let mut files = Vec::new();
+    let mut warned = BTreeSet::new();
     for (mut job, notes) in groups.map_err(|e| with_path(&e))? {
         resolve_program_path(path, &mut job).map_err(|e| with_path(&e))?;
         for warning in notes.warnings().into_iter().filter(|text| warned.insert(text.clone())) {
@@ -171,7 +172,8 @@ impl ParseNotes {
 fn parse_file(text: &str, is_service: bool) -> CliResult<Vec<(Job, ParseNotes)>> {
     let body: Body = hcl::parse(text).map_err(|e| {
         let hcl::Error::Parse(e) = e else { return "invalid HCL".to_owned() };
-        let (line, column) = (e.location().line(), e.location().column());
+        let line = e.location().line();
+        let column = e.location().column();
         let reason = if e.message().contains("nesting depth") {
             "the nesting is too deep"
         } else if text.lines().nth(line - 1).is_some_and(|text| text.contains('\u{a0}')) {
@@ -182,7 +184,9 @@ fn parse_file(text: &str, is_service: bool) -> CliResult<Vec<(Job, ParseNotes)>>
         };
         format!("line {line} column {column}: {reason}")
     })?;
-    let (mut jobs, mut errors, mut has_job) = (Vec::new(), Vec::new(), false);
+    let mut jobs = Vec::new();
+    let mut errors = Vec::new();
+    let mut has_job = false;
     for structure in body.iter() {
         match field(structure) {
             Nested("job", _) if has_job => errors.push("a file can have only one job".into()),
@@ -262,7 +266,8 @@ fn parse_job(
     is_service: bool,
 ) -> CliResult<Job> {
     let value = |key: &str| block.body.attributes().find(|a| a.key() == key).map(text).transpose();
-    let (job_name, mut application) = (label(block)?, value("application")?);
+    let job_name = label(block)?;
+    let mut application = value("application")?;
     let name =
         if has_siblings { format!("{job_name}-{}", label(group)?) } else { job_name.clone() };
     let mut job = if value("type")?.map_or(is_service, |kind| kind != "batch") {
@@ -430,7 +435,8 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult
 }
 
 fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
-    let (mut command, mut arguments) = (None, Vec::new());
+    let mut command = None;
+    let mut arguments = Vec::new();
     notes.each_field(block, |structure, _| {
         match field(structure) {
             Attr("command", a) => command = Some(text(a)?),

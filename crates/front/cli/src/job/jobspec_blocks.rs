@@ -96,7 +96,8 @@ pub(super) fn move_port_first(job: &mut Job, label: &str) -> CliResult {
 
 pub(super) fn parse_scaling(block: &Block) -> CliResult<ScalingPolicy> {
     let mut scaling = super::scaling::default_policy(1, 0);
-    let (mut query, mut target) = (None, None);
+    let mut query = None;
+    let mut target = None;
     for structure in block.body.iter() {
         match field(structure) {
             Attr("min", a) => scaling.min = number(a)?,

@@ -70,7 +70,9 @@ impl SearchArgs {
 
     /// Prints the lines of a job, which may have been deleted.
     pub async fn run(&self, connect: &ConnectArgs, jobs: &JobClient, logs: &LogsArgs) -> CliResult {
-        let (name, task, follow) = (logs.job.as_str(), logs.task, logs.follow);
+        let name = logs.job.as_str();
+        let task = logs.task;
+        let follow = logs.follow;
         let filter = LogFilter {
             since_ms: self.since,
             until_ms: self.until,
@@ -239,7 +241,8 @@ impl Search {
         since_ms: Option<u64>,
         matches: &mut Matches<'_>,
     ) {
-        let (first_time, mut silent) = (LogFilter { since_ms, ..filter.clone() }, BTreeSet::new());
+        let first_time = LogFilter { since_ms, ..filter.clone() };
+        let mut silent = BTreeSet::new();
         for (run, address) in runs {
             for stream in OutputStream::BOTH {
                 if !filter.includes_stream(run, stream) || silent.contains(address) {
@@ -283,7 +286,8 @@ impl Search {
             let Some(first) = backoff.and_then(|backoff| backoff.first_failure.as_ref()) else {
                 continue;
             };
-            let (run, time) = (&first.run, format_time(first.run.at_ms));
+            let run = &first.run;
+            let time = format_time(first.run.at_ms);
             note(&format!("{name}/{number} first failed at {time} on {}: {run}", run.node));
             result = Ok(());
             let Some((address, run)) = run.output_location(name, number) else { continue };
@@ -298,9 +302,12 @@ impl Search {
             if page.lines.is_empty() {
                 // Fall back to the stderr in the task's record, which outlives both the node's and
                 // the archive's copy.
-                let (mut kept, stream) = (Matches::new(&filter), OutputStream::Stderr);
+                let mut kept = Matches::new(&filter);
+                let stream = OutputStream::Stderr;
                 for (text, offset) in first.stderr.lines().zip(0..) {
-                    let (time_ms, run, text) = (first.run.at_ms, run.clone(), text.to_owned());
+                    let time_ms = first.run.at_ms;
+                    let run = run.clone();
+                    let text = text.to_owned();
                     kept.add(LogLine { time_ms, run, stream, offset, text });
                 }
                 page = kept.into_page();
@@ -316,7 +323,8 @@ pub(super) fn task_of(line: &LogLine) -> u32 {
 }
 
 pub(super) fn line_json(line: &LogLine) -> serde_json::Value {
-    let (time, stream) = (format_time(line.time_ms), line.stream.name());
+    let time = format_time(line.time_ms);
+    let stream = line.stream.name();
     json!({"time": time, "task": task_of(line), "run": line.run, "stream": stream, "text": line.text})
 }
 
@@ -345,7 +353,8 @@ impl Printer {
     }
 
     fn print_templates(&self, lines: &[LogLine]) {
-        let (mut templates, mut other) = (Templates::<(u64, &str)>::new(TEMPLATES_MAX), (0, ""));
+        let mut templates = Templates::<(u64, &str)>::new(TEMPLATES_MAX);
+        let mut other = (0, "");
         for line in lines {
             let tally = templates.classify(&line.text).map_or(&mut other, |(tally, _)| tally);
             *tally = (tally.0 + 1, line.text.as_str());

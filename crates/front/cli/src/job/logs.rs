@@ -64,7 +64,8 @@ impl LogsArgs {
         if self.search.is_given() {
             return self.search.run(connect, jobs, &self).await;
         }
-        let (view, name) = (with_timeout(connect, jobs.view()).await?, self.job.as_str());
+        let view = with_timeout(connect, jobs.view()).await?;
+        let name = self.job.as_str();
         if self.earlier {
             return self.print_earlier_runs(connect, &view).await;
         }
@@ -95,13 +96,15 @@ impl LogsArgs {
 
     /// Prints the output of earlier runs of a task, or of all instances of a service.
     async fn print_earlier_runs(&self, connect: &ConnectArgs, view: &JobSnapshot) -> CliResult {
-        let (name, task) = (&self.job, self.task.unwrap_or(0));
+        let name = &self.job;
+        let task = self.task.unwrap_or(0);
         let record = &find_job(view, name)?.record;
         let (tasks, streams) = match self.wants_all(&record.job) {
             true => (0..=record.job.count, &OutputStream::BOTH[..]),
             false => (task..=task, &[self.stream()][..]),
         };
-        let (outputs, latest) = (OutputClient::new(connect), synod_advice::job_logs(name));
+        let outputs = OutputClient::new(connect);
+        let latest = synod_advice::job_logs(name);
         let mut result = Err(format!("no earlier run found: {latest} shows the latest run"));
         for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
             for before in &task.attempts {
@@ -122,7 +125,8 @@ impl LogsArgs {
     }
 
     async fn print_service(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
-        let (mut views, name) = (watch_views(connect, jobs).await?, &self.job);
+        let mut views = watch_views(connect, jobs).await?;
+        let name = &self.job;
         let mut follower = JobFollower::new(connect, name, true);
         loop {
             let view = views.borrow_and_update().clone();
@@ -143,8 +147,10 @@ impl LogsArgs {
     }
 
     async fn print_task(&self, connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
-        let (mut views, task) = (watch_views(connect, jobs).await?, self.task.unwrap_or(0));
-        let (outputs, mut reader) = (OutputClient::new(connect), None::<LogReader>);
+        let mut views = watch_views(connect, jobs).await?;
+        let task = self.task.unwrap_or(0);
+        let outputs = OutputClient::new(connect);
+        let mut reader = None::<LogReader>;
         loop {
             let view = views.borrow_and_update().clone();
             let record = &find_job(&view, name)?.record;
@@ -194,7 +200,9 @@ struct LogReader {
 impl LogReader {
     /// Returns a reader that prints to stdout, without a prefix.
     fn new((address, run): (String, String), stream: OutputStream) -> LogReader {
-        let (to, prefix, partial_line) = (OutputStream::Stdout, String::new(), Vec::new());
+        let to = OutputStream::Stdout;
+        let prefix = String::new();
+        let partial_line = Vec::new();
         LogReader {
             address,
             run,
@@ -402,8 +410,11 @@ struct JobFollower {
 
 impl JobFollower {
     fn new(connect: &ConnectArgs, name: &str, merge_streams: bool) -> JobFollower {
-        let (outputs, name, started) = (OutputClient::new(connect), name.into(), Instant::now());
-        let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
+        let outputs = OutputClient::new(connect);
+        let name = name.into();
+        let started = Instant::now();
+        let readers = BTreeMap::new();
+        let last_messages = BTreeMap::new();
         JobFollower { outputs, name, readers, merge_streams, last_messages, started }
     }
 
@@ -468,7 +479,8 @@ impl JobFollower {
                 }
                 (TaskState::Ended { .. }, _) | (_, None) => {}
                 (_, Some(before)) => {
-                    let (name, run) = (&self.name, task.attempts.len() + 1);
+                    let name = &self.name;
+                    let run = task.attempts.len() + 1;
                     let node = &before.node;
                     let message = format!(
                         "{name}/{number} restarted (run {run}); previous run on {node}: {before}"

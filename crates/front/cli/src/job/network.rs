@@ -110,7 +110,8 @@ async fn set_range(
     };
     let status = stored.status(&record);
     if status.nodes.len() > range.subnet_count() as usize {
-        let (room, count) = (range.subnet_count(), status.nodes.len());
+        let room = range.subnet_count();
+        let count = status.nodes.len();
         return Err(format!("{range} has room for {room} nodes, but the cluster has {count}"));
     }
     for (name, node) in &stored.nodes {

@@ -105,7 +105,8 @@ impl NodesArgs {
     /// Prints the nodes, including those that are gone. Nodes on the same machine share resources and
     /// show equal values. Scripts get neither a summary nor pages unless they ask.
     pub(super) fn print(&self, connect: &ConnectArgs, view: &JobSnapshot) {
-        let (now_ms, is_json) = (now_ms(), connect.is_json());
+        let now_ms = now_ms();
+        let is_json = connect.is_json();
         let node = |status: NodeStatus| Node {
             offer: last_offer(view, &status.node),
             is_drained: view.drains.contains_key(&status.node),
@@ -132,7 +133,8 @@ impl NodesArgs {
         }
         let default_page_size = if is_interactive || self.page.is_some() { PAGE_SIZE } else { 0 };
         let size = Some(self.limit.unwrap_or(default_page_size)).filter(|size| *size > 0);
-        let (size, page) = (size.unwrap_or(usize::MAX), self.page.map_or(1, NonZeroUsize::get));
+        let size = size.unwrap_or(usize::MAX);
+        let page = self.page.map_or(1, NonZeroUsize::get);
         let page_nodes = nodes.chunks(size).nth(page - 1).unwrap_or_default();
         print_nodes(connect, page_nodes, view);
         let pages = nodes.len().div_ceil(size);

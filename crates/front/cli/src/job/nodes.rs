@@ -35,7 +35,8 @@ pub(super) fn format_free(capacity: &NodeCapacity) -> String {
         ResourceKind::Bandwidth => synod_jobs_placement::format_bits(amount),
     };
     let describe = |kind: ResourceKind| {
-        let (free, total) = (capacity.free.get(kind), capacity.total.get(kind));
+        let free = capacity.free.get(kind);
+        let total = capacity.total.get(kind);
         let of = if free == total { String::new() } else { number(kind, free) + " of " };
         (total > 0).then(|| of + &kind.format(total))
     };

@@ -129,7 +129,8 @@ impl OutputClient {
         let job: String = form_urlencoded::byte_serialize(job.as_bytes()).collect();
         let path = format!("{ARCHIVE_PATH}?job={job}&{}", filter.to_query());
         let timeout = self.connect.time_limit().saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
-        let (mut failure, mut has_answered) = (None, false);
+        let mut failure = None;
+        let mut has_answered = false;
         for endpoint in &self.connect.reachable_first().await.endpoints {
             match tokio::time::timeout(timeout, access().get(endpoint, &path)).await {
                 Ok(Ok((200, _, body))) => {

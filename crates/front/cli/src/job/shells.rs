@@ -37,7 +37,8 @@ pub(super) async fn run(
     let calls = view.offers.values().map(|offer| {
         tokio::time::timeout(connect.time_limit(), ask(&offer.record.address, &request, &ticket))
     });
-    let (mut shells, mut failures) = (Vec::new(), Vec::new());
+    let mut shells = Vec::new();
+    let mut failures = Vec::new();
     for (node, found) in view.offers.keys().zip(futures_util::future::join_all(calls).await) {
         match found.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
             Ok(found) => shells.extend(found),
@@ -67,7 +68,8 @@ fn print(connect: &ConnectArgs, shells: &[Shell]) {
     let row = |shell: &Shell| {
         let Shell { id, job, task, user, address, command, since_ms } = shell.clone();
         let age = Duration::from_secs(now_ms().saturating_sub(since_ms) / 1_000);
-        let (age, command) = (humantime::format_duration(age), format!("{:?}", command.join(" ")));
+        let age = humantime::format_duration(age);
+        let command = format!("{:?}", command.join(" "));
         [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age.to_string(), command]
     };
     let headings = ["ID", "TASK", "USER", "FROM", "AGE", "COMMAND"];

@@ -135,7 +135,8 @@ fn print_versions(
 
 /// Describes the release step that a service waits for, if any.
 pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
-    let (step, version) = (record.job.release_job_name(), record.rollout.version);
+    let step = record.job.release_job_name();
+    let version = record.rollout.version;
     record.rollout.release.filter(|state| *state != ReleaseStep::Failed).map(|_| {
         format!(
             "version {version} is waiting for its release command: see {}",
@@ -243,7 +244,8 @@ pub(super) async fn list(
     jobs: &JobClient,
     application: Option<String>,
 ) -> CliResult {
-    let (mut rows, mut next) = (Vec::new(), Some(String::new()));
+    let mut rows = Vec::new();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let page = jobs.page(after, application.clone(), connect.is_json());
         let (view, last) = super::with_timeout(connect, page).await?;

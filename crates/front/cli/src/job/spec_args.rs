@@ -297,7 +297,8 @@ impl JobSpecArgs {
                 .ok_or_else(|| deploy::not_a_service(&name))
         });
         let like = like.transpose()?;
-        let (application, is_like) = (self.application.clone(), like.is_some());
+        let application = self.application.clone();
+        let is_like = like.is_some();
         let is_unnamed = self.name.is_none();
         let mut job = match &self.file {
             Some(path) => {
@@ -399,8 +400,10 @@ fn has_redirected_input() -> bool {
 /// Returns a one-off job with a service's image, environment, user, resources and constraints.
 pub(super) fn one_off_job(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
-    let (env, env_from) = (service.env.clone(), service.env_from.clone());
-    let (image, constraints) = (service.image.clone(), service.constraints.clone());
+    let env = service.env.clone();
+    let env_from = service.env_from.clone();
+    let image = service.image.clone();
+    let constraints = service.constraints.clone();
     let user = service.user.clone();
     let mounts = service.volumes.iter().filter(|_| image.is_some());
     let absent_volumes = mounts.map(|mount| mount.path.clone()).collect();

@@ -36,7 +36,8 @@ pub(super) async fn store(client: &Client, job: &Job) -> CliResult<Content> {
     if let Some(stored) = content_of(job).filter(|stored| stored.fingerprint == *fingerprint) {
         return Ok(stored);
     }
-    let (size, excluded) = (format_bytes(archive.content.size), EXCLUDED.join(", "));
+    let size = format_bytes(archive.content.size);
+    let excluded = EXCLUDED.join(", ");
     note(&format!("uploading {size} of this directory, without .git, {excluded}"));
     Registry::discover(client, "").await?.upload_content(job.application_name(), &archive).await?;
     Ok(archive.content)

@@ -162,7 +162,8 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 }
 
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
-    let (mut rows, limits) = (Vec::new(), volume_limits(&view.jobs));
+    let mut rows = Vec::new();
+    let limits = volume_limits(&view.jobs);
     let standbys = view.standby_statuses(synod_jobs_client::now_ms());
     let mut add = |key: &VolumeKey, node: &str, state: &str, users: &[&str], created_ms| {
         let standby = standbys.get(key).filter(|_| state != "orphan");

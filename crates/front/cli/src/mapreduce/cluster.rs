@@ -68,7 +68,8 @@ pub async fn run(
 ) -> Result<JobOutcome, JobError> {
     let timeout = connect.time_limit();
     let timed_out = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
-    let (jobs, plan) = (JobClient::new(connect.client().await.map_err(JobError::Io)?), &job.plan);
+    let jobs = JobClient::new(connect.client().await.map_err(JobError::Io)?);
+    let plan = &job.plan;
     // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
         job.work_dir.grant_access().map_err(io_error)?;
@@ -76,7 +77,8 @@ pub async fn run(
     let store =
         job.s3.as_ref().map(|buckets| StoreLayout::fetch(plan, buckets)).unwrap_or_default();
     let tasks = TaskTracker::from_plan(plan);
-    let (progress, started) = (ProgressPoller::new(connect), Instant::now());
+    let progress = ProgressPoller::new(connect);
+    let started = Instant::now();
     let mut run =
         ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
     let first = run.round_job(0, 1).name;
@@ -146,7 +148,9 @@ impl ClusterRun<'_> {
         let mut views = self.jobs.watch().await.map_err(io_error)?;
         let stopped = wait_for_interrupt();
         tokio::pin!(stopped);
-        let (mut busy, mut reported_pending, mut done) = (Instant::now(), false, None);
+        let mut busy = Instant::now();
+        let mut reported_pending = false;
+        let mut done = None;
         loop {
             let attempts: Vec<Attempt> = std::iter::from_fn(|| self.tasks.start_next()).collect();
             self.submit_round(attempts, Vec::new()).await?;
@@ -191,7 +195,9 @@ impl ClusterRun<'_> {
     /// straggler on another node.
     async fn speculate(&mut self, view: &JobSnapshot) -> Result<(), JobError> {
         let now_ms = self.started.elapsed().as_millis() as u64;
-        let (mut waits, mut running, mut nodes) = (false, Vec::new(), BTreeMap::new());
+        let mut waits = false;
+        let mut running = Vec::new();
+        let mut nodes = BTreeMap::new();
         for round in &self.rounds {
             for (number, attempt) in &round.unfinished {
                 match view.task(&round.job, *number).map(|task| &task.state) {
@@ -243,7 +249,8 @@ impl ClusterRun<'_> {
         let job = synod_jobs_records::Job { constraints, locality, ..job };
         let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Phase::Reduce);
         let maps = if is_reduce { self.tasks.map_outputs() } else { Vec::new() };
-        let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });
+        let shared = self.job.shared.clone();
+        let together = Together { attempts, maps };
         let written = synod_task::spawn_blocking(move || {
             let written = shared.write_round(round as u32, &together);
             written.map(|()| together.attempts)

@@ -28,7 +28,9 @@ pub fn run(output: &str, as_json: bool) -> CliResult {
             entry["text"] = finding.to_string().into();
             entry
         });
-        let (job, took_ms, found) = (&summary.id, summary.took_ms, Vec::from_iter(causes));
+        let job = &summary.id;
+        let took_ms = summary.took_ms;
+        let found = Vec::from_iter(causes);
         println!("{}", json!({ "job": job, "took_ms": took_ms, "found": found }));
         return Ok(());
     }

@@ -120,7 +120,9 @@ fn parse(text: &str, file_stem: &str, backend: &Backend) -> Result<JobRequest, S
         OneOrMany::One(value) => vec![value],
         OneOrMany::Many(values) => values,
     };
-    let (recursive, output, files) = (spec.recursive, spec.output, spec.files);
+    let recursive = spec.recursive;
+    let output = spec.output;
+    let files = spec.files;
     if output.trim().is_empty() {
         return Err(
             "the `output` setting is empty: specify a directory that does not exist yet".into()

@@ -84,7 +84,7 @@ impl StoreLayout {
 
 /// Directs a task's S3 requests to its own node, which reads local replicas, with failover.
 pub fn prefer_local_node(buckets: &S3Client) {
-    let (own_url, others) =
-        (std::env::var(S3_URL_VARIABLE).ok(), std::env::var(STORE_NODES_ENV).unwrap_or_default());
+    let own_url = std::env::var(S3_URL_VARIABLE).ok();
+    let others = std::env::var(STORE_NODES_ENV).unwrap_or_default();
     buckets.set_endpoints(own_url.as_deref(), others.split_terminator(','));
 }

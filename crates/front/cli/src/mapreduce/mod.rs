@@ -190,11 +190,14 @@ async fn run_local(
     tasks: Option<usize>,
 ) -> Result<JobOutcome, JobError> {
     let slots = tasks.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
-    let (stop, screen, plan) =
-        (Arc::new(CancelHandle::default()), screen.clone(), job.plan.clone());
-    let (stopped, s3) = (stop.clone(), job.s3.clone());
+    let stop = Arc::new(CancelHandle::default());
+    let screen = screen.clone();
+    let plan = job.plan.clone();
+    let stopped = stop.clone();
+    let s3 = job.s3.clone();
     let work = synod_task::spawn_blocking(move || {
-        let (slots, s3) = (slots.unwrap_or(1), s3.as_ref());
+        let slots = slots.unwrap_or(1);
+        let s3 = s3.as_ref();
         LocalRunner { slots, cancel: &stopped, observer: &*screen, s3 }.run(&plan)
     });
     tokio::pin!(work);

@@ -64,7 +64,8 @@ impl ProgressPoller {
         for (address, run) in running.into_iter().take(CONCURRENT_POLLS) {
             let RunProgress { offset, bytes_read } =
                 progress.get(&run).copied().unwrap_or_default();
-            let (runs, outputs) = (self.runs.clone(), self.outputs.clone());
+            let runs = self.runs.clone();
+            let outputs = self.outputs.clone();
             self.requests.spawn(synod_task::boxed(async move {
                 let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
                 let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);

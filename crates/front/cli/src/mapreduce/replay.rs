@@ -35,7 +35,8 @@ pub fn run(output: &str, task: TaskId, print_input: bool) -> CliResult {
     let shared = &SharedStore::for_plan(&plan, s3);
     // Missing map output is reported when the reducer needs it.
     let maps = || shared.latest_map_outputs(plan.maps()).unwrap_or_default();
-    let (suffix, cancel) = (format!(".replay-{}", std::process::id()), &CancelHandle::default());
+    let suffix = format!(".replay-{}", std::process::id());
+    let cancel = &CancelHandle::default();
     let on_read = |_, _| {};
     let context = TaskContext {
         plan: &plan,

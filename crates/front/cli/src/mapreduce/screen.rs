@@ -145,7 +145,8 @@ impl Screen {
 
     fn log_failed_attempt(&self, failure: &TaskFailure, reason: &str) {
         let letter = if failure.task.kind == Phase::Map { 'm' } else { 'r' };
-        let (run, number) = (self.job_id.trim_start_matches("job_"), failure.task.number);
+        let run = self.job_id.trim_start_matches("job_");
+        let number = failure.task.number;
         let attempt = format!("attempt_{run}_{letter}_{number:06}_{}", failure.attempt);
         log_line(
             "mapreduce.Job",

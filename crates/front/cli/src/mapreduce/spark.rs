@@ -48,7 +48,8 @@ pub async fn run(
     let dir = job.work_dir.path();
     let io_error =
         |path: &Path, e: std::io::Error| JobError::Io(format!("{}: {e}", path.display()));
-    let (driver, log) = (dir.join("spark.py"), dir.join("spark.log"));
+    let driver = dir.join("spark.py");
+    let log = dir.join("spark.log");
     let buckets = dir.join("buckets.py");
     for (path, text) in [(&driver, DRIVER_SCRIPT), (&buckets, BUCKETS_SCRIPT)] {
         std::fs::write(path, text).map_err(|e| io_error(path, e))?;

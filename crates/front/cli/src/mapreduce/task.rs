@@ -31,7 +31,8 @@ struct Assignment {
 }
 
 fn read_assignment(shared: &SharedStore, round: u32, number: usize) -> std::io::Result<Assignment> {
-    let (plan, round) = (shared.read_plan()?, shared.read_round(round)?);
+    let plan = shared.read_plan()?;
+    let round = shared.read_round(round)?;
     let attempt = round.attempts.get(number).cloned();
     let attempt = attempt.ok_or_else(|| std::io::Error::other("task attempt not found"))?;
     Ok(Assignment { plan, round, attempt })
@@ -62,7 +63,8 @@ pub fn run(location: &str, round: u32) -> CliResult {
     let dir = std::env::var(JOB_DIR_ENV).map(|dir| format!("{location}/{dir}"));
     let location = &dir.unwrap_or_else(|_| location.to_owned());
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
-    let (node, token) = (variable("SYNOD_NODE"), variable("SYNOD_TOKEN"));
+    let node = variable("SYNOD_NODE");
+    let token = variable("SYNOD_TOKEN");
     let number = variable("SYNOD_TASK").parse();
     let number =
         number.map_err(|_| "this command is internal: only `synod mapreduce run` can start it")?;
@@ -101,10 +103,13 @@ pub fn run(location: &str, round: u32) -> CliResult {
         }
         some => some,
     };
-    let (stop, reporter, suffix) =
-        (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
+    let stop = CancelHandle::default();
+    let reporter = ProgressReporter::default();
+    let suffix = format!(".{token}");
     let on_read = |_, bytes| reporter.add(bytes);
-    let (plan, map_outputs, s3) = (&plan, &|| round.maps.clone(), s3.as_ref());
+    let plan = &plan;
+    let map_outputs = &|| round.maps.clone();
+    let s3 = s3.as_ref();
     let context = TaskContext {
         plan,
         shared: &shared,

@@ -51,7 +51,8 @@ impl DrainArgs {
             print(store, &state, &text);
             return Ok(());
         }
-        let (progress, total) = (Progress::new("copies moved"), state.blob_count);
+        let progress = Progress::new("copies moved");
+        let total = state.blob_count;
         let mut stalled_since = Some(Instant::now());
         while state.blob_count > 0 {
             progress.show_count(total.saturating_sub(state.blob_count), total);

@@ -61,7 +61,8 @@ pub(super) async fn restore(call: Call, dry_run: bool) -> Outcome {
         return Err(Refusal::invalid("nothing was changed: confirm with the application's name"));
     }
     let view = call.view(&call.name).await?;
-    let (key, backup) = (volume_of(&call, &view)?, call.required("backup")?);
+    let key = volume_of(&call, &view)?;
+    let backup = call.required("backup")?;
     // A restore changes this time, and the job API takes only an equal request for a repetition.
     let seen_ms = match earlier_attempt(&call).await.map(|earlier| earlier.request.command) {
         Some(Command::VolumeRestore(earlier)) => earlier.seen_ms,

@@ -142,7 +142,8 @@ impl Call {
         if application == synod_jobs_records::DEFAULT_APPLICATION {
             return Err(Refusal::conflict("the jobs without an application have no releases"));
         }
-        let (id, seen) = (self.request_id()?, self.optional::<u64>("seen")?);
+        let id = self.request_id()?;
+        let seen = self.optional::<u64>("seen")?;
         let request =
             ReleaseRequest { application: application.into(), id, dry_run: false, intent, seen };
         let plan = self.jobs.send_release(request).await?;

@@ -75,12 +75,14 @@ fn runs_version(record: &JobRecord, version: u64) -> bool {
 
 /// Returns services to earlier versions, as one change. The name is `JOB:VERSION,…`.
 pub(super) async fn roll_back_services(call: Call) -> Outcome {
-    let (mut seen, mut steps) = (call.query.get("seen").map(|text| text.split(',')), Vec::new());
+    let mut seen = call.query.get("seen").map(|text| text.split(','));
+    let mut steps = Vec::new();
     for goal in call.name.split(',') {
         let (job, to) = parse_goal(goal)
             .ok_or_else(|| Refusal::invalid("expected name=JOB:VERSION, or several with commas"))?;
         let record = call.record(job).await?;
-        let (version, is_done) = (record.rollout.version, runs_version(&record, to));
+        let version = record.rollout.version;
+        let is_done = runs_version(&record, to);
         let is_seen =
             seen.as_mut().is_none_or(|seen| seen.next() == Some(version.to_string().as_str()));
         if !is_seen && !is_done {
@@ -88,7 +90,9 @@ pub(super) async fn roll_back_services(call: Call) -> Outcome {
         }
         steps.push((job, to, is_done.then_some(version)));
     }
-    let (jobs, mut done, mut goals) = (call.jobs.as_one_batch(), String::new(), Vec::new());
+    let jobs = call.jobs.as_one_batch();
+    let mut done = String::new();
+    let mut goals = Vec::new();
     for (job, to, reached) in steps {
         let version = match reached {
             Some(version) => version,

@@ -105,7 +105,8 @@ fn permitted(
 async fn report(viewers: Viewers, caller: Principal) -> serde_json::Value {
     let names = viewers.applications().await;
     let state = viewers.handle().published();
-    let (users, mut applications) = (state.users(), BTreeMap::new());
+    let users = state.users();
+    let mut applications = BTreeMap::new();
     let everywhere = permitted(users, &caller, None);
     let sees_all = allows(users, &caller, AuthAction::Call(RequiredAccess::READ_JOBS));
     for name in names {
@@ -152,7 +153,8 @@ mod tests {
             let user = User { roles: [name.into()].into(), ..User::default() };
             users.users.insert(name.into(), user);
         }
-        let (owner, viewer) = (Principal::User("owner".into()), Principal::User("viewer".into()));
+        let owner = Principal::User("owner".into());
+        let viewer = Principal::User("viewer".into());
         let own = ACTIONS.iter().filter(|action| action.subject != Subject::Cluster);
         let own = Vec::from_iter(own.map(|action| action.name));
         assert_eq!(permitted(&users, &owner, Some("shop")), own);

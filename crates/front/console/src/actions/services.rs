@@ -9,7 +9,8 @@ use synod_jobs_records::volumes::placement::successor_of;
 use synod_jobs_records::{Job, JobSnapshot};
 
 pub(super) async fn start(call: Call) -> Outcome {
-    let (name, record) = (&call.name, call.record(&call.name).await?);
+    let name = &call.name;
+    let record = call.record(&call.name).await?;
     if !record.job.is_lasting() {
         return Err(format!("{name} runs to completion: run it again instead").into());
     }
@@ -69,9 +70,11 @@ pub(super) async fn run_schedule(call: Call) -> Outcome {
 
 /// Returns the jobs that start with an application, and a notice for each that stays stopped.
 fn jobs_to_start(view: &JobSnapshot, application: &str) -> (Vec<String>, Vec<String>) {
-    let (mut names, mut notices) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut notices = Vec::new();
     for record in view.jobs_of(application) {
-        let (job, name) = (&record.job, &record.job.name);
+        let job = &record.job;
+        let name = &record.job.name;
         if !lifecycle::starts_with_application(view, job) {
             continue;
         }

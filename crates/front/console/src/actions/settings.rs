@@ -20,7 +20,8 @@ fn value_of(call: &Call) -> Result<String, Refusal> {
 
 /// Sets or removes the variable `key` of a job.
 pub(super) async fn set_variable(call: Call, is_set: bool) -> Outcome {
-    let (key, value) = (call.required("key")?, is_set.then(|| value_of(&call)).transpose()?);
+    let key = call.required("key")?;
+    let value = is_set.then(|| value_of(&call)).transpose()?;
     let record = call.record(&call.name).await?;
     if !record.job.is_service || record.stopped {
         return Err(format!("{} is not a running service", call.name).into());
@@ -71,7 +72,8 @@ pub(super) async fn set_secret(call: Call, is_set: bool) -> Outcome {
 
 /// Starts or ends the maintenance of the routes of services.
 pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
-    let (client, mut receipt) = (call.jobs.client(), Receipt::default());
+    let client = call.jobs.client();
+    let mut receipt = Receipt::default();
     let mut changed = Vec::<String>::new();
     for service in call.name.split(',') {
         match set_maintenance(&client, service, is_on.then_some(RETRY_AFTER_S)).await {
@@ -99,7 +101,8 @@ pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
 pub(super) async fn ignore_error(call: Call, is_ignored: bool) -> Outcome {
     let request =
         IgnoreRequest { service: call.name.clone(), id: call.required("id")?, is_ignored };
-    let (client, body) = (call.jobs.client(), json!(request).to_string());
+    let client = call.jobs.client();
+    let body = json!(request).to_string();
     let reply = client.post_once(IGNORE_PATH, &body, ACTION_TIMEOUT).await?;
     match reply.status {
         200 => Ok(Receipt::default()),

@@ -73,7 +73,8 @@ impl Service {
         request: Request,
         kind: Option<RequestKind>,
     ) -> Result<Response<Body>, Refusal> {
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         let described = request.headers().get(VISITOR_HEADER).map(HeaderValue::as_bytes);
         let visitor: Visitor = parse(described.unwrap_or_default())?;
         let body = body_of(request).await?;
@@ -114,7 +115,8 @@ impl Service {
     /// Counts and audits a refusal.
     fn refuse(&self, visitor: &Visitor, method: &str, refusal: Refusal) -> Refusal {
         self.refusals.inc();
-        let (address, code) = (Some(visitor.address), refusal.0.as_str());
+        let address = Some(visitor.address);
+        let code = refusal.0.as_str();
         Entry { user: None, address, method, key: None, code }.log_refusal(Some(&refusal.1));
         refusal
     }
@@ -146,7 +148,8 @@ impl Service {
         let (info, cookie) = self.redeem(&request.token, visitor).await?;
         self.sign_ins.inc();
         let ids = format!("{} {}", id_of(&request.token), info.id);
-        let (user, address) = (Some(info.user.as_str()), Some(visitor.address));
+        let user = Some(info.user.as_str());
+        let address = Some(visitor.address);
         Entry { user, address, method: "ConsoleSignIn", key: Some(&ids), code: "OK" }.log_change();
         let seconds = info.expires_ms.saturating_sub(info.created_ms).div_ceil(1_000);
         // Some browsers withhold a strict cookie from a page that another app has opened.

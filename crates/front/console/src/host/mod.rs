@@ -87,7 +87,8 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
 }
 
 fn audit(caller: &Caller, method: &str, key: &str) {
-    let (user, address) = (caller.identity.user().map(|user| &**user), Some(caller.address.ip()));
+    let user = caller.identity.user().map(|user| &**user);
+    let address = Some(caller.address.ip());
     Entry { user, address, method, key: Some(key), code: "OK" }.log_change();
 }
 
@@ -172,7 +173,8 @@ impl Service {
     }
 
     async fn handle(&self, request: Request, caller: Caller) -> Result<Response<Body>, Refusal> {
-        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        let method = request.method().clone();
+        let path = request.uri().path().to_owned();
         match (method.as_str(), path.as_str()) {
             _ if path.starts_with(GATEWAY_PATH) => return Ok(self.relay(request).await),
             (_, LOGIN_PATH) => return Ok(self.login(&caller.identity, None)),

@@ -52,7 +52,8 @@ impl Service {
         let reason =
             "the console has no host name: root gives it one with `synod console host NAME`";
         let host = HostName::active(&self.keyspace)?.ok_or_else(|| Refusal::invalid(reason))?;
-        let (users, tls) = (self.keyspace.users(), self.clients.tls().cloned());
+        let users = self.keyspace.users();
+        let tls = self.clients.tls().cloned();
         // A last survivor may have missed the end of a session, and founds a cluster with another ID.
         let place = format!("console {} {} ", self.keyspace.handle().cluster_id(), host.revision);
         let secret = self.keyspace.sealer().signing_secret(&users)?;
@@ -98,7 +99,8 @@ impl Service {
 
     pub(super) fn status(&self, caller: &Caller) -> Result<Status, Refusal> {
         let user = caller.identity.user().map_or("", |user| &**user);
-        let (is_root, mut sessions) = (self.keyspace.users().is_root(user), self.live()?);
+        let is_root = self.keyspace.users().is_root(user);
+        let mut sessions = self.live()?;
         sessions.retain(|one| is_root || one.user == user);
         Ok(Status { host: HostName::active(&self.keyspace)?.map(|host| host.name), sessions })
     }
@@ -153,7 +155,8 @@ impl Service {
     ) -> Result<(SessionInfo, String), Refusal> {
         for _ in 0..ATTEMPTS_MAX {
             let revision = self.catch_up_for(token, true).await?;
-            let (link, cookie) = (self.find_link(token)?, new_token()?);
+            let link = self.find_link(token)?;
+            let cookie = new_token()?;
             let session = self.state()?.rules().redeem(&link, &cookie, visitor);
             if self.insert(&session, Some(&link), revision).await? {
                 return Ok((session.info, cookie));

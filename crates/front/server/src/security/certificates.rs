@@ -106,12 +106,14 @@ pub fn fill_paths(s: &mut Settings) {
     }
     let tls_path = |file: &str| s.data_dir.join("tls").join(file);
     // Configured certificates take precedence over self-signed ones.
-    let (cert, key) = (tls_path(CLIENT_FILES.0), tls_path(CLIENT_FILES.1));
+    let cert = tls_path(CLIENT_FILES.0);
+    let key = tls_path(CLIENT_FILES.1);
     s.auto_tls &= !is_set(&s.cert_file) || s.cert_file == cert;
     if s.auto_tls {
         (s.cert_file, s.key_file) = (cert, key);
     }
-    let (cert, key) = (tls_path(PEER_FILES.0), tls_path(PEER_FILES.1));
+    let cert = tls_path(PEER_FILES.0);
+    let key = tls_path(PEER_FILES.1);
     s.peer_auto_tls &= !is_set(&s.peer_cert_file) || s.peer_cert_file == cert;
     if s.peer_auto_tls {
         (s.peer_cert_file, s.peer_key_file) = (cert, key);
@@ -122,7 +124,8 @@ pub fn fill_paths(s: &mut Settings) {
 /// addresses.
 fn apply_cluster_file(s: &mut Settings) {
     let tls_path = |file: &str| s.data_dir.join("tls").join(file);
-    let (cert, key) = (tls_path("node.pem"), tls_path("node.key"));
+    let cert = tls_path("node.pem");
+    let key = tls_path("node.key");
     if !is_set(&s.cert_file) && !is_set(&s.trusted_ca_file) {
         (s.cert_file, s.key_file) = (cert.clone(), key.clone());
         s.trusted_ca_file.clone_from(&s.cluster_file);
@@ -205,7 +208,8 @@ fn issue_self_signed(s: &Settings) -> CliResult {
     {
         let renew_before = (SystemTime::now() + RENEWAL_INTERVAL + DAY).duration_since(UNIX_EPOCH);
         let renew_before = renew_before.map_or(0, |renew_before| renew_before.as_secs() as i64);
-        let (cert_file, key_file) = (dir.join(cert_file), dir.join(key_file));
+        let cert_file = dir.join(cert_file);
+        let key_file = dir.join(key_file);
         let is_valid =
             key_file.exists() && expires(&cert_file).is_some_and(|end| end > renew_before);
         if wanted && !is_valid {

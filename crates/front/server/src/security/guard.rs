@@ -55,7 +55,8 @@ impl Guard for UserGuard {
         if self.open_metrics && path == "/metrics" && is_read_only(request.method()) {
             return Admission::Admit;
         }
-        let (from, action) = (caller.address.ip(), AuthAction::Call(need));
+        let from = caller.address.ip();
+        let action = AuthAction::Call(need);
         let certificate = caller.certificate.as_deref();
         // A token or password cannot override a revoked certificate.
         let presented = if certificate.is_some_and(|cert| cert.is_revoked(&users)) {
@@ -79,7 +80,8 @@ impl Guard for UserGuard {
                 }
             },
             Credentials::Password(name, password) => {
-                let (login, path) = (self.login.clone(), path.to_owned());
+                let login = self.login.clone();
+                let path = path.to_owned();
                 return Admission::Deferred(Box::pin(async move {
                     let principal = Principal::User(UserId::current(&users, name.as_str().into()));
                     match login.verify_password(&name, password, from).await {

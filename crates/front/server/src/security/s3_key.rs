@@ -74,8 +74,8 @@ async fn caller_key_pair(
         return Err((StatusCode::BAD_REQUEST, reason.into()));
     };
     let deny = |reason: String| {
-        let (from, code) =
-            (Some(caller.address.ip()), format!("{:?}", ErrorCode::PermissionDenied));
+        let from = Some(caller.address.ip());
+        let code = format!("{:?}", ErrorCode::PermissionDenied);
         audit::log_rejected(
             &caller.identity,
             from,

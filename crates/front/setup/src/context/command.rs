@@ -128,7 +128,8 @@ fn name_taken(name: &str) -> Error {
 /// Stores a credential as the current context, and returns that context's name. An earlier login of
 /// the same user to the same cluster is replaced.
 fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -> Result<String> {
-    let (earlier, taken) = (find(store, &credential.ca, &credential.user, name)?, store.names()?);
+    let earlier = find(store, &credential.ca, &credential.user, name)?;
+    let taken = store.names()?;
     let name = match (&earlier, name) {
         (Some((name, _)), _) => name.clone(),
         (None, Some(name)) if taken.iter().any(|one| one == name) => return Err(name_taken(name)),
@@ -167,7 +168,8 @@ pub fn log_in_after_init(
     hosts: BTreeMap<String, String>,
     is_restored: bool,
 ) -> Result<(String, bool)> {
-    let (store, new) = (Store::locate()?, create_over_ssh(first)?);
+    let store = Store::locate()?;
+    let new = create_over_ssh(first)?;
     if is_restored && let Some((name, old)) = find(&store, &new.ca, &new.user, name)? {
         // The original's machines are gone, and strangers may get their addresses.
         let credential = Credential { endpoints: new.endpoints.clone(), ..old.credential };
@@ -195,7 +197,8 @@ pub fn log_in_after_init(
 
 /// Stores the login to a rehearsal in the place of the last one's, and leaves the current context alone.
 pub fn log_in_to_rehearsal(first: &Host, hosts: BTreeMap<String, String>) -> Result {
-    let (store, credential) = (Store::locate()?, create_over_ssh(first)?);
+    let store = Store::locate()?;
+    let credential = create_over_ssh(first)?;
     let is_taken = store.names()?.iter().any(|name| name == REHEARSAL);
     if is_taken && store.load(REHEARSAL)?.credential.ca != credential.ca {
         return Err(Error::BadArgument(format!(
@@ -212,7 +215,8 @@ pub fn log_in_to_rehearsal(first: &Host, hosts: BTreeMap<String, String>) -> Res
 impl LoginArgs {
     /// Stores a context, and makes it the current one.
     pub fn run(self) -> std::result::Result<(), Error> {
-        let (store, name) = (Store::locate()?, self.context.as_deref());
+        let store = Store::locate()?;
+        let name = self.context.as_deref();
         name.map(check_name).transpose()?;
         let (credential, host) = if self.source == "-" {
             let text = match std::io::stdin().is_terminal() {
@@ -241,7 +245,8 @@ impl LoginArgs {
             Standing::Unknown(reason) => warn_unreachable(reason),
             Standing::Valid(_) => {}
         }
-        let (user, id) = (credential.user.clone(), credential.id.clone());
+        let user = credential.user.clone();
+        let id = credential.id.clone();
         let name = save(&store, credential, name, &host)?;
 
         let mut context = store.load(&name)?;
@@ -296,7 +301,8 @@ impl LogoutArgs {
 impl ContextArgs {
     /// Lists the contexts, or switches to one.
     pub fn run(self) -> std::result::Result<(), Error> {
-        let (store, is_json) = (Store::locate()?, self.output == Format::Json);
+        let store = Store::locate()?;
+        let is_json = self.output == Format::Json;
         if let Some(ContextCommand::Use { name }) = self.command {
             if name != LOCAL {
                 store.load(&name)?;
@@ -308,7 +314,9 @@ impl ContextArgs {
             }
             return Ok(());
         }
-        let (names, active, mut rows) = (store.names()?, active_name(&store)?, Vec::new());
+        let names = store.names()?;
+        let active = active_name(&store)?;
+        let mut rows = Vec::new();
         if names.is_empty() && !is_json {
             note("there are no contexts: `synod login USER@HOST` adds one");
         }

@@ -153,7 +153,8 @@ fn select() -> Result<Option<DefaultCluster>> {
         return Ok(Some(cluster));
     }
     advise_context();
-    let (named, has_endpoints) = (variable(CONTEXT_VARIABLE), has_explicit_endpoints());
+    let named = variable(CONTEXT_VARIABLE);
+    let has_endpoints = has_explicit_endpoints();
     let current = if named.is_some() || has_endpoints { None } else { current_name()? };
     match choose(named.as_deref(), current.as_deref(), has_endpoints, has_trial_cluster) {
         Choice::Local if has_endpoints => Ok(None),
@@ -179,7 +180,8 @@ fn select() -> Result<Option<DefaultCluster>> {
 fn use_context(name: &str) -> Result<DefaultCluster> {
     let store = Store::locate()?;
     let mut context = store.load(name)?;
-    let (known, gateways) = (context.credential.endpoints.clone(), context.gateways());
+    let known = context.credential.endpoints.clone();
+    let gateways = context.gateways();
     let (cluster, has_answered) = connect(&mut context.credential, gateways)?;
     let has_new_path = has_answered && context.gateway != tunnel::gateway();
     if has_new_path {
@@ -381,7 +383,8 @@ mod tests {
 
     #[test]
     fn only_a_variable_puts_a_context_before_endpoints_or_a_trial_cluster() {
-        let (a, b) = (Some("a"), Some("b"));
+        let a = Some("a");
+        let b = Some("b");
         assert_eq!(choose(None, a, false, || false), Choice::Current("a"));
         assert_eq!(choose(None, a, false, || true), Choice::LocalInsteadOf("a"));
         assert_eq!(choose(None, a, true, || unreachable!()), Choice::Local);

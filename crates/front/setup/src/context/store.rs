@@ -54,7 +54,8 @@ fn private_file(text: &str) -> Result<PathBuf> {
 
 /// Returns the settings with which a credential connects, and the files of its CAs and its identity.
 pub fn open(credential: &Credential) -> Result<(Access, [PathBuf; 2])> {
-    let (ca, identity) = (private_file(&credential.ca)?, private_file(&credential.identity)?);
+    let ca = private_file(&credential.ca)?;
+    let identity = private_file(&credential.identity)?;
     let access = Access::default().with_tls(&ca, Some((&identity, &identity)));
     let access =
         access.map_err(|e| Error::BadArgument(format!("the credential is damaged: {e}")))?;
@@ -168,7 +169,8 @@ mod tests {
     #[test]
     fn unreadable_store_is_not_an_empty_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, file) = (Store(dir.path().into()), dir.path().join(CURRENT_FILE));
+        let store = Store(dir.path().into());
+        let file = dir.path().join(CURRENT_FILE);
         assert!(matches!(store.current(), Ok(None)));
         assert!(Store(file.clone()).names().is_ok_and(|names| names.is_empty()));
         fs::write(&file, b"\xff").unwrap();

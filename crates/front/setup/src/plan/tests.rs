@@ -20,7 +20,8 @@ fn service(facts: &mut Facts, service: Service) -> &mut ServiceFacts {
 
 /// Returns the states that a step leads through. A run can be killed in any of them.
 fn states(facts: &Facts, goal: &Machine, is_member: bool, step: &Step) -> Vec<Facts> {
-    let (mut facts, mut states) = (facts.clone(), Vec::new());
+    let mut facts = facts.clone();
+    let mut states = Vec::new();
     match step {
         Step::WriteRecord => facts.record = Some(goal.clone()),
         Step::InstallPackages(_) => facts.missing_packages.clear(),
@@ -189,7 +190,8 @@ fn package_is_used_as_it_is() {
 
 #[test]
 fn machine_can_be_renamed_only_until_it_has_credentials() {
-    let (goal, renamed) = (machine(false), Machine { name: "b".into(), ..machine(false) });
+    let goal = machine(false);
+    let renamed = Machine { name: "b".into(), ..machine(false) };
     let refused_by_cluster = Facts { record: Some(goal.clone()), ..empty() };
     assert_eq!(plan(&refused_by_cluster, &renamed, true).unwrap()[0], Step::WriteRecord);
     let moved = Machine { address: [10, 0, 0, 2].into(), ..goal.clone() };
@@ -201,7 +203,8 @@ fn machine_can_be_renamed_only_until_it_has_credentials() {
 
 #[test]
 fn lost_files_are_never_replaced_by_a_new_cluster() {
-    let (goal, founder) = (machine(true), finished(&machine(true), true));
+    let goal = machine(true);
+    let founder = finished(&machine(true), true);
     let without_key = Facts { has_cluster_file: false, ..founder.clone() };
     assert_eq!(plan(&without_key, &goal, true), Err(Error::LostClusterFile));
     assert_eq!(

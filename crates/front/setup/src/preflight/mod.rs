@@ -52,7 +52,8 @@ fn meet<'a>(Participant { host, plan }: &Participant<'a>) -> Result<(Session<'a>
     let asked_ms = now_ms();
     session.send(&Request::Clock)?;
     let time_ms = session.receive()?;
-    let (clock, is_subject) = (Clock::new(asked_ms, time_ms, now_ms()), plan.is_some());
+    let clock = Clock::new(asked_ms, time_ms, now_ms());
+    let is_subject = plan.is_some();
     Ok((session, Observation { station, is_subject, clock, arrivals: Arrivals::default() }))
 }
 
@@ -82,7 +83,9 @@ fn blocked(all: &[Observation], verdicts: &[Verdict], state: &str) -> Error {
 /// Logs in to the cluster's machines, except those with these names. Also returns what that leaves
 /// unchecked, and why.
 pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
-    let (known, mut hosts, mut gaps) = (context::selected_hosts()?, Vec::new(), Vec::new());
+    let known = context::selected_hosts()?;
+    let mut hosts = Vec::new();
+    let mut gaps = Vec::new();
     gaps.extend(known.is_empty().then(|| {
         "the cluster's machines are not checked, because their SSH destinations are unknown"
             .to_owned()
@@ -112,10 +115,10 @@ pub fn check_machines(is_json: bool) -> std::result::Result<(), Error> {
     let mut all = Preflight { participants, rules: Vec::new(), s3_port: None }.observe()?;
     all.iter_mut().for_each(|one| one.is_subject = true);
     let verdicts = verdict::judge(&all);
-    let (rules, names) =
-        (describe_rules(&all, &verdicts), all.iter().map(|one| &*one.station.name));
-    let (is_blocked, names) =
-        (verdicts.iter().any(|v| !v.blocked.is_empty()), Vec::from_iter(names));
+    let rules = describe_rules(&all, &verdicts);
+    let names = all.iter().map(|one| &*one.station.name);
+    let is_blocked = verdicts.iter().any(|v| !v.blocked.is_empty());
+    let names = Vec::from_iter(names);
     for Verdict { blocked, wrong_clock, warnings, .. } in verdicts {
         findings.extend(blocked.into_iter().chain(wrong_clock).chain(warnings));
     }
@@ -165,7 +168,8 @@ impl<'a> Preflight<'a> {
         }
         // Consent to the plan covers the rules, so those of existing machines are in the last plan.
         for (index, Verdict { rules, mut warnings, .. }) in verdicts.into_iter().enumerate().rev() {
-            let (name, plan) = (&all[index].station.name, &mut plans[index.min(plans.len() - 1)]);
+            let name = &all[index].station.name;
+            let plan = &mut plans[index.min(plans.len() - 1)];
             if opens {
                 let step =
                     |rule| PlannedStep::new("open_firewall", format!("on {name}, run `{rule}`"));

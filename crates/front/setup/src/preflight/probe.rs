@@ -59,7 +59,9 @@ fn announce(own: IpAddr, peers: &[IpAddr]) -> Result {
 }
 
 fn listen(socket: &UdpSocket, peers: &[IpAddr]) -> BTreeSet<IpAddr> {
-    let (mut heard, mut text, started) = (BTreeSet::new(), [0; 64], Instant::now());
+    let mut heard = BTreeSet::new();
+    let mut text = [0; 64];
+    let started = Instant::now();
     let _ = socket.set_read_timeout(Some(DATAGRAM_INTERVAL));
     while heard.len() < peers.len() && started.elapsed() < TIMEOUT {
         let length = socket.recv(&mut text).unwrap_or(0);
@@ -92,8 +94,10 @@ pub fn run(Machine { name, address, .. }: Machine) -> Result {
     });
     // A service that has started must never find its port taken.
     let is_stopped = |service: Service| UnitState::of(service.unit()).map(|unit| unit.is_stopped());
-    let (no_node, no_worker) = (is_stopped(Service::Node)?, is_stopped(Service::Worker)?);
-    let (mut listeners, mut tcp_ports) = (Vec::new(), BTreeSet::new());
+    let no_node = is_stopped(Service::Node)?;
+    let no_worker = is_stopped(Service::Worker)?;
+    let mut listeners = Vec::new();
+    let mut tcp_ports = BTreeSet::new();
     let worker_ports = [WORKER_PORT, DYNAMIC_PORTS.0].map(|port| (port, no_worker));
     for (port, is_free) in NODE_PORTS.map(|port| (port, no_node)).into_iter().chain(worker_ports) {
         let own = SocketAddr::new(address, port);
@@ -102,7 +106,8 @@ pub fn run(Machine { name, address, .. }: Machine) -> Result {
         listeners.extend(listener);
     }
     let udp = no_worker.then(|| UdpSocket::bind((address, PEER_PORT)).ok()).flatten();
-    let (is_member, firewall) = (system::exists(CLUSTER_FILE)?, Firewall::detect());
+    let is_member = system::exists(CLUSTER_FILE)?;
+    let firewall = Firewall::detect();
     let has_udp_port = udp.is_some();
     let s3_port = crate::inspect::s3_port()?;
     let station = Station { name, address, is_member, tcp_ports, has_udp_port, s3_port, firewall };

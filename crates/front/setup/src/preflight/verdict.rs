@@ -127,7 +127,8 @@ fn judge_path(from: &Observation, to: &Observation, verdict: &mut Verdict) -> bo
 fn judge_clock(one: &Observation, all: &[Observation], verdict: &mut Verdict) {
     let mut sorted = Vec::from_iter(all);
     sorted.sort_by_key(|other| other.clock.ahead_ms);
-    let (name, median) = (&one.station.name, sorted[sorted.len() / 2]);
+    let name = &one.station.name;
+    let median = sorted[sorted.len() / 2];
     let describe = |skew: String, other: &str| {
         format!(
             "the clock of {name} is {skew} that of {other}: synchronize the wrong one, for example \
@@ -148,7 +149,8 @@ fn judge_clock(one: &Observation, all: &[Observation], verdict: &mut Verdict) {
 /// Returns a verdict for each machine.
 pub fn judge(all: &[Observation]) -> Vec<Verdict> {
     let judge_one = |to: &Observation| {
-        let (mut verdict, mut shut_out) = (Verdict::default(), Vec::new());
+        let mut verdict = Verdict::default();
+        let mut shut_out = Vec::new();
         for from in all.iter().filter(|from| from.station.address != to.station.address) {
             if (from.is_subject || to.is_subject) && judge_path(from, to, &mut verdict) {
                 shut_out.push(from.station.address);

@@ -66,7 +66,8 @@ impl Strength {
             ..Strength::default()
         };
         for record @ JobRecord { job, .. } in services(jobs) {
-            let (healthy, desired) = (jobs.healthy_count(record), jobs.desired_count(job));
+            let healthy = jobs.healthy_count(record);
+            let desired = jobs.desired_count(job);
             if !job.volumes.is_empty() && (1..desired).contains(&healthy) {
                 return Err(format!(
                     "{} has only {healthy} of {desired} healthy replicas",
@@ -90,8 +91,8 @@ impl Strength {
         }
         for record @ JobRecord { job, .. } in services(jobs) {
             let before = self.healthy.get(&job.name).copied().unwrap_or(0);
-            let (healthy, wanted) =
-                (jobs.healthy_count(record), before.min(jobs.desired_count(job)));
+            let healthy = jobs.healthy_count(record);
+            let wanted = before.min(jobs.desired_count(job));
             if healthy < wanted {
                 return Err(format!("{} has {healthy} of {wanted} healthy instances", job.name));
             }
@@ -212,7 +213,8 @@ impl Plan {
             }),
         ];
         let warnings = warnings.into_iter().flatten().collect();
-        let (reboot, needed) = (names(|_| true), names(|one| one.is_needed));
+        let reboot = names(|_| true);
+        let needed = names(|one| one.is_needed);
         let made = moves.iter().filter(|step| reboot.contains(&step.from));
         let moves = made.map(|step| step.volume.clone()).collect();
 
@@ -233,8 +235,9 @@ impl Plan {
     pub fn stopped(&self, index: usize, cause: &Error) -> Error {
         let list =
             |names: &[String]| if names.is_empty() { "none".into() } else { names.join(", ") };
-        let (name, done, left) =
-            (&self.reboot[index], &self.reboot[..index], &self.reboot[index + 1..]);
+        let name = &self.reboot[index];
+        let done = &self.reboot[..index];
+        let left = &self.reboot[index + 1..];
         Error::Cluster(format!(
             "{cause}\nThe reboots have stopped at {name}. Finished: {}. Not touched: {}",
             list(done),

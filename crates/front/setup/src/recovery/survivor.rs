@@ -40,7 +40,8 @@ async fn read_volumes(connect: &ConnectArgs) -> CliResult<Vec<Volume>> {
         ..RangeRequest::default()
     };
     let entries = connect.call(node.range(request)).await?.kvs.into_iter().map(|pair| {
-        let (created, modified) = (pair.create_revision, pair.mod_revision);
+        let created = pair.create_revision;
+        let modified = pair.mod_revision;
         (pair.key, Entry { value: pair.value, created, modified, session: pair.lease })
     });
     let view = JobSnapshot::from_entries(&Entries::from_iter(entries));
@@ -62,7 +63,8 @@ pub fn run(connect: &ConnectArgs, mode: Mode) -> Result {
             synod_advice::machine_recover("USER@HOST")
         )));
     };
-    let (_lock, mut connect) = (system::take_machine()?, connect.clone());
+    let _lock = system::take_machine()?;
+    let mut connect = connect.clone();
     connect.endpoints = vec![machine.endpoint()];
     let seen = wait_within(START_TIMEOUT, async || Ok(observe(&connect).await));
     let seen = system::block_on(seen)?.map_err(|e| {

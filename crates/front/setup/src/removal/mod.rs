@@ -104,7 +104,8 @@ async fn gather(connect: &ConnectArgs, name: &str, listed: Vec<pb::Member>) -> C
     let address = host.as_ref().and_then(|host| host.parse().ok());
     let peer_url =
         address.map(|address| format!("https://{}", SocketAddr::new(address, PEER_PORT)));
-    let (mut own, mut others) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut others = Vec::new();
     for pb::Member { id, name: its_name, peer_ur_ls, client_ur_ls, is_learner } in listed {
         // A member gets its name when it starts.
         let is_unstarted =
@@ -182,7 +183,8 @@ impl Removal {
     }
 
     async fn apply(&self, step: Step) -> Result {
-        let (connect, name) = (&self.connect, &self.facts.name);
+        let connect = &self.connect;
+        let name = &self.facts.name;
         match step {
             Step::AwaitReplicas => {
                 let client = access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;

@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn volumes_reach_the_heir_before_anything_is_taken_away() {
-        let (volumes, heir) = (vec!["db/0".into()], Some("d".into()));
+        let volumes = vec!["db/0".into()];
+        let heir = Some("d".into());
         let facts = Facts { volumes, heir, ..machine(true, &[true, true]) };
         assert_eq!(plan(&facts, false).unwrap()[0], Step::MoveVolumes);
         assert!(!warnings(&facts, true).concat().contains("stay down"));

@@ -195,7 +195,8 @@ impl Record {
             return Ok(());
         }
         system::run("install", &["-d", "-m", "700", "-o", NODE_USER, "-g", NODE_USER, NODE_DIR])?;
-        let (name, peer) = (&machine.name, SocketAddr::new(machine.address, PEER_PORT));
+        let name = &machine.name;
+        let peer = SocketAddr::new(machine.address, PEER_PORT);
         let members = format!("{name}=https://{peer}");
         let mut args = vec![
             "backup",
@@ -214,8 +215,9 @@ impl Record {
 
     /// Revokes the machines in the backup, which frees their names. No new one has joined yet.
     pub async fn forget_machines(&mut self, own: &Machine) -> Result {
-        let (jobs, access, prefix) =
-            (connect(own).await?, root_access()?, format!("{JOINS}worker/"));
+        let jobs = connect(own).await?;
+        let access = root_access()?;
+        let prefix = format!("{JOINS}worker/");
         let forget = async || -> Attempt<()> {
             let (_, workers) = jobs.client().read_all(&prefix).await.map_err(|e| e.to_string())?;
             for key in workers.keys() {

@@ -110,8 +110,9 @@ pub fn check_services(jobs: &JobSnapshot) -> Attempt<()> {
     let running =
         records.filter(|one| one.job.is_service && !one.stopped && !jobs.is_finished(&one.job));
     let problems = running.filter_map(|record| {
-        let (name, healthy, desired) =
-            (&record.job.name, jobs.healthy_count(record), jobs.desired_count(&record.job));
+        let name = &record.job.name;
+        let healthy = jobs.healthy_count(record);
+        let desired = jobs.desired_count(&record.job);
         // Replicas need a machine each, and the new cluster may have fewer.
         let possible = if record.job.owns_volumes() { jobs.offers.len() } else { desired };
         match healthy < desired.min(possible) {

@@ -49,7 +49,8 @@ fn store(text: &str) -> Result<NamedTempFile> {
 }
 
 fn read_backups(file: &RecoveryFile, as_of_ms: Option<u64>, args: &[&str]) -> Result<Output> {
-    let (key, mut command) = (store(&file.backups.key)?, Command::new(OWN_BINARY));
+    let key = store(&file.backups.key)?;
+    let mut command = Command::new(OWN_BINARY);
     command.arg("backup").args(args).args(["--from", &file.backups.target, "--key-file"]);
     command.arg(key.path()).env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
     command.args(as_of_option(as_of_ms)).output().map_err(io_error("run", "`synod backup`"))
@@ -98,10 +99,12 @@ fn list_backups(
 /// has got such an address sees only the start of a handshake.
 async fn still_running(workers: &[String], cluster_file: &Path) -> Result<Vec<String>> {
     let access = Access::default().with_cluster_file(cluster_file, "root");
-    let (access, mut probes) = (access.map_err(|e| Error::System(e.to_string()))?, JoinSet::new());
+    let access = access.map_err(|e| Error::System(e.to_string()))?;
+    let mut probes = JoinSet::new();
     for worker in workers.iter().filter_map(|one| one.parse::<SocketAddr>().ok()).take(PROBED_MAX) {
         for address in [worker, SocketAddr::new(worker.ip(), CLIENT_PORT)] {
-            let (access, url) = (access.clone(), format!("https://{address}"));
+            let access = access.clone();
+            let url = format!("https://{address}");
             probes.spawn(synod_task::boxed(async move {
                 let dialled = tokio::time::timeout(PROBE_TIMEOUT, access.dial(&url, "http/1.1"));
                 matches!(dialled.await, Ok(Ok(_))).then(|| address.ip().to_string())
@@ -135,7 +138,8 @@ pub fn begin(Restore { file, backup, is_rehearsal, as_of_ms, .. }: &Restore) -> 
 
     let backups = list_backups(file, as_of_ms, backup.as_deref())?;
     let backup = plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?.clone();
-    let (id, path) = (&backup.id, cluster_file.path());
+    let id = &backup.id;
+    let path = cluster_file.path();
     let output =
         read_backups(file, as_of_ms, &["survey", &path.to_string_lossy(), "--backup", id])?;
     let Survey { gaps, outdated, stale, superseded, unseals, workers } =

@@ -271,7 +271,8 @@ impl Host {
         if found.contains(&program.digest) {
             return Ok(());
         }
-        let (name, has_gzip) = (program.name, found.trim_end().ends_with("/gzip"));
+        let name = program.name;
+        let has_gzip = found.trim_end().ends_with("/gzip");
         note(&format!("{}: copy {name}", self.destination));
         let (binary, unpack) = program.open(has_gzip)?;
         let script =

@@ -54,7 +54,8 @@ impl<'a> Programs<'a> {
     }
 
     fn choose(&mut self, system: &str) -> Result<Program> {
-        let (own, payloads) = (format!("Linux {}", std::env::consts::ARCH), BTreeMap::new());
+        let own = format!("Linux {}", std::env::consts::ARCH);
+        let payloads = BTreeMap::new();
         if cfg!(feature = "server") && system == own && self.given.is_none() {
             let digest =
                 File::open(OWN_BINARY).and_then(digest).map_err(io_error("read", OWN_BINARY))?;
@@ -91,7 +92,8 @@ fn rewound(mut file: &File) -> io::Result<File> {
 
 /// Returns `None` if this computer lacks `gzip`, or the space for its output.
 fn compress(file: &File) -> Option<File> {
-    let (input, output) = (rewound(file).ok()?, tempfile::tempfile().ok()?);
+    let input = rewound(file).ok()?;
+    let output = tempfile::tempfile().ok()?;
     let gzip =
         Command::new("gzip").arg("-1").stdin(input).stdout(output.try_clone().ok()?).status();
     gzip.ok()?.success().then_some(output)
@@ -131,7 +133,8 @@ mod tests {
 
     /// Returns a release in which each file contains its name.
     fn release(names: &[&str]) -> (tempfile::TempDir, BinariesArg) {
-        let (dir, mut list) = (tempfile::tempdir().unwrap(), String::new());
+        let dir = tempfile::tempdir().unwrap();
+        let mut list = String::new();
         for name in names {
             std::fs::write(dir.path().join(name), name).unwrap();
             list += &format!("{}  {name}\n", digest(name.as_bytes()).unwrap());

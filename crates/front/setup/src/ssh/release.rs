@@ -20,8 +20,8 @@ pub struct Release {
 
 /// Returns a file's SHA-256, as `sha256sum` prints it.
 pub fn digest(mut file: impl Read) -> io::Result<String> {
-    let (mut hash, mut buffer) =
-        (ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
+    let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(synod_s3_client::signing::hex(hash.finish().as_ref())),
@@ -84,7 +84,8 @@ impl Release {
 
     /// Returns a file whose checksum is right, at any offset.
     pub fn fetch(&self, name: &str) -> Result<File> {
-        let (place, expected) = (self.locate(name), self.digest(name)?);
+        let place = self.locate(name);
+        let expected = self.digest(name)?;
         let file = open(&place, FILE_BYTES_MAX)?;
         match digest(&file).map_err(io_error("read", &place))? {
             found if found == expected => Ok(file),

@@ -59,7 +59,8 @@ impl Subject {
         }
         let is_member = system::exists(CLUSTER_FILE)?;
         let services = Service::ALL.into_iter().filter(|one| is_member || *one != Service::Node);
-        let (access, endpoints) = (identity.access().map_err(Error::System)?, identity.endpoints);
+        let access = identity.access().map_err(Error::System)?;
+        let endpoints = identity.endpoints;
         let client = Client::connect_as(&endpoints, &access).await;
         let client = client.map_err(|e| Error::Cluster(e.to_string()))?;
         Ok(Subject { machine, services: services.collect(), access, endpoints, client })
@@ -125,7 +126,8 @@ impl Subject {
 
     /// Makes a service run the installed program, and waits until it works.
     async fn restart(&self, service: Service) -> Result {
-        let (unit, started_ms) = (service.unit(), now_ms());
+        let unit = service.unit();
+        let started_ms = now_ms();
         run_program("systemctl", &["daemon-reload"])?;
         let before = UnitState::of(unit)?;
         let reloads = service == Service::Worker && before.active == "active";
@@ -193,7 +195,8 @@ impl Subject {
     }
 
     fn facts(&self, is_healthy: bool) -> Result<Facts> {
-        let (mut other_units, mut stale) = (Vec::new(), Vec::new());
+        let mut other_units = Vec::new();
+        let mut stale = Vec::new();
         for service in self.services.iter().copied() {
             let mut is_other = false;
             for (path, text) in service.unit_files() {
@@ -246,7 +249,8 @@ pub fn run(mode: Mode) -> Result {
     let _lock = system::take_machine()?;
     system::block_on(async {
         let subject = Subject::open().await?;
-        let (name, problems) = (&subject.machine.name, subject.problems().await);
+        let name = &subject.machine.name;
+        let problems = subject.problems().await;
         let facts = subject.facts(problems.is_empty())?;
         let steps = plan::plan(&facts);
         let jobs = match wait_within(CHECK_TIMEOUT, async || Ok(subject.jobs().await)).await {

@@ -114,7 +114,8 @@ pub async fn run_until(
         interrupt,
     };
     let mut health = config.checks.health();
-    let (mut last_error, mut before) = (String::new(), None);
+    let mut last_error = String::new();
+    let mut before = None;
     loop {
         let options = SessionOptions {
             ttl: config.ttl,

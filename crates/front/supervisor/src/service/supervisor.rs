@@ -140,7 +140,8 @@ impl<'a> Supervisor<'a> {
             }
             match action {
                 InstanceAction::Contend if campaign.is_none() => {
-                    let (session, name) = (self.session, leader_lock_name(&self.config.service));
+                    let session = self.session;
+                    let name = leader_lock_name(&self.config.service);
                     let options = LockOptions {
                         // etcd clients see this value as the election's leader.
                         value: self.config.instance.clone().into(),
@@ -225,7 +226,8 @@ impl<'a> Supervisor<'a> {
 
     /// Takes up leadership.
     fn become_leader(&mut self, lock: Lock) {
-        let (client, sequencer) = (self.client, lock.sequencer().clone());
+        let client = self.client;
+        let sequencer = lock.sequencer().clone();
         self.deposed = Some(Box::pin(async move { client.lost(&sequencer).await }));
         self.leadership = Some(lock);
         self.role.set_holds_lock(true);
@@ -303,7 +305,9 @@ impl<'a> Supervisor<'a> {
             }
         } else {
             self.step_aside(STEP_ASIDE_MAX);
-            let (client, config, to) = (self.client, self.config, to.to_owned());
+            let client = self.client;
+            let config = self.config;
+            let to = to.to_owned();
             self.handover_done =
                 Some(Box::pin(async move { wait_for_successor(client, config, &to).await }));
         }

@@ -173,10 +173,11 @@ fn deviation_without_harm_is_only_unusual() {
 
 #[test]
 fn slow_leak_is_unusual_until_it_is_freed() {
-    let (mut app, mut report) = (Application::new(&[]), Report::default());
+    let mut app = Application::new(&[]);
+    let mut report = Report::default();
     for round in 0..150 {
-        let (leak, sawtooth) =
-            (1.0 + f64::from(round) / 100.0, 1.0 + f64::from(round % 20) / 100.0);
+        let leak = 1.0 + f64::from(round) / 100.0;
+        let sawtooth = 1.0 + f64::from(round % 20) / 100.0;
         report = app.run(1, &[(CPU, "web/0", leak), (CPU, "db/0", sawtooth)]);
     }
     let expected = "the CPU use of web (instance 0) has grown steadily from 1 cores to 2.2 cores in 20 minutes";

@@ -313,7 +313,8 @@ fn only_firing_alerts_are_listed() {
 #[test]
 fn applications_share_no_verdict_even_on_a_saturated_machine() {
     let verdicts = |applications: [&str; 2], nodes: [&str; 2]| {
-        let (mut counters, mut jobs) = (Vec::new(), Jobs::new());
+        let mut counters = Vec::new();
+        let mut jobs = Jobs::new();
         for (index, name) in ["web", "wiki"].into_iter().enumerate() {
             let metric = (NAME, "synod_task_cpu_waiting_seconds_total");
             let labels = Labels::new([metric, (SERVICE, name), ("node", nodes[index])]);
@@ -406,7 +407,8 @@ fn health_check_without_a_user_is_no_failing_work() {
 fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
     let seconds = counter("synod_service_request_seconds_sum", ("task", "0"), 9.0);
     let source = Counters(vec![requests("", "web", "2xx", 1.0), seconds]);
-    let (service, aspect) = ("web".to_owned(), synod_diagnose::Aspect::Latency);
+    let service = "web".to_owned();
+    let aspect = synod_diagnose::Aspect::Latency;
     let stored = Criterion { service, aspect, part: String::new(), usual: Some(0.1), since_ms: 0 };
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);

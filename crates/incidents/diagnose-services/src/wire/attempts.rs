@@ -34,7 +34,9 @@ struct Streak {
 /// Returns the period up to now in which the failures outweigh the successes most.
 fn streak(failures: &[Event], successes: &[Event], now_ms: i64) -> Option<Streak> {
     let mut earlier = successes.iter().rev().peekable();
-    let (mut failed, mut worked, mut best) = (0.0, 0.0, (0.0, None));
+    let mut failed = 0.0;
+    let mut worked = 0.0;
+    let mut best = (0.0, None);
     for &(since_ms, count) in failures.iter().rev() {
         while let Some(success) = earlier.next_if(|success| success.0 > since_ms) {
             worked += success.1;
@@ -46,7 +48,8 @@ fn streak(failures: &[Event], successes: &[Event], now_ms: i64) -> Option<Streak
             best = (score, Some(Streak { since_ms, failed, total: failed + worked, has_worked }));
         }
     }
-    let (found, last_ms) = (best.1?, failures.last()?.0);
+    let found = best.1?;
+    let last_ms = failures.last()?.0;
     let pairs = failures.windows(2).filter(|pair| pair[0].0 >= found.since_ms);
     let pause_ms = pairs.map(|pair| pair[1].0 - pair[0].0).max().unwrap_or(0);
     let later: f64 = successes.iter().filter(|one| one.0 > last_ms).map(|one| one.1).sum();

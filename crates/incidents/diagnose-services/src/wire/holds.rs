@@ -38,7 +38,9 @@ impl Row {
     fn describe(&self, victim: &str, is_named: bool, suffix: &str) -> Evidence {
         let [service, statement, program, file] =
             [SERVICE, "statement", "program", "file"].map(|name| self.labels.get(name));
-        let (owner, count, age) = (self.owner(), self.count, Unit::Seconds.format(self.age_s));
+        let owner = self.owner();
+        let count = self.count;
+        let age = Unit::Seconds.format(self.age_s);
         let plural = if count > 1.0 { "s" } else { "" };
         let state = match self.kind {
             HoldKind::Lock => format!("has kept tables of {service} locked for"),
@@ -130,7 +132,8 @@ fn waits(reader: &mut Reader<'_>, service: &str, window_s: u64) -> Vec<(Labels, 
 }
 
 pub(super) fn read(reader: &mut Reader<'_>, service: &str) -> Vec<Clue> {
-    let (mut clues, now_ms) = (Vec::new(), reader.at_ms);
+    let mut clues = Vec::new();
+    let now_ms = reader.at_ms;
     for (labels, _) in waits(reader, service, RECENT_S) {
         let database = labels.get(SERVICE);
         let held = [REMOTE_HOLDS, LOCAL_HOLDS].map(|names| rows(reader, names, SERVICE, database));

@@ -192,7 +192,8 @@ fn sentences_of_an_older_release_are_shown_only_to_readers_of_all_jobs() {
 
 #[test]
 fn output_needs_the_permission_to_read_the_job() {
-    let (all, limited) = (diagnose(&Audience::unrestricted()), diagnose(&metrics_reader()));
+    let all = diagnose(&Audience::unrestricted());
+    let limited = diagnose(&metrics_reader());
     assert!(format!("{all:?}").contains(SECRET));
     assert!(!format!("{limited:?}").contains(SECRET), "{limited:?}");
     assert_eq!((&limited.summary, limited.incidents.len()), (&all.summary, 3));
@@ -316,7 +317,8 @@ fn lost_page_is_not_well_for_its_own_team() {
 #[test]
 fn nothing_is_well_while_a_part_is_missing() {
     use crate::diagnosis::tests::cluster;
-    let (none, web) = (MonitorFindings::default, || BTreeSet::from(["web".to_owned()]));
+    let none = MonitorFindings::default;
+    let web = || BTreeSet::from(["web".to_owned()]);
     let mut silent_leader = cluster();
     silent_leader[0].signals = None;
     let verdicts = vec![ServiceVerdict { also_harmed: web(), ..ServiceVerdict::default() }];

@@ -38,7 +38,8 @@ impl Observation {
             } else {
                 continue;
             };
-            let (key, label) = (format!("failover/{}/{at_ms}", job.name), volume_label(volume));
+            let key = format!("failover/{}/{at_ms}", job.name);
+            let label = volume_label(volume);
             let [start, end] = [*copied_ms, fenced_ms.saturating_add(999)].map(format_time);
             let finding = findings.entry(key.clone()).or_insert_with(|| Finding {
                 key,

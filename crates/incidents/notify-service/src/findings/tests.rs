@@ -31,7 +31,8 @@ fn add_exits(jobs: &mut JobSnapshot, application: &str, end: &RunEnd, seconds: &
     let mut task = TaskRecord::transition(None, TaskState::Waiting);
     task.attempts =
         seconds.iter().map(|second| Attempt::new("n1", end.clone(), second * 1_000)).collect();
-    let (exits, stderr) = (seconds.len() as u32, format!("{application}'s error"));
+    let exits = seconds.len() as u32;
+    let stderr = format!("{application}'s error");
     task.backoff = Some(RestartBackoff { version: 1, exits, stderr, ..RestartBackoff::default() });
     jobs.tasks.insert((format!("{application}-web"), 0), stored(task));
 }
@@ -197,7 +198,8 @@ fn crash_loop_names_the_change_before_it_and_obeys_silences() {
     jobs.jobs.get_mut("shop-web").unwrap().record.rollout.version = 2;
     let task = &mut jobs.tasks.get_mut(&("shop-web".into(), 0)).unwrap().record;
     task.backoff.as_mut().unwrap().version = 2;
-    let (application, machine) = (Some("shop".into()), Some("n1".into()));
+    let application = Some("shop".into());
+    let machine = Some("n1".into());
     let matchers = Matchers { application, machine, ..Matchers::default() };
     let silences = vec![Silence { matchers, until_ms: 61_000, ..Silence::default() }];
     let observation =
@@ -265,7 +267,8 @@ fn causes_for_db(db: JobRecord, mut jobs: JobSnapshot) -> Vec<String> {
     jobs.jobs.insert("shop-db".into(), stored(db));
     let incidents =
         [Cause::ClientsSuffer, Cause::ServiceDown].map(|c| incident(c, "shop-db")).into();
-    let (jobs, diagnosis) = (Arc::new(jobs), diagnosis(incidents));
+    let jobs = Arc::new(jobs);
+    let diagnosis = diagnosis(incidents);
     let observation = Observation { jobs, diagnosis, ..Observation::default() };
     observation.findings("ops", &receiver(None, 0)).into_iter().map(|one| one.cause).collect()
 }
@@ -278,7 +281,8 @@ fn shop_db() -> JobRecord {
 
 #[test]
 fn stopped_service_is_reported_only_while_its_application_suffers_from_that() {
-    let (db, mut jobs) = (JobRecord { stopped: true, ..shop_db() }, JobSnapshot::default());
+    let db = JobRecord { stopped: true, ..shop_db() };
+    let mut jobs = JobSnapshot::default();
     assert_eq!(causes_for_db(db.clone(), jobs.clone()), [""; 0]);
     add_service(&mut jobs, "shop", Rollout::default());
     assert_eq!(causes_for_db(db, jobs), ["clients suffer"]);
@@ -286,7 +290,8 @@ fn stopped_service_is_reported_only_while_its_application_suffers_from_that() {
 
 #[test]
 fn lost_volume_speaks_for_the_verdict_on_its_service() {
-    let (db, mut jobs) = (shop_db(), JobSnapshot::default());
+    let db = shop_db();
+    let mut jobs = JobSnapshot::default();
     assert_eq!(causes_for_db(db.clone(), jobs.clone()), ["clients suffer"]);
     let lost = VolumeRecord { node: "a".into(), ..VolumeRecord::default() };
     jobs.volumes.insert((db.job.volumes[0].name.clone(), 0), stored(lost));
@@ -296,7 +301,8 @@ fn lost_volume_speaks_for_the_verdict_on_its_service() {
 #[test]
 fn service_has_failed_over_only_once_it_is_healthy_on_the_new_machine() {
     let titles = |node: &str, healthy_ms: Option<u64>, now_ms: u64| {
-        let (db, mut jobs) = (shop_db(), JobSnapshot::default());
+        let db = shop_db();
+        let mut jobs = JobSnapshot::default();
         let past = json!({
             "from": "a", "to": "b", "at_ms": 9, "copied_ms": 2, "fenced_ms": 3, "orphan_ms": 1
         });
@@ -364,7 +370,8 @@ fn passwords_and_secrets_reach_no_receiver() {
 
 #[test]
 fn secret_of_a_version_that_was_rolled_back_is_masked() {
-    let (mut jobs, stderr) = (JobSnapshot::default(), "bad key sk_live_2".into());
+    let mut jobs = JobSnapshot::default();
+    let stderr = "bad key sk_live_2".into();
     let failed = Some(RolloutFailure { version: 2, stderr, ..RolloutFailure::default() });
     add_service(&mut jobs, "shop", Rollout { version: 1, failed, ..Rollout::default() });
     let list = |application: &str| Ok(vec![format!("{application}/new")]);
@@ -414,7 +421,8 @@ fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_er
     verdict.context.subject = "blog-web".into();
     verdict.context.harmed = vec!["shop-web".into(), "blog-web".into()];
     verdict.context.errors = vec![QuotedError { message: "KeyError".into(), ..Default::default() }];
-    let (jobs, diagnosis) = (Arc::new(jobs), diagnosis(vec![verdict]));
+    let jobs = Arc::new(jobs);
+    let diagnosis = diagnosis(vec![verdict]);
     let observation = Observation { jobs, diagnosis, ..Observation::default() };
     let [blog, shop] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
     assert_eq!([&blog.key, &shop.key], ["job/blog-web", "job/shop-web"]);
@@ -426,7 +434,8 @@ fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_er
 fn incident_of_clients_has_recovered_only_once_its_criterion_is_met() {
     use synod_diagnose::{Aspect, Criterion, Recovery};
     let observe = |state| {
-        let (service, part) = ("shop-web".to_owned(), String::new());
+        let service = "shop-web".to_owned();
+        let part = String::new();
         let one = Criterion { service, aspect: Aspect::Failures, part, usual: None, since_ms: 0 };
         let found = diagnosis(vec![incident(Cause::ClientsSuffer, "shop-web")]);
         let mut jobs = JobSnapshot::default();

@@ -79,7 +79,8 @@ pub struct PastIncident {
 impl IncidentRecord {
     /// Returns `None` while the incident is open.
     pub fn as_past(&self) -> Option<PastIncident> {
-        let (id, application) = (self.id.clone(), self.worst.application.clone());
+        let id = self.id.clone();
+        let application = self.worst.application.clone();
         Some(PastIncident { id, application, until_ms: self.until_ms? })
     }
 }

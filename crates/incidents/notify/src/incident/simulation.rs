@@ -54,7 +54,8 @@ fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Result<(), String>
 
 impl World {
     fn disturb(&mut self, rng: &mut Rng) {
-        let (second, service) = (self.second, SERVICES[rng.below(5) as usize]);
+        let second = self.second;
+        let service = SERVICES[rng.below(5) as usize];
         let until_s = second + rng.between(1, 90);
         match rng.below(10) {
             0 | 1 => self.kill_leader(),
@@ -100,7 +101,8 @@ impl World {
 
     /// Does what the leader's loops in `synod-notify-service` do in one round.
     fn lead(&mut self) -> Result<(), String> {
-        let (now_ms, is_blind) = (self.second * 1_000, self.second < self.blind_s);
+        let now_ms = self.second * 1_000;
+        let is_blind = self.second < self.blind_s;
         let (mut tracker, mut outbox) = self.leader.take().unwrap_or_else(|| {
             let mut tracker = Tracker::default();
             let open = self.records.values().filter(|one| one.until_ms.is_none());
@@ -121,7 +123,8 @@ impl World {
         }
         open.retain(|one| one.is_confirmed);
         let findings = Vec::from_iter(open.into_iter().map(|one| one.finding));
-        let (harms, queued) = (tracker.harms(), outbox.queued().count());
+        let harms = tracker.harms();
+        let queued = outbox.queued().count();
         outbox.observe(&findings, now_ms);
         outbox.resolve(|key, _| is_blind || harms.contains(key), &tracker.endings, now_ms);
         for message in outbox.queued().skip(queued).filter(|one| one.kind == MessageKind::Resolved)
@@ -198,7 +201,8 @@ impl World {
 
 /// Plays storms of disturbances, each until all has settled. Returns the number of incidents.
 fn play(seed: u64) -> Result<usize, String> {
-    let (mut rng, mut world) = (Rng::new(seed), World::default());
+    let mut rng = Rng::new(seed);
+    let mut world = World::default();
     for storm in 0..6 {
         for _ in 0..rng.between(30, 400) {
             if rng.one_in(15) {
@@ -220,7 +224,8 @@ fn play(seed: u64) -> Result<usize, String> {
 
 #[test]
 fn no_harm_is_resolved_while_it_continues_or_left_unreported() {
-    let (mut incidents, mut violations) = (0, Vec::new());
+    let mut incidents = 0;
+    let mut violations = Vec::new();
     let seeds = if std::env::var_os("TEST_SHORT").is_some() { SEEDS / 4 } else { SEEDS };
     for seed in 0..seeds {
         match play(seed) {

@@ -69,7 +69,8 @@ fn since(second: u64, mut symptom: Symptom) -> Symptom {
 
 #[test]
 fn incident_does_not_include_the_previous_one() {
-    let (mut leader, web) = (Leader::new(), [since(90, symptom("a-web", ""))]);
+    let mut leader = Leader::new();
+    let web = [since(90, symptom("a-web", ""))];
     leader.run(100..161, &web);
     assert_eq!(leader.run(161..500, &[]), ["190 Resolved after 70 s: a-web"]);
     leader.run(500..561, &web);
@@ -79,7 +80,8 @@ fn incident_does_not_include_the_previous_one() {
 #[test]
 fn outage_does_not_explain_an_older_harm_that_has_just_returned() {
     let criteria = [("latency".to_owned(), serde_json::json!(1))].into();
-    let (mut leader, web) = (Leader::awaiting_recovery(), symptom("a-web", ""));
+    let mut leader = Leader::awaiting_recovery();
+    let web = symptom("a-web", "");
     leader.run(100..900, &[]);
     leader.run(900..935, &[since(1, Symptom { criteria, ..web.clone() })]);
     let mut successor = Leader::new();
@@ -107,7 +109,8 @@ fn only_an_alert_without_an_application_passes_to_one() {
 
 #[test]
 fn new_owner_is_stored_at_once() {
-    let (mut leader, mut alert) = (Leader::new(), [symptom("alert/1", "")]);
+    let mut leader = Leader::new();
+    let mut alert = [symptom("alert/1", "")];
     for (seconds, application) in [(1..400, ""), (400..401, "blog")] {
         alert[0].finding.application = application.into();
         leader.run(seconds, &alert);
@@ -127,7 +130,8 @@ fn much_older_companion_does_not_lengthen_an_incident() {
 
 #[test]
 fn lasting_harm_makes_one_message_and_one_resolution() {
-    let (mut leader, web) = (Leader::new(), [symptom("shop-web", "")]);
+    let mut leader = Leader::new();
+    let web = [symptom("shop-web", "")];
     assert_eq!(leader.run(1..20, &web), NOTHING);
     assert_eq!(leader.run(20..100, &[]), NOTHING);
     assert_eq!(leader.run(100..150, &web), ["130 shop-web"]);
@@ -149,7 +153,8 @@ fn later_harm_that_shares_a_database_neither_resolves_the_first_nor_hides_behind
 
 #[test]
 fn flipping_origin_delays_nothing_and_revises_the_record() {
-    let (mut leader, mut messages) = (Leader::new(), Vec::new());
+    let mut leader = Leader::new();
+    let mut messages = Vec::new();
     for (round, origin) in (0..10).zip(["a-db", "a-cache"].into_iter().cycle()) {
         messages.extend(leader.run(round * 10 + 1..round * 10 + 11, &[symptom("a-web", origin)]));
         assert!(leader.tracker.unsaved().iter().all(|record| record.worst.origin == origin));
@@ -216,7 +221,8 @@ fn cause_is_told_once_and_the_record_keeps_the_worst_state() {
 
 #[test]
 fn revisions_are_written_ever_more_rarely() {
-    let (mut tracker, mut writes) = (Tracker::default(), 0);
+    let mut tracker = Tracker::default();
+    let mut writes = 0;
     for second in 1..86_400 {
         tracker.observe(&[symptom("a-web", &second.to_string())], |_, _| false, second * 1_000);
         let records = tracker.unsaved();

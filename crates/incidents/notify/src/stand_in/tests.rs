@@ -50,7 +50,8 @@ impl Cluster {
     }
 
     fn start(&mut self, node: usize) {
-        let (started_ms, stand_in) = (self.second * 1_000, StandIn::default());
+        let started_ms = self.second * 1_000;
+        let stand_in = StandIn::default();
         self.nodes[node].process.get_or_insert(Process { started_ms, stand_in, outbox: None });
     }
 
@@ -106,8 +107,9 @@ impl Cluster {
 
     /// Does what the loops of `synod-notify-service` do in one round.
     fn step(&mut self, id: usize) {
-        let (members, findings, now_ms) =
-            (self.members(id), self.findings(id), self.second * 1_000);
+        let members = self.members(id);
+        let findings = self.findings(id);
+        let now_ms = self.second * 1_000;
         let leads =
             self.leader.is_some_and(|(one, at)| one == id && self.second >= at + HANDOVER_S);
         if self.has_quorum(id) {
@@ -137,7 +139,8 @@ impl Cluster {
             self.ledger = outbox.ledger().clone();
         }
         let Some(message) = outbox.due(now_ms).cloned() else { return };
-        let (key, is_resolution) = (&message.finding.key, message.kind == MessageKind::Resolved);
+        let key = &message.finding.key;
+        let is_resolution = message.kind == MessageKind::Resolved;
         self.received.push((key.clone(), is_resolution, id, self.second));
         if std::mem::take(&mut self.kills_sender) {
             self.in_flight.push(key.clone());
@@ -234,7 +237,8 @@ fn node_without_the_key_is_passed_over() {
 fn play_outages(seed: u64) -> usize {
     let mut rng = Rng::new(seed);
     let size = if rng.one_in(2) { 3 } else { 5 };
-    let (mut cluster, mut lost) = (Cluster::new(size), 0);
+    let mut cluster = Cluster::new(size);
+    let mut lost = 0;
     for round in 0..6 {
         cluster.problems.insert(format!("before {round}"), None);
         cluster.run(rng.between(12, 20));
@@ -278,7 +282,8 @@ fn each_outage_and_each_problem_makes_one_message_and_one_resolution() {
 #[test]
 fn overlapping_faults_lose_nothing() {
     for seed in 0..50 {
-        let (mut rng, mut cluster) = (Rng::new(seed), Cluster::new(3 + 2 * (seed as usize % 2)));
+        let mut rng = Rng::new(seed);
+        let mut cluster = Cluster::new(3 + 2 * (seed as usize % 2));
         for round in 0..20 {
             cluster.problems.insert(round.to_string(), None);
             let node = rng.below(cluster.nodes.len() as u64) as usize;

@@ -58,7 +58,8 @@ fn has_failed(node: &Node) -> bool {
 
 impl Agent {
     pub fn new(store: Store, name: String) -> Agent {
-        let (is_needed, first_join) = (Notify::new(), OnceCell::new());
+        let is_needed = Notify::new();
+        let first_join = OnceCell::new();
         Agent { store, name, activation: is_needed, first_join, reports: Mutex::default() }
     }
 
@@ -159,7 +160,8 @@ impl Agent {
             if node.lease == 0 {
                 node.lease = lease;
             }
-            let (id, name) = (SERVER_SERVICE.to_owned(), SERVER_SERVICE.to_owned());
+            let id = SERVER_SERVICE.to_owned();
+            let name = SERVER_SERVICE.to_owned();
             let server = Service {
                 id,
                 name,
@@ -198,7 +200,8 @@ impl Agent {
     async fn reconcile_forever(&self) {
         let mut changes = self.store.catalog.subscribe();
         // The first round always joins, because the node's address may have changed.
-        let (mut must_join, mut last_error) = (true, None);
+        let mut must_join = true;
+        let mut last_error = None;
         loop {
             changes.mark_unchanged();
             let reconciled = self.reconcile(must_join).await;

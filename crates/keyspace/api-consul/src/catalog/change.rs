@@ -345,7 +345,8 @@ pub fn writes(name: &str, old: Option<&Node>, new: Option<&Node>) -> Vec<Op> {
         let ops = keys.into_iter().chain([delete(layout::record_range(name)), marker]);
         return ops.filter(|_| old.is_some()).collect();
     };
-    let (mut writes, empty) = (Vec::new(), Node::default());
+    let mut writes = Vec::new();
+    let empty = Node::default();
     if old.is_none_or(|old| encode(&old.info) != encode(&new.info)) {
         writes.push(put(layout::record_key(name, INFO), encode(&new.info), 0));
     }

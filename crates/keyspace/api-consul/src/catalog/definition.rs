@@ -174,7 +174,8 @@ pub fn service(json: &Value, name_field: &str) -> Result<Service> {
     if nonzero_field(json, "SocketPath").is_some() || nonzero_field(json, "Ports").is_some() {
         return Err(Error::NotImplemented("services with SocketPath or Ports".into()));
     }
-    let (name, address) = (text(json, name_field)?, text(json, "Address")?);
+    let name = text(json, name_field)?;
+    let address = text(json, "Address")?;
     if name.is_empty() {
         return bad_request("Missing service name");
     }
@@ -221,7 +222,8 @@ pub fn agent_service(json: &Value) -> Result<(Service, Vec<Check>)> {
             service.tagged_addresses.entry(format!("{network}_{family}")).or_insert(endpoint);
         }
     }
-    let (given, mut checks) = (checks_in(json)?, Vec::new());
+    let given = checks_in(json)?;
+    let mut checks = Vec::new();
     for (position, json) in given.iter().enumerate() {
         let mut check = Check { service: service.id.clone(), ..scheduled_check(json)? };
         if check.id.is_empty() {
@@ -277,8 +279,10 @@ fn scheduled_check(json: &Value) -> Result<Check> {
     if let Some(name) = UNSUPPORTED_CHECKS.iter().find(|name| nonzero_field(json, name).is_some()) {
         return Err(Error::NotImplemented(format!("checks with {name}")));
     }
-    let (url, tcp) = (text(json, "HTTP")?, text(json, "TCP")?);
-    let (ttl, interval) = (duration(json, "TTL")?, duration(json, "Interval")?);
+    let url = text(json, "HTTP")?;
+    let tcp = text(json, "TCP")?;
+    let ttl = duration(json, "TTL")?;
+    let interval = duration(json, "Interval")?;
     let (kind, schedule) = match (url.is_empty() && tcp.is_empty(), ttl, interval) {
         (true, Some(ttl), _) => ("ttl", Schedule::Ttl(ttl)),
         (true, None, _) => return bad_request("Invalid check: TTL must be > 0 for TTL checks"),

@@ -32,7 +32,8 @@ fn invalid(reason: impl std::fmt::Display) -> Error {
 
 /// Splits an expression into parentheses, operators and words. A word keeps its quotes.
 fn tokenize(text: &str) -> Result<Vec<&str>> {
-    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
+    let mut tokens = Vec::new();
+    let mut rest = text.trim_start();
     while !rest.is_empty() {
         let symbol = ["(", ")", "==", "!="].into_iter().find(|symbol| rest.starts_with(symbol));
         let (token, tail) = rest.split_at(symbol.map_or_else(|| word_length(rest), str::len));
@@ -46,7 +47,8 @@ fn tokenize(text: &str) -> Result<Vec<&str>> {
 }
 
 fn word_length(text: &str) -> usize {
-    let (mut quote, mut is_escaped) = (None, false);
+    let mut quote = None;
+    let mut is_escaped = false;
     for (pos, c) in text.char_indices() {
         match quote {
             Some(_) if is_escaped => is_escaped = false,
@@ -73,7 +75,8 @@ fn literal(word: &str) -> Result<String> {
 /// Parses a path such as `Service.Meta["a.b"]`.
 fn selector(word: &str) -> Result<Vec<String>> {
     let malformed = || invalid(format_args!("expected a selector, found {word:?}"));
-    let (mut path, mut rest) = (Vec::new(), word);
+    let mut path = Vec::new();
+    let mut rest = word;
     while !rest.is_empty() {
         let (name, tail) = if let Some(inner) = rest.strip_prefix('[') {
             let (name, tail) = inner.split_once(']').ok_or_else(malformed)?;

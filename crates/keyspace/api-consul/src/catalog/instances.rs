@@ -33,7 +33,8 @@ impl Catalog {
             let newest = newest_tokens.entry(&instance.service).or_default();
             *newest = instance.record.token.max(*newest);
         }
-        let (mut hosts, mut unaddressed) = (BTreeMap::new(), BTreeSet::new());
+        let mut hosts = BTreeMap::new();
+        let mut unaddressed = BTreeSet::new();
         for instance in &instances {
             let Some((host, port)) = split_host_port(&instance.record.address) else {
                 unaddressed.insert(instance.service.clone());
@@ -219,13 +220,15 @@ mod tests {
     }
 
     fn instance(session: i64, record: InstanceRecord) -> Instance {
-        let (service, instance) = ("web".into(), "a-b@n1".into());
+        let service = "web".into();
+        let instance = "a-b@n1".into();
         Instance { service, instance, session, record, ..Instance::default() }
     }
 
     #[test]
     fn copies_converge_and_are_not_listed_twice() {
-        let (node, mut catalog) = (agent(), Catalog::default());
+        let node = agent();
+        let mut catalog = Catalog::default();
         let txn = copy_txn(&catalog, &node, 5).expect("a copy is missing");
         let [Op::Put(copy)] = &txn.success[..] else { panic!("{txn:?}") };
         assert_eq!((&copy.key[..], copy.lease), (&b"synod/service/web/a-b@n1"[..], 7));
@@ -260,7 +263,9 @@ mod tests {
             let mut node = agent();
             for (id, output) in ["a", "b"].into_iter().zip(outputs) {
                 let schedule = Some(Schedule::Probe(Box::new(probe.clone())));
-                let (service, status, output) = ("a/b".into(), Status::Critical, output.into());
+                let service = "a/b".into();
+                let status = Status::Critical;
+                let output = output.into();
                 let check = Check { service, status, output, schedule, ..Check::default() };
                 node.checks.insert(id.into(), Arc::new(check));
             }

@@ -406,7 +406,8 @@ impl<'a> Scan<'a> {
 
     fn members(&self) -> Value {
         // Serf's numbers for the states "alive" and "failed".
-        let (alive, failed) = (1, 4);
+        let alive = 1;
+        let failed = 4;
         let agents = self.catalog.nodes.values().filter(|node| node.info.is_agent);
         let members = agents.map(|node| {
             json!({
@@ -461,7 +462,8 @@ mod tests {
         let make_indexes = |modify| Indexes { create: 1, modify };
         let mut node = Node { name: "n".into(), ..Node::default() };
         for (name, status, index) in [("web", Status::Warning, 5), ("secret", Status::Passing, 9)] {
-            let (id, indexes) = (name.to_owned(), make_indexes(index));
+            let id = name.to_owned();
+            let indexes = make_indexes(index);
             let service =
                 Service { id: id.clone(), name: id.clone(), indexes, ..Service::default() };
             node.put_service(service).expect("the service is accepted");
@@ -493,7 +495,8 @@ mod tests {
 
     #[test]
     fn no_view_shows_a_service_that_the_caller_may_not_read() {
-        let (node, secret) = (|| "n".to_owned(), || "secret".to_owned());
+        let node = || "n".to_owned();
+        let secret = || "secret".to_owned();
         for view in [
             View::Services,
             View::Instances(secret()),

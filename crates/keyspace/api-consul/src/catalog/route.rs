@@ -159,13 +159,15 @@ fn node_name(json: &Value) -> Result<String> {
 }
 
 fn registration(json: &Value) -> Result<Registration> {
-    let (node, info) = (node_name(json)?, definition::node_info(json)?);
+    let node = node_name(json)?;
+    let info = definition::node_info(json)?;
     let skip_node_update = flag(json, "SkipNodeUpdate")?;
     if info.address.is_empty() && !skip_node_update {
         return Err(Error::BadRequest("Must provide address if SkipNodeUpdate is not set".into()));
     }
     let service = nonzero_field(json, "Service").map(|json| definition::service(json, "Service"));
     let checks = checks_in(json)?.into_iter().map(definition::catalog_check);
-    let (service, checks) = (service.transpose()?, checks.collect::<Result<_>>()?);
+    let service = service.transpose()?;
+    let checks = checks.collect::<Result<_>>()?;
     Ok(Registration { node, info, skip_node_update, service, checks })
 }

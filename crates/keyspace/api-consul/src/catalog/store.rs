@@ -221,7 +221,8 @@ impl Store {
         permit: impl Fn(&AuthStore, Option<&Node>) -> synod_kv_services::Result<()>,
         edit: impl Fn(&mut Option<Node>) -> Result<Vec<Op>>,
     ) -> Result<()> {
-        let (mut is_synced, mut first_conflict) = (false, None);
+        let mut is_synced = false;
+        let mut first_conflict = None;
         loop {
             let writer = self.catalog.writer.lock().await;
             let catalog = self.load_catalog().await?;

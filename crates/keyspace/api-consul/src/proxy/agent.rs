@@ -100,7 +100,8 @@ impl ConsulRegistrar {
         let describe = |e: std::io::Error| format!("--register {}: {e}", dir.display());
         std::fs::create_dir_all(dir).map_err(describe)?;
         let (agents, starts) = mpsc::channel(REGISTRATIONS_MAX);
-        let (name, endpoints) = ("registrar".to_owned(), endpoints.to_vec());
+        let name = "registrar".to_owned();
+        let endpoints = endpoints.to_vec();
         let thread = std::thread::Builder::new().name(name).spawn(|| run_agents(starts, endpoints));
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let registrar = Arc::new(ConsulRegistrar {
@@ -313,8 +314,9 @@ impl Registrar for ConsulRegistrar {
             tracing::warn!(target: "synod::proxy", file = %file.display(), error = %e, "cannot save a check's status");
         }
         let HealthReport { healthy, message } = report;
-        let (client, service, instance) =
-            (self.client.clone(), registration.service.clone(), self.instance(&registration.id));
+        let client = self.client.clone();
+        let service = registration.service.clone();
+        let instance = self.instance(&registration.id);
         Box::pin(async move {
             let mut result = client.report_with(&service, &instance, healthy, &message).await;
             // Programs report right after registering, before the instance may exist.

@@ -171,7 +171,8 @@ impl ProxyApi {
     fn catalog(&self, version: u64) -> Option<Arc<Catalog>> {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if cached.index_floor < version {
-            let (instances, index_floor) = (self.table.instances()?, version);
+            let instances = self.table.instances()?;
+            let index_floor = version;
             let catalog = Catalog { instances, index_floor, ..Catalog::default() };
             let catalog = catalog.with_hosts(|_| Indexes { create: version, modify: version });
             *cached = Arc::new(catalog);
@@ -222,7 +223,8 @@ mod tests {
             token,
             ..Default::default()
         };
-        let (service, instance) = (service.into(), port.to_string());
+        let service = service.into();
+        let instance = port.to_string();
         Instance { service, instance, record, in_office: token > 0, ..Instance::default() }
     }
 

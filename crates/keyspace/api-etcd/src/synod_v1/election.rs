@@ -62,7 +62,8 @@ impl Election for EtcdApi {
         let acquired =
             election::campaign(self.keyspace(), campaign).await.map_err(error::to_status)?;
         let AcquiredLock { sequencer, key, meta } = acquired;
-        let (header, token) = (Some(convert::header(meta)), sequencer.token);
+        let header = Some(convert::header(meta));
+        let token = sequencer.token;
         let sequencer = sequencer.to_string();
         Ok(Response::new(v1::ElectionCampaignResponse { header, sequencer, token, key }))
     }

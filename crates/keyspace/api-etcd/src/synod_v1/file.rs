@@ -98,7 +98,8 @@ impl File for EtcdApi {
             writes: n.writes,
             session: n.session,
         });
-        let (header, registered) = (Some(convert::header(result.meta)), result.registered);
+        let header = Some(convert::header(result.meta));
+        let registered = result.registered;
         Ok(Response::new(v1::FileGetResponse { header, node, registered }))
     }
 
@@ -128,7 +129,8 @@ impl File for EtcdApi {
             wait_ms: r.wait_ms,
         };
         let result = file::set(self.keyspace(), set).await.map_err(error::to_status)?;
-        let (header, created) = (Some(convert::header(result.meta)), result.names_changed);
+        let header = Some(convert::header(result.meta));
+        let created = result.names_changed;
         let generation = result.generation;
         Ok(Response::new(v1::FileSetResponse { header, generation, created }))
     }
@@ -143,7 +145,9 @@ impl File for EtcdApi {
             generation if generation > 0 => Expect::Generation(generation),
             _ => return Err(Status::invalid_argument("synod: the generation must be positive")),
         };
-        let (path, sequencer, wait_ms) = (r.path, optional_sequencer(&r.sequencer)?, r.wait_ms);
+        let path = r.path;
+        let sequencer = optional_sequencer(&r.sequencer)?;
+        let wait_ms = r.wait_ms;
         let delete = DeleteFileRequest { path, expect, sequencer, wait_ms };
         let result = file::delete(self.keyspace(), delete).await.map_err(error::to_status)?;
         Ok(Response::new(v1::FileDeleteResponse { header: Some(convert::header(result.meta)) }))

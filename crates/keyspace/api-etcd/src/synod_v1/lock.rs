@@ -52,12 +52,14 @@ impl Lock for EtcdApi {
             owner: r.owner,
             value: r.value,
         };
-        let (name, acquiring) = (acquire.name.clone(), lock::acquire(self.keyspace(), acquire));
+        let name = acquire.name.clone();
+        let acquiring = lock::acquire(self.keyspace(), acquire);
         let grant = timed_use(Resource::Lock, name.as_ref(), "acquire", acquiring)
             .await
             .map_err(error::to_status)?;
         let AcquiredLock { sequencer, key, meta } = grant;
-        let (header, token) = (Some(convert::header(meta)), sequencer.token);
+        let header = Some(convert::header(meta));
+        let token = sequencer.token;
         let sequencer = sequencer.to_string();
         Ok(Response::new(v1::LockAcquireResponse { header, sequencer, token, key }))
     }

@@ -38,7 +38,9 @@ fn constraint_from_proto(constraint: v1::NodeConstraint) -> Constraint {
 fn acquire_from_proto(r: v1::ResourceAcquireRequest) -> Result<AcquireRequest, Status> {
     let requirements = r.needs.unwrap_or_default();
     let priority = r.priority.unwrap_or(DEFAULT_PRIORITY);
-    let (cores, memory, disk) = (requirements.cores_milli, requirements.memory, requirements.disk);
+    let cores = requirements.cores_milli;
+    let memory = requirements.memory;
+    let disk = requirements.disk;
     let request = ReservationRequest {
         requirements: Requirements {
             amounts: Resources { cores, memory, disk, bandwidth: requirements.bandwidth, gpus: 0 },

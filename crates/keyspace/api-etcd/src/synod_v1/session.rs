@@ -60,7 +60,8 @@ impl KeepAliveLoop {
 
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         loop {
-            let (requests, open) = (&mut self.requests, &mut self.in_flight);
+            let requests = &mut self.requests;
+            let open = &mut self.in_flight;
             let can_accept = requests.is_some() && open.len() < MAX_PENDING_RENEWALS;
             if !can_accept && open.is_empty() {
                 return None;
@@ -101,7 +102,8 @@ impl KeepAliveLoop {
 impl EtcdApi {
     /// Serves a keep-alive stream without tonic, because mostly idle streams must be cheap.
     pub(crate) fn keep_alive_stream(self, requests: MessageReader) -> PolledResponses {
-        let (known, in_flight) = (BTreeMap::new(), FuturesOrdered::new());
+        let known = BTreeMap::new();
+        let in_flight = FuturesOrdered::new();
         KeepAliveLoop { api: self, requests: Some(requests), known_sessions: known, in_flight }
             .into_responses()
     }
@@ -165,7 +167,8 @@ impl Session for EtcdApi {
         let v1::SessionListRequest { limit, after } = request.into_inner();
         let found = session::list(self.keyspace(), limit, after).await.map_err(error::to_status)?;
         let sessions = found.sessions.into_iter().map(info_to_proto).collect();
-        let (header, more) = (Some(convert::header(found.meta)), found.has_more);
+        let header = Some(convert::header(found.meta));
+        let more = found.has_more;
         Ok(Response::new(v1::SessionListResponse { header, sessions, more }))
     }
 }

@@ -56,7 +56,8 @@ impl WatchQueue {
         load: Arc<LoadTracker>,
         client: Option<IpAddr>,
     ) -> WatchQueue {
-        let (items, notify) = (Mutex::default(), Notify::new());
+        let items = Mutex::default();
+        let notify = Notify::new();
         WatchQueue { items, notify, bytes_max, pending, load, client }
     }
 

@@ -422,8 +422,10 @@ impl WatchStream {
                 continue;
             };
             let published = watch.api.handle().published();
-            let (range, prev) = (watch.range.clone(), watch.prev_kv);
-            let (to, compacted) = (published.revision(), published.compacted());
+            let range = watch.range.clone();
+            let prev = watch.prev_kv;
+            let to = published.revision();
+            let compacted = published.compacted();
             let read = synod_task::spawn_blocking(move || {
                 published.history(next, to, &range, HISTORY_CHUNK_BYTES, prev)
             });
@@ -457,8 +459,10 @@ impl WatchStream {
     ) -> Result<(), Disconnected> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         watch.catch_up_from = Some(history.next_revision);
-        let (key, prev) = (watch.key, watch.prev_kv);
-        let (no_put, no_delete) = (watch.no_put, watch.no_delete);
+        let key = watch.key;
+        let prev = watch.prev_kv;
+        let no_put = watch.no_put;
+        let no_delete = watch.no_delete;
         let mut events = Vec::new();
         let mut revision = 0;
         for r in &history.revisions {

@@ -46,7 +46,8 @@ fn b(text: &str) -> String {
 type Call = (&'static str, &'static str, Needs, Value);
 
 fn calls_of_etcd() -> Vec<Call> {
-    let (app, none) = (b("app"), || json!({}));
+    let app = b("app");
+    let none = || json!({});
     let put = json!({"request_put": {"key": app, "value": app}});
     let permission = json!({"name": "spare", "perm": {"key": app}});
     vec![
@@ -114,7 +115,8 @@ fn calls_of_etcd() -> Vec<Call> {
 fn calls_of_synod() -> Vec<Call> {
     let app = b("app");
     let read = json!({"request_range": {"key": app}});
-    let (none, file) = (|| json!({}), json!({"path": "app/x"}));
+    let none = || json!({});
+    let file = json!({"path": "app/x"});
     let lock_request = json!({"name": app, "session": "SESSION"});
     let sequencer_request = json!({"sequencer": "SEQUENCER"});
     let service = json!({"service": "web"});
@@ -377,7 +379,8 @@ fn grant(role: &str, keys: &str, right: &str) -> (Value, Value) {
             (prefix.to_owned(), format!("{rest}{}", (last.as_bytes()[0] + 1) as char))
         }
     };
-    let (key, end) = (b(&key), b(&end));
+    let key = b(&key);
+    let end = b(&end);
     let perm = json!({"permType": right, "key": key, "range_end": end});
     (json!({"name": role, "perm": perm}), json!({"role": role, "key": key, "range_end": end}))
 }
@@ -410,7 +413,8 @@ async fn add_users(node: &Node, users: &[&str]) {
 async fn every_call_requires_its_declared_permission() {
     let (_plan, node) = with_users(&["root", "less", "enough"]).await;
     let root = Caller::new(&node, "root").await;
-    let (nobody, less) = (Caller::new(&node, "").await, Caller::new(&node, "less").await);
+    let nobody = Caller::new(&node, "").await;
+    let less = Caller::new(&node, "less").await;
     let privileged = Caller::new(&node, "enough").await;
     let mut known = BTreeSet::new();
     for (service, method, needs, mut request) in [calls_of_etcd(), calls_of_synod()].concat() {
@@ -428,7 +432,8 @@ async fn every_call_requires_its_declared_permission() {
         if let Read(keys) | Write(keys) = needs {
             let (right, other) =
                 if needs == Read(keys) { ("READ", "WRITE") } else { ("WRITE", "READ") };
-            let (less, privileged) = (grant("less", keys, other), grant("enough", keys, right));
+            let less = grant("less", keys, other);
+            let privileged = grant("enough", keys, right);
             tokio::join!(
                 root.must(AUTH, "RoleGrantPermission", less.0),
                 root.must(AUTH, "RoleGrantPermission", privileged.0)
@@ -463,7 +468,8 @@ async fn every_call_requires_its_declared_permission() {
 async fn sessions_are_owned_and_revocation_ends_streams() {
     let (_plan, node) = with_users(&["root", "ann", "bob"]).await;
     let root = Caller::new(&node, "root").await;
-    let (ann, bob) = (Caller::new(&node, "ann").await, Caller::new(&node, "bob").await);
+    let ann = Caller::new(&node, "ann").await;
+    let bob = Caller::new(&node, "bob").await;
     for role in ["ann", "bob"] {
         for keys in ["app/*", "synod/file/*", "synod/service/*"] {
             root.must(AUTH, "RoleGrantPermission", grant(role, keys, "READWRITE").0).await;
@@ -503,13 +509,15 @@ async fn sessions_are_owned_and_revocation_ends_streams() {
     let files = json!({"path": ""});
     let list = || {
         let headers = format!("Authorization: {}\r\n", bob.token.as_deref().unwrap());
-        let (node, files) = (&node, files.to_string());
+        let node = &node;
+        let files = files.to_string();
         async move { node.post("/synod/v1/file/list", &headers, &files).await }
     };
     let (code, received) = list().await;
     assert!(code == 200 && received.contains("\"x\""), "{code} {received}");
     let watch = json!({"create_request": {"key": b("app/"), "range_end": b("app0")}});
-    let (file, election) = (json!({"path": "x"}), json!({"name": b("app/x")}));
+    let file = json!({"path": "x"});
+    let election = json!({"name": b("app/x")});
     let (starting, mut all_started) = mpsc::channel(1);
     let (events, leader_keys, watches, ()) = tokio::join!(
         bob.hear_and_signal("synod.v1.File", "Events", file, Some(starting.clone())),
@@ -552,7 +560,8 @@ async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
 #[tokio::test(flavor = "multi_thread")]
 async fn password_guessing_does_not_block_other_clients() {
     let (_plan, node) = with_users(&["root", "ann"]).await;
-    let (bad, good) = ([127, 0, 0, 2], [127, 0, 0, 3]);
+    let bad = [127, 0, 0, 2];
+    let good = [127, 0, 0, 3];
     let guesses = async {
         let mut codes = Vec::new();
         for hundred in 0..10 {

@@ -51,7 +51,8 @@ async fn watch_is_counted_while_it_is_open() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn abandoned_call_is_counted_as_canceled() {
-    let (at, other_at) = (free(), free());
+    let at = free();
+    let other_at = free();
     let other = |name: &str, at| vec![(name.to_owned(), format!("http://{at}"))];
     let plan = Plan::new("n1", at, other("n2", other_at), ClusterState::New);
     let other_plan = Plan::new("n2", other_at, other("n1", at), ClusterState::New);

@@ -178,7 +178,8 @@ async fn leader_proclaims_and_retried_campaign_keeps_leadership() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_and_native_candidates_wait_for_each_other() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
+    let a = clients.session("a", 60, 0).await;
+    let b = clients.session("b", 60, 0).await;
     let etcd_request = |value: &'static str, lease| v3electionpb::CampaignRequest {
         name: "boss".into(),
         lease,
@@ -213,7 +214,8 @@ async fn lock_delay_blocks_election_but_leftover_guard_does_not() {
     let mut clients = Clients::open().await;
     // The TTL runs from the opening of the session, so the measurement must start before it.
     let started = tokio::time::Instant::now();
-    let (lost, next) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 30).await);
+    let lost = clients.session("lost", 1, 2).await;
+    let next = clients.session("next", 60, 30).await;
     clients.stand(lost, 0, false).await;
     wait_elected(clients.campaign(lost)).await;
     clients.stand(next, 0, false).await;
@@ -230,7 +232,8 @@ async fn lock_delay_blocks_election_but_leftover_guard_does_not() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_campaign_does_not_win() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
+    let a = clients.session("a", 60, 0).await;
+    let b = clients.session("b", 60, 0).await;
     clients.stand(a, 0, false).await;
     let leadership = wait_elected(clients.campaign(a)).await;
     clients.stand(b, 0, false).await;

@@ -139,7 +139,8 @@ async fn files_are_written_read_listed_and_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ephemerals_expire_and_nodes_expose_their_locks() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session(60).await, clients.session(1).await);
+    let a = clients.session(60).await;
+    let b = clients.session(1).await;
     clients.set("members", "").await.expect("the file is written");
     let ephemeral_set = |session| v1::FileSetRequest { session, ..set("members/b", "10.0.0.2") };
     clients.files.set(ephemeral_set(b)).await.expect("the file is written");
@@ -188,7 +189,8 @@ async fn names_are_listed_page_by_page() {
     for name in ["a", "b", "b1", "c", "d"] {
         clients.files.set(set(&format!("many/{name}"), "")).await.expect("the file is written");
     }
-    let (mut names, mut pages) = (Vec::<String>::new(), 0);
+    let mut names = Vec::<String>::new();
+    let mut pages = 0;
     loop {
         let after = names.last().cloned().unwrap_or_default();
         let list = v1::FileListRequest { path: "many".into(), limit: 2, after, cache_for: 0 };
@@ -213,7 +215,8 @@ async fn next(events: &mut Streaming<v1::FileEvent>) -> v1::FileEvent {
 #[tokio::test(flavor = "multi_thread")]
 async fn events_report_node_child_and_lock_changes() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session(60).await, clients.session(60).await);
+    let a = clients.session(60).await;
+    let b = clients.session(60).await;
     let first = clients.set("n", "1").await.expect("the file is written").generation;
     let events = v1::FileEventsRequest { path: "n".into() };
     let mut events = clients.files.events(events).await.unwrap().into_inner();
@@ -262,7 +265,8 @@ async fn events_report_node_child_and_lock_changes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn write_invalidates_caches_and_waits_for_them() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session(60).await, clients.session(60).await);
+    let a = clients.session(60).await;
+    let b = clients.session(60).await;
     let invalidated = v1::FileInvalidationsRequest { session: a };
     let mut invalidated = clients.files.invalidations(invalidated).await.unwrap().into_inner();
     // The absence is cached.
@@ -318,7 +322,8 @@ async fn write_invalidates_caches_and_waits_for_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ephemerals_are_uncached_and_registrations_end_with_sessions() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session(60).await, clients.session(1).await);
+    let a = clients.session(60).await;
+    let b = clients.session(1).await;
     clients
         .files
         .set(v1::FileSetRequest { session: a, ..set("e", "") })

@@ -143,7 +143,8 @@ async fn watch_over_post_streams_lines() {
     let request =
         format!("POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let (mut seen, mut buffer) = (String::new(), [0; 4096]);
+    let mut seen = String::new();
+    let mut buffer = [0; 4096];
     for wanted in ["\"created\":true", "\"value\":\"MQ==\""] {
         while !seen.contains(wanted) {
             let n = stream.read(&mut buffer).await.unwrap();

@@ -31,7 +31,8 @@ async fn series(node: &Node, name: &str) -> Option<f64> {
 async fn leadership_moves_to_requested_member() {
     let (_plans, nodes) = start_three_nodes().await;
     let leader_index = leader(&nodes).await;
-    let (from, to) = (&nodes[leader_index], &nodes[(leader_index + 1) % 3]);
+    let from = &nodes[leader_index];
+    let to = &nodes[(leader_index + 1) % 3];
     let target = to.handle.id().0;
     let refused = move_to(to, target).await.expect_err("only the leader can");
     assert_eq!(
@@ -65,7 +66,8 @@ async fn leadership_moves_to_requested_member() {
 async fn leader_can_be_removed() {
     let (_plans, nodes) = start_three_nodes().await;
     let leader_index = leader(&nodes).await;
-    let (gone, left) = (&nodes[leader_index], &nodes[(leader_index + 1) % 3]);
+    let gone = &nodes[leader_index];
+    let left = &nodes[(leader_index + 1) % 3];
     let id = gone.handle.id().0;
     until("the leader to be removed", || async {
         let mut client = ClusterClient::new(left.channel().await);

@@ -69,10 +69,8 @@ async fn size_in_use_never_exceeds_total_size() {
         let line = page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|n| n.parse::<f64>().ok()).unwrap_or_else(|| panic!("no {name}"))
     };
-    let (all, used) = (
-        number("etcd_mvcc_db_total_size_in_bytes"),
-        number("etcd_mvcc_db_total_size_in_use_in_bytes"),
-    );
+    let all = number("etcd_mvcc_db_total_size_in_bytes");
+    let used = number("etcd_mvcc_db_total_size_in_use_in_bytes");
     assert!(all >= used && used >= 4e6, "{all} {used}");
 }
 
@@ -173,7 +171,8 @@ async fn snapshot_reports_exact_size_and_is_readable() {
     }
     let mut client = MaintenanceClient::new(channel.clone());
     let mut pieces = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
-    let (mut all, mut before) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut before = None;
     while let Some(piece) = pieces.message().await.unwrap() {
         if let Some(before) = before {
             assert_eq!(before, piece.remaining_bytes + piece.blob.len() as u64);

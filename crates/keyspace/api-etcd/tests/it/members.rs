@@ -170,7 +170,8 @@ async fn removed_member_stops() {
     let address = free();
     let add_request = add(&format!("http://{address}"), false);
     until("the third to be added", || {
-        let (mut client, add_request) = (client.clone(), add_request.clone());
+        let mut client = client.clone();
+        let add_request = add_request.clone();
         async move { client.member_add(add_request).await.is_ok() }
     })
     .await;

@@ -29,7 +29,8 @@ async fn watch_survives_election_but_not_quorum_loss() {
     until("a leader", || async { nodes.iter().any(|node| node.handle.is_leader()) }).await;
     let leader = nodes.iter().position(|node| node.handle.is_leader()).unwrap_or_default();
     let leader = nodes.remove(leader);
-    let (other, node) = (nodes.remove(0), nodes.remove(0));
+    let other = nodes.remove(0);
+    let node = nodes.remove(0);
     let mut old = watch(&node).await.unwrap();
 
     drop(leader);

@@ -104,7 +104,8 @@ fn assert_refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_wait_is_not_logged_as_slow_request() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("first", 60, 0).await, clients.session("second", 60, 0).await);
+    let a = clients.session("first", 60, 0).await;
+    let b = clients.session("second", 60, 0).await;
     let grant = clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
     let started = std::time::Instant::now();
     let timed_request = v1::LockAcquireRequest { wait_ms: 300, ..lock(b) };
@@ -123,7 +124,8 @@ async fn lock_wait_is_not_logged_as_slow_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_handover_fences_previous_holder() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("first", 60, 0).await, clients.session("second", 60, 0).await);
+    let a = clients.session("first", 60, 0).await;
+    let b = clients.session("second", 60, 0).await;
     let first = clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
     assert!(first.sequencer.starts_with(&format!("{}:exclusive:{a:x}:jobs", first.token)));
     assert_refused(
@@ -232,7 +234,8 @@ async fn expired_session_blocks_its_locks_for_lock_delay() {
     let mut clients = Clients::open().await;
     // The TTL runs from the opening of the session, so the measurement must start before it.
     let started = tokio::time::Instant::now();
-    let (a, b) = (clients.session("lost", 1, 2).await, clients.session("next", 60, 0).await);
+    let a = clients.session("lost", 1, 2).await;
+    let b = clients.session("next", 60, 0).await;
     let first = clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
     let next = clients.locks.acquire(lock(b)).await.expect("the lock is acquired").into_inner();
     let waited = started.elapsed();
@@ -255,7 +258,8 @@ async fn expired_session_blocks_its_locks_for_lock_delay() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_are_kept_alive_and_listed() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("kept", 2, 3).await, clients.session("left", 1, 0).await);
+    let a = clients.session("kept", 2, 3).await;
+    let b = clients.session("left", 1, 0).await;
     let (tx, rx) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(rx);
     let mut answers = clients.sessions.keep_alive(requests).await.unwrap().into_inner();
@@ -318,7 +322,8 @@ async fn non_urgent_renewals_share_a_log_entry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_waiter_leaves_the_queue() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 0).await);
+    let a = clients.session("a", 60, 0).await;
+    let b = clients.session("b", 60, 0).await;
     clients.locks.acquire(lock(a)).await.expect("the lock is acquired");
     let mut waiting = clients.locks.clone();
     let waiter = waiting.acquire(lock(b));
@@ -395,7 +400,8 @@ async fn retried_acquire_resumes_only_its_own_attempt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_holders_have_a_sequencer() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 1, 30).await, clients.session("b", 60, 0).await);
+    let a = clients.session("a", 1, 30).await;
+    let b = clients.session("b", 60, 0).await;
     clients.locks.acquire(lock(a)).await.expect("the lock is acquired");
     let mut waiting = clients.locks.clone();
     let waiter = tokio::spawn(async move { waiting.acquire(lock(b)).await });
@@ -416,7 +422,8 @@ async fn only_holders_have_a_sequencer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcd_unlock_skips_the_lock_delay() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 60, 60).await, clients.session("b", 60, 0).await);
+    let a = clients.session("a", 60, 60).await;
+    let b = clients.session("b", 60, 0).await;
     let grant = clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
     clients.etcd.unlock(v3lockpb::UnlockRequest { key: grant.key }).await.unwrap();
     let next = clients.locks.acquire(lock(b)).await.expect("the lock is acquired").into_inner();
@@ -453,7 +460,8 @@ async fn immediate_reacquire_queues_behind_other_waiters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn timed_out_wait_leaves_no_queue_entry() {
     let mut clients = Clients::open().await;
-    let (a, b) = (clients.session("a", 60, 0).await, clients.session("b", 60, 60).await);
+    let a = clients.session("a", 60, 0).await;
+    let b = clients.session("b", 60, 60).await;
     for round in 0..20 {
         let grant =
             clients.locks.acquire(lock(a)).await.expect("the lock is acquired").into_inner();
@@ -619,7 +627,8 @@ async fn lock_ignores_many_nested_locks() {
             clients.kv.txn(txn).await.unwrap();
         }
     }
-    let (one, two) = (clients.session("one", 60, 0).await, clients.session("two", 60, 0).await);
+    let one = clients.session("one", 60, 0).await;
+    let two = clients.session("two", 60, 0).await;
     let big = |session| v1::LockAcquireRequest { name: "big".into(), ..lock(session) };
     let grant = clients.locks.acquire(big(one)).await.expect("the lock is acquired").into_inner();
     assert!(clients.is_good(&grant.sequencer).await);
@@ -640,7 +649,9 @@ async fn sessions_are_listed_page_by_page() {
     for n in 0..5 {
         opened.push(clients.session(&format!("s{n}"), 60, 0).await);
     }
-    let (mut listed, mut after, mut pages) = (Vec::new(), 0, 0);
+    let mut listed = Vec::new();
+    let mut after = 0;
+    let mut pages = 0;
     loop {
         let page = v1::SessionListRequest { limit: 2, after };
         let found = clients.sessions.list(page).await.unwrap().into_inner();
@@ -671,7 +682,9 @@ async fn instances_are_listed_page_by_page() {
         registered.push(format!("{service}/{instance}"));
     }
     let list = |service: &str, limit, after: &str| {
-        let (service, after, mut services) = (service.into(), after.into(), services.clone());
+        let service = service.into();
+        let after = after.into();
+        let mut services = services.clone();
         async move {
             let page = v1::ServiceListRequest { service, limit, after };
             let found = services.list(page).await.unwrap().into_inner();
@@ -679,7 +692,8 @@ async fn instances_are_listed_page_by_page() {
             (found.instances.into_iter().map(name).collect::<Vec<_>>(), found.more)
         }
     };
-    let (mut listed, mut more) = (Vec::<String>::new(), true);
+    let mut listed = Vec::<String>::new();
+    let mut more = true;
     while more {
         let after = listed.last().cloned().unwrap_or_default();
         let (page, has_more) = list("", 2, &after).await;

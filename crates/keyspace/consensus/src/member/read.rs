@@ -33,7 +33,8 @@ impl<R: ProtocolRules> Member<R> {
         if self.lead.as_ref().is_none_or(|l| l.reads.is_idle()) {
             return;
         }
-        let (answered, ready) = (self.acked_round(), R::is_ready(self));
+        let answered = self.acked_round();
+        let ready = R::is_ready(self);
         let Some(lead) = &mut self.lead else { return };
         let confirmed = lead.reads.take_confirmed(|round| answered >= round);
         let batch = ready.then(|| lead.reads.take()).flatten();

@@ -44,7 +44,8 @@ impl<R: ProtocolRules> Member<R> {
     }
 
     fn acknowledge_transfer(&mut self, ticket: u64) {
-        let (index, term) = (self.protocol.last(), self.protocol.ballot());
+        let index = self.protocol.last();
+        let term = self.protocol.ballot();
         self.out.push(Output::Accepted { tickets: vec![ticket], index, term });
     }
 

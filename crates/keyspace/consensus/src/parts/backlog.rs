@@ -109,7 +109,8 @@ impl Backlogs {
             if let Some(index) = match_index.filter(|index| *index > backlog.reached) {
                 (backlog.reached, *progressed) = (index, now);
             }
-            let (last, term) = (backlog.window.last(), backlog.window.last_term());
+            let last = backlog.window.last();
+            let term = backlog.window.last_term();
             if backlog.reached >= last {
                 backlog.window.reset(last, term);
             }

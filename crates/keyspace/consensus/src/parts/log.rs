@@ -51,7 +51,9 @@ impl Run {
 /// Returns the first position in `0..count` from which `later` holds. Searches exponentially from
 /// the end, because most lookups are for recent entries.
 pub fn search_from_end(count: usize, later: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high, mut step) = (0, count, 1);
+    let mut low = 0;
+    let mut high = count;
+    let mut step = 1;
     while low < high {
         let probe = high.saturating_sub(step).max(low);
         if later(probe) {
@@ -76,7 +78,8 @@ pub fn search_from_end(count: usize, later: impl Fn(usize) -> bool) -> usize {
 /// nothing is uncommitted.
 pub fn count_fitting(batch: &[Proposal], mut uncommitted: u64, max: u64) -> usize {
     let fits = |p: &&Proposal| {
-        let (before, cost) = (uncommitted, cost(p.data.len()));
+        let before = uncommitted;
+        let cost = cost(p.data.len());
         uncommitted += cost;
         before == 0 || uncommitted <= max
     };
@@ -85,7 +88,8 @@ pub fn count_fitting(batch: &[Proposal], mut uncommitted: u64, max: u64) -> usiz
 
 impl Log {
     pub fn new(start: u64, start_term: u64) -> Log {
-        let (last, last_term) = (start, start_term);
+        let last = start;
+        let last_term = start_term;
         Log { start, start_term, start_sum: 0, last, last_term, runs: VecDeque::new() }
     }
 
@@ -250,8 +254,8 @@ impl Log {
     /// Returns the index to compact to, if compaction is due. Compacts in steps, because each costs
     /// a journal record.
     pub fn compaction_target(&self, durable: u64, limits: &Limits) -> Option<u64> {
-        let (bytes, entries) =
-            (limits.retained_bytes_max as u64, limits.retained_entries_max as u64);
+        let bytes = limits.retained_bytes_max as u64;
+        let entries = limits.retained_entries_max as u64;
         let durable = durable.min(self.last);
         let should_compact = durable > self.start + entries + entries / 8
             || self.bytes(self.start, durable) > bytes + bytes / 8;
@@ -349,7 +353,8 @@ mod tests {
             data: vec![0; index as usize].into(),
         };
         for size in [1, 2, 3, 7, 20] {
-            let (mut one, mut runs) = (Log::new(0, 0), Log::new(0, 0));
+            let mut one = Log::new(0, 0);
+            let mut runs = Log::new(0, 0);
             (1..=20).for_each(|i| one.append(entry(i).into()));
             for from in (1..=20).step_by(size) {
                 runs.append((from..=20.min(from + size as u64 - 1)).map(entry).collect());

@@ -221,7 +221,9 @@ mod tests {
             let mut rng = Rng::new(seed);
             let mut peer = Progress::new(rng.below(8), Tick(0));
             for _ in 0..30 {
-                let (a, b, matched) = (rng.below(12), rng.below(12), peer.matched());
+                let a = rng.below(12);
+                let b = rng.below(12);
+                let matched = peer.matched();
                 match rng.below(8) {
                     0 => peer.sent(a.max(peer.next()), 1, Tick(0), 1),
                     1 => _ = peer.on_ack(a, b),

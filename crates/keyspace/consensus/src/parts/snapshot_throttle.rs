@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn one_stream_per_peer_with_exponential_backoff() {
-        let (to, mut streams) = (NodeId(2), SnapshotThrottle::default());
+        let to = NodeId(2);
+        let mut streams = SnapshotThrottle::default();
         let mut now = 0;
         for pause in [100, 200, 400, 800, 800, 800] {
             assert!(streams.try_start(to, Tick(now)));

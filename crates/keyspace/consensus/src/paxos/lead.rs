@@ -242,7 +242,8 @@ impl Member<Paxos> {
 
     /// Updates the leader state after a snapshot up to `index` was installed.
     pub(super) fn skip_to(&mut self, index: u64) {
-        let (round, commit) = (self.protocol.round, self.protocol.slots.commit());
+        let round = self.protocol.round;
+        let commit = self.protocol.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         lead.protocol.next = lead.protocol.next.max(index + 1);
         lead.protocol.last_progress = self.now;
@@ -272,7 +273,8 @@ impl Member<Paxos> {
             // A batch must not span two memberships.
             let end = (commit + WINDOW).min(self.protocol.eras.end_of(slot));
             let noop = |index| {
-                let (term, kind) = (self.protocol.round, EntryKind::Noop);
+                let term = self.protocol.round;
+                let kind = EntryKind::Noop;
                 Entry { index, term, kind, data: Bytes::new() }
             };
             let Some(lead) = &mut self.lead else { return };
@@ -298,9 +300,10 @@ impl Member<Paxos> {
 
     /// Sends each peer its unsent open slots, within the in-flight limits.
     pub(super) fn send_accepts(&mut self) {
-        let (commit, round) = (self.protocol.slots.commit(), self.protocol.round);
-        let (messages_max, bytes_max) =
-            (self.limits.inflight_messages_max.max(1), self.limits.inflight_bytes_max as u64);
+        let commit = self.protocol.slots.commit();
+        let round = self.protocol.round;
+        let messages_max = self.limits.inflight_messages_max.max(1);
+        let bytes_max = self.limits.inflight_bytes_max as u64;
         let Some(lead) = &mut self.lead else { return };
         let end = lead.protocol.next - 1;
         for (&to, p) in &mut lead.peers {
@@ -314,7 +317,8 @@ impl Member<Paxos> {
                     self.protocol.slots.contiguous_end(first, end, |r| r.is_open(round));
                 let max = self.limits.append_bytes_max as u64;
                 let entries = self.protocol.slots.entries(first, batch_end, max);
-                let (last, bytes) = (first + entries.len() as u64 - 1, entries.cost());
+                let last = first + entries.len() as u64 - 1;
+                let bytes = entries.cost();
                 p.inflights.push_back(Inflight { last, bytes, sent: self.now });
                 p.inflight_bytes += bytes;
                 p.next = last + 1;
@@ -330,7 +334,9 @@ impl Member<Paxos> {
         self.check_recovery();
         self.resend_prepares();
         self.resend_accepts();
-        let (now, commit, round) = (self.now, self.protocol.slots.commit(), self.protocol.round);
+        let now = self.now;
+        let commit = self.protocol.slots.commit();
+        let round = self.protocol.round;
         let Some(lead) = &mut self.lead else { return };
         if now >= lead.next_heartbeat {
             lead.next_heartbeat = now.plus(self.limits.heartbeat_ms);
@@ -340,7 +346,8 @@ impl Member<Paxos> {
 
     /// Schedules open slots for resending to peers that have not acknowledged them in time.
     fn resend_accepts(&mut self) {
-        let (now, timeout) = (self.now, self.limits.election_ms / 2);
+        let now = self.now;
+        let timeout = self.limits.election_ms / 2;
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
             if p.inflights.front().is_some_and(|f| now.since(f.sent) > timeout) {
@@ -399,7 +406,8 @@ impl Member<Paxos> {
             return;
         }
         let count_early = is_planted("paxos: a leader counts itself before its own write");
-        let (done, round) = (self.writes.done(), self.protocol.round);
+        let done = self.writes.done();
+        let round = self.protocol.round;
         let is_accepted = |run: &Run| run.ballot == round && (run.seq <= done || count_early);
         self.advance();
         while let Some(lead) = &mut self.lead {

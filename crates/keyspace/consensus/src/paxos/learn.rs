@@ -57,7 +57,8 @@ impl Member<Paxos> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return WriteSeq(0);
         };
-        let (first, last) = (first.index, last.index);
+        let first = first.index;
+        let last = last.index;
         if first > self.protocol.slots.last() {
             self.accept(entries.clone(), false);
             return self.writes.next_seq();
@@ -171,7 +172,8 @@ impl Member<Paxos> {
         if self.lead.is_none() || !self.protocol.members.contains(from) {
             return;
         }
-        let (start, commit) = (self.protocol.slots.start(), self.protocol.slots.commit());
+        let start = self.protocol.slots.start();
+        let commit = self.protocol.slots.commit();
         let max = self.limits.append_bytes_max as u64;
         // Slot 0 requests a snapshot.
         let source = match slot.checked_sub(1) {

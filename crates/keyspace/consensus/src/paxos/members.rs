@@ -125,7 +125,8 @@ impl Member<Paxos> {
         // that a quorum of the new voters stores them (with ballots no lower than the choosing
         // ones). Such a node no longer needs the old voters, even if a crash lost its commit index.
         // A leader waits until such a slot is chosen, because the others must know too.
-        let (mut index, from) = (self.protocol.slots.commit(), self.protocol.eras.last_from());
+        let mut index = self.protocol.slots.commit();
+        let from = self.protocol.eras.last_from();
         if self.lead.is_none() && self.protocol.slots.last() >= from {
             index = index.max(from);
         }
@@ -159,7 +160,8 @@ impl Member<Paxos> {
             return Err(Refusal::NotReady);
         }
         let config = |e: &Entry| e.kind == EntryKind::Config;
-        let (from, to) = (self.protocol.slots.commit() + 1, self.protocol.slots.last());
+        let from = self.protocol.slots.commit() + 1;
+        let to = self.protocol.slots.last();
         let has_open_config =
             self.protocol.slots.range(from, to, u64::MAX).0.iter().any(|s| config(s.entry));
         if self.protocol.members.is_joint()

@@ -167,7 +167,8 @@ fn read_accepted(r: &mut Reader) -> Result<Vec<(u64, Entry)>, DecodeError> {
     // A value takes at least five bytes, which bounds the allocation for a bogus count.
     let mut accepted = Vec::with_capacity(n.min(r.remaining() / 5));
     for _ in 0..n {
-        let (slot, ballot) = (r.varint("slot")?, r.varint("ballot")?);
+        let slot = r.varint("slot")?;
+        let ballot = r.varint("ballot")?;
         accepted.push((ballot, read_entry(r, slot)?));
     }
     Ok(accepted)
@@ -191,7 +192,8 @@ fn read_response(r: &mut Reader) -> Result<PrepareResponse, DecodeError> {
 
 /// Decodes the commit watermark, the first slot and the entries.
 fn read_batch(r: &mut Reader) -> Result<(u64, u64, Entries), DecodeError> {
-    let (commit, first) = (r.varint("commit")?, r.varint("first slot")?);
+    let commit = r.varint("commit")?;
+    let first = r.varint("first slot")?;
     Ok((commit, first, read_entries(r, first)?))
 }
 

@@ -148,9 +148,11 @@ impl Member<Paxos> {
     /// Accepts values in the current round, optionally marking them as chosen.
     fn accept(&mut self, entries: Entries, chosen: bool) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-        let (first, last) = (first.index, last.index);
+        let first = first.index;
+        let last = last.index;
         self.protocol.dirty.slots.insert(first, last);
-        let (ballot, seq) = (self.protocol.round, self.writes.next_seq());
+        let ballot = self.protocol.round;
+        let seq = self.writes.next_seq();
         self.protocol.slots.put(Run { first, entries, ballot, seq, chosen });
     }
 
@@ -165,7 +167,8 @@ impl Member<Paxos> {
         let hard_state = std::mem::take(&mut self.hard_dirty);
         let Dirty { slots, boundary } = &self.protocol.dirty;
         if hard_state || *boundary || !slots.is_empty() {
-            let (own_slots, boundary) = (&self.protocol.slots, *boundary);
+            let own_slots = &self.protocol.slots;
+            let boundary = *boundary;
             let rows = slots.iter().flat_map(|(first, last)| {
                 let part = move |r: &Run| r.part(&(first..=last));
                 own_slots.runs(first..=last).map(move |r| (r.ballot, part(r)))

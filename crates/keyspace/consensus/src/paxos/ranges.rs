@@ -47,7 +47,8 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_are_a_set(parts: Vec<(u8, u8)>, upto in 0..64u64) {
-            let (mut ranges, mut set) = (SlotRanges::default(), BTreeSet::new());
+            let mut ranges = SlotRanges::default();
+            let mut set = BTreeSet::new();
             for (first, more) in parts {
                 let (first, last) = (u64::from(first % 64) + 1, u64::from(first % 64 + more % 8) + 1);
                 ranges.insert(first, last);

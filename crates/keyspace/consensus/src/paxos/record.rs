@@ -79,7 +79,8 @@ impl Record {
         let commit = r.varint("commit")?;
         let mut boundary = None;
         if flags & HAS_BOUNDARY != 0 {
-            let (index, term) = (r.varint("boundary slot")?, r.varint("boundary ballot")?);
+            let index = r.varint("boundary slot")?;
+            let term = r.varint("boundary ballot")?;
             let joint_until = r.varint("end of the joint membership")?;
             let membership = Membership::decode(&mut r)?;
             boundary = Some(Box::new(SnapshotMeta { index, term, membership, joint_until }));
@@ -111,7 +112,8 @@ fn read_batches(r: &mut Reader) -> Result<Vec<(u64, Entries)>, DecodeError> {
     // A batch takes at least six bytes, which bounds the allocation for a bogus count.
     let mut batches = Vec::with_capacity(n.min(r.remaining() / 6));
     for _ in 0..n {
-        let (first, ballot) = (r.varint("first slot")?, r.varint("ballot")?);
+        let first = r.varint("first slot")?;
+        let ballot = r.varint("ballot")?;
         let batch = read_entries(r, first)?;
         if batch.is_empty() {
             return Err(DecodeError { item: "row of values", offset: 0 });
@@ -132,7 +134,9 @@ pub(super) struct Replayed {
 }
 
 pub(super) fn replay(recovered: Recovered) -> Result<Replayed, String> {
-    let (mut round, mut promised, mut commit) = (0, None, 0);
+    let mut round = 0;
+    let mut promised = None;
+    let mut commit = 0;
     let mut accepted = BTreeMap::new();
     let mut start = recovered.snapshot;
     for (i, bytes) in recovered.records.into_iter().enumerate() {

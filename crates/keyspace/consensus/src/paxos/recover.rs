@@ -164,14 +164,14 @@ impl Member<Paxos> {
         if !lead.protocol.is_promised(&self.protocol.members) {
             return;
         }
-        let (from, commit) = (
-            lead.protocol.next.max(self.protocol.slots.commit() + 1),
-            self.protocol.slots.commit(),
-        );
+        let from = lead.protocol.next.max(self.protocol.slots.commit() + 1);
+        let commit = self.protocol.slots.commit();
         let mut barrier = lead.protocol.barrier;
         let mut term = self.term_before(from);
         let dropped = self.protocol.recovery.prune(from, term);
-        let (mut next, last, mut holes) = (from, self.protocol.recovery.last(), 0);
+        let mut next = from;
+        let last = self.protocol.recovery.last();
+        let mut holes = 0;
         let hole_is_skipped = is_planted("paxos: a hole is not filled");
         while next <= last && next <= commit + super::WINDOW && barrier <= commit {
             let value = self.protocol.recovery.values.remove(&next).map(|(_, entry)| entry);

@@ -35,7 +35,8 @@ impl Run {
 
     /// Returns the positions of `slots` within this run. The two must overlap.
     fn positions(&self, slots: &RangeInclusive<u64>) -> Range<usize> {
-        let (from, to) = (self.first.max(*slots.start()), self.last().min(*slots.end()));
+        let from = self.first.max(*slots.start());
+        let to = self.last().min(*slots.end());
         (from - self.first) as usize..(to + 1 - self.first) as usize
     }
 
@@ -137,7 +138,8 @@ impl Slots {
 
     /// Stores values. The caller must have checked that accepting them is allowed.
     pub fn put(&mut self, run: Run) {
-        let (first, last) = (run.first, run.last());
+        let first = run.first;
+        let last = run.last();
         if run.first <= self.start {
             return;
         }
@@ -147,7 +149,8 @@ impl Slots {
         }
         self.split(first);
         self.split(last + 1);
-        let (from, to) = (self.run_position(first), self.run_position(last + 1));
+        let from = self.run_position(first);
+        let to = self.run_position(last + 1);
         for old in self.runs.drain(from..to) {
             assert!(!old.chosen && old.first > self.commit, "attempted to replace a chosen value");
             self.bytes -= old.entries.cost();
@@ -194,7 +197,8 @@ impl Slots {
     /// present.
     pub fn entries(&self, from: u64, to: u64, max: u64) -> Entries {
         let Some(first) = self.run(from).filter(|_| from <= to) else { return Entries::default() };
-        let (mut end, mut left) = (from - 1, max);
+        let mut end = from - 1;
+        let mut left = max;
         for run in self.runs(from..=to) {
             let positions = run.positions(&(from..=to));
             let cost_all = run.entries.cost_of(positions.clone());
@@ -234,7 +238,8 @@ impl Slots {
     /// Returns the accepted values in `from..=upto`, limited to `max` bytes but at least one, and
     /// the slot to continue from.
     pub fn range(&self, from: u64, upto: u64, max: u64) -> (Vec<SlotValue<'_>>, Option<u64>) {
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for run in self.runs(from..=upto) {
             for slot in from.max(run.first)..=upto.min(run.last()) {
                 let value = self.slot_value(run, slot);
@@ -268,7 +273,8 @@ impl Slots {
     /// limits.
     pub fn droppable(&self, durable: u64, bytes_max: u64, entries_max: u64) -> u64 {
         let durable = durable.min(self.commit);
-        let (mut upto, mut bytes) = (self.start, self.bytes);
+        let mut upto = self.start;
+        let mut bytes = self.bytes;
         let is_within_limits = |upto: u64, bytes| {
             upto >= durable || (bytes <= bytes_max && durable - upto <= entries_max)
         };
@@ -320,7 +326,8 @@ mod tests {
         /// The model is a map from slots to values.
         #[test]
         fn runs_are_a_map(puts: Vec<(u8, u8)>, chosen: Vec<u8>, from in 1..40u64, to in 1..60u64, max in 0..300u64) {
-            let (mut slots, mut map) = (Slots::new(0, 0), BTreeMap::new());
+            let mut slots = Slots::new(0, 0);
+            let mut map = BTreeMap::new();
             for (ballot, (first, len)) in (1..).zip(puts) {
                 let run = run(u64::from(first % 40) + 1, u64::from(len % 9) + 1, ballot);
                 map.extend(run.entries.iter().map(|e| (e.index, (ballot, e.clone(), false))));

@@ -55,7 +55,8 @@ impl Member<Raft> {
             if !self.snapshots.try_start(from, self.now) {
                 return;
             }
-            let (next, first) = (last_index + 1, self.protocol.log.first());
+            let next = last_index + 1;
+            let first = self.protocol.log.first();
             let reason = SnapshotReason::BelowLog { next, first };
             self.event(Event::SnapshotNeeded { to: from, reason });
             self.catching_up.begin(from, self.protocol.log.start(), self.protocol.log.start_term());
@@ -64,7 +65,8 @@ impl Member<Raft> {
         let (prev_index, prev_term) = self.protocol.log.find_match_point(last_index, last_term);
         let max = self.limits.append_bytes_max as u64;
         let entries = self.protocol.log.entries(prev_index + 1, self.protocol.log.last(), max);
-        let (last_index, last_term) = (self.protocol.log.last(), self.protocol.log.last_term());
+        let last_index = self.protocol.log.last();
+        let last_term = self.protocol.log.last_term();
         let body = Body::Lend { last_index, last_term, prev_index, prev_term, entries };
         self.send(from, body, WriteSeq(0));
     }

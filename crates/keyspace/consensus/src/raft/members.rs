@@ -20,7 +20,8 @@ use synod_base::NodeId;
 
 impl Member<Raft> {
     pub(super) fn members_changed(&mut self, fell_back: bool) {
-        let (now, last) = (self.now, self.protocol.log.last());
+        let now = self.now;
+        let last = self.protocol.log.last();
         let members = self.protocol.history.current();
         if let Some(lead) = &mut self.lead {
             let member_ids = members.all();

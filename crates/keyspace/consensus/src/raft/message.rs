@@ -225,9 +225,10 @@ impl Message {
                 last_term: r.varint("last term")?,
             },
             15 => {
-                let (last_index, last_term) = (r.varint("last index")?, r.varint("last term")?);
-                let (prev_index, prev_term) =
-                    (r.varint("previous index")?, r.varint("previous term")?);
+                let last_index = r.varint("last index")?;
+                let last_term = r.varint("last term")?;
+                let prev_index = r.varint("previous index")?;
+                let prev_term = r.varint("previous term")?;
                 let entries = read_entries(r, prev_index.saturating_add(1))?;
                 Body::Lend { last_index, last_term, prev_index, prev_term, entries }
             }

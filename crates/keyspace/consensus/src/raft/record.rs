@@ -111,7 +111,8 @@ impl Record {
             let meta = SnapshotMeta { index, term, membership, joint_until: 0 };
             boundary = Some(Box::new(Boundary { meta, reset: flags & HAS_RESET != 0 }));
         }
-        let (mut first, mut entries) = (0, Entries::default());
+        let mut first = 0;
+        let mut entries = Entries::default();
         if flags & HAS_ENTRIES != 0 {
             first = r.varint("first index")?;
             entries = read_entries(&mut r, first)?;

@@ -23,7 +23,9 @@ use synod_base::{NodeId, is_planted};
 impl Member<Raft> {
     pub(super) fn tick_leader(&mut self) {
         self.check_quorum();
-        let (now, commit, term) = (self.now, self.protocol.commit, self.protocol.term);
+        let now = self.now;
+        let commit = self.protocol.commit;
+        let term = self.protocol.term;
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
             // If the last append is lost, only a timeout can detect it.
@@ -190,7 +192,8 @@ impl Member<Raft> {
         };
         let new = entries.skip(entries.iter().take_while(is_stored).count());
         let Some(first) = new.first() else { return };
-        let (from, to) = (first.index, self.protocol.log.last());
+        let from = first.index;
+        let to = self.protocol.log.last();
         if from <= to {
             self.truncate(from);
             self.event(Event::LogTruncated { from, to, leader });
@@ -206,7 +209,8 @@ impl Member<Raft> {
     }
 
     pub(super) fn on_appended(&mut self, from: NodeId, matched: u64) {
-        let (start, last) = (self.protocol.log.start(), self.protocol.log.last());
+        let start = self.protocol.log.start();
+        let last = self.protocol.log.last();
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         if matched > last {
             return self.event(Event::BadMessage {

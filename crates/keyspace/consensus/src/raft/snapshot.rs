@@ -79,7 +79,9 @@ impl Member<Raft> {
     }
 
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, installed: Option<u64>) {
-        let (last, now, pause) = (self.protocol.log.last(), self.now, self.limits.election_ms);
+        let last = self.protocol.log.last();
+        let now = self.now;
+        let pause = self.limits.election_ms;
         self.snapshots.on_finished(to, installed.is_some(), now, pause);
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&to)) else { return };
         if p.phase() != Phase::Snapshot {

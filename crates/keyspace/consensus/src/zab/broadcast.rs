@@ -30,7 +30,8 @@ impl Member<Zab> {
                 s.probe(now);
             }
         }
-        let (pings, repeats) = (now >= lead.next_heartbeat, now >= lead.protocol.next_repeat);
+        let pings = now >= lead.next_heartbeat;
+        let repeats = now >= lead.protocol.next_repeat;
         let next = now.plus(self.limits.heartbeat_ms);
         if pings {
             lead.next_heartbeat = next;
@@ -50,8 +51,9 @@ impl Member<Zab> {
     /// Starts a heartbeat round. A response proves that the peer still followed this leader after
     /// the round began.
     pub(super) fn ping(&mut self) -> u64 {
-        let (commit, now, established) =
-            (self.protocol.commit, self.now, self.role == Role::Leader);
+        let commit = self.protocol.commit;
+        let now = self.now;
+        let established = self.role == Role::Leader;
         let Some(lead) = &mut self.lead else { return 0 };
         let round = lead.reads.new_round(now);
         let recipients: Vec<NodeId> =
@@ -87,7 +89,8 @@ impl Member<Zab> {
     }
 
     pub(super) fn on_ack(&mut self, from: NodeId, matched: u64, counts_for_commit: bool) {
-        let (start, last) = (self.protocol.log.start(), self.protocol.log.last());
+        let start = self.protocol.log.start();
+        let last = self.protocol.log.last();
         let Some(lead) = self.lead.as_mut().filter(|l| l.protocol.stage != Stage::Discovery) else {
             return;
         };
@@ -112,7 +115,8 @@ impl Member<Zab> {
         if lead.protocol.stage != Stage::Broadcast || !std::mem::take(&mut lead.commit_dirty) {
             return;
         }
-        let (persisted, id) = (self.persisted, self.id);
+        let persisted = self.persisted;
+        let id = self.id;
         let acked_index = |peer| {
             if peer == id { persisted } else { lead.peers.get(&peer).map_or(0, |p| p.acked) }
         };

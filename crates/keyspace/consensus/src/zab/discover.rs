@@ -207,7 +207,8 @@ impl Member<Zab> {
 
     /// Reports the local history to the leader to request synchronisation.
     pub(super) fn request_resync(&mut self, leader: NodeId) {
-        let (last, pause) = (self.protocol.log.last(), self.limits.heartbeat_ms);
+        let last = self.protocol.log.last();
+        let pause = self.limits.heartbeat_ms;
         let should_send = self
             .protocol
             .following
@@ -399,7 +400,8 @@ impl Member<Zab> {
     }
 
     pub(super) fn tick_discovery(&mut self) {
-        let (now, pause) = (self.now, self.limits.heartbeat_ms);
+        let now = self.now;
+        let pause = self.limits.heartbeat_ms;
         if self.writes.done() < self.hard_seq {
             // The local disk is slow. Restarting discovery would only wait for it again.
             return self.reset_election_deadline();
@@ -421,7 +423,8 @@ impl Member<Zab> {
     /// Starts synchronisation. The leader's history, now the quorum's newest, becomes the epoch's
     /// initial history.
     fn synchronise(&mut self) {
-        let (now, last) = (self.now, self.protocol.log.last());
+        let now = self.now;
+        let last = self.protocol.log.last();
         self.protocol.current = self.protocol.accepted;
         self.mark_hard_state_dirty();
         let own_seq = self.all_seq();

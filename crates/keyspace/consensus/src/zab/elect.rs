@@ -107,7 +107,8 @@ impl Member<Zab> {
 
     /// Resends notifications that may have been lost.
     pub(super) fn tick_looking(&mut self) {
-        let (now, pause) = (self.now, self.limits.heartbeat_ms);
+        let now = self.now;
+        let pause = self.limits.heartbeat_ms;
         let Some(l) = self.protocol.looking.as_mut().filter(|l| now >= l.next_send) else { return };
         l.next_send = now.plus(pause);
         let vote = l.vote;
@@ -142,7 +143,8 @@ impl Member<Zab> {
             if !self.may_campaign() {
                 return self.vote_for_requester(from, notification);
             }
-            let (term, reason) = (self.next_epoch(), CampaignReason::PeerLooks);
+            let term = self.next_epoch();
+            let reason = CampaignReason::PeerLooks;
             self.event(Event::Campaigned { term, pre: true, reason });
             self.reset_election_deadline();
             self.role = Role::PreCandidate;
@@ -181,7 +183,8 @@ impl Member<Zab> {
 
     /// Refuses a notification because a leader is alive.
     fn refuse_notification(&mut self, from: NodeId, round: u64) {
-        let (term, reason) = (self.next_epoch(), VoteRefusal::LeaderAlive);
+        let term = self.next_epoch();
+        let reason = VoteRefusal::LeaderAlive;
         self.event(Event::VoteRefused { to: from, term, pre: true, reason });
         self.send(from, Body::LookRefused { round }, WriteSeq(0));
         if let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
@@ -213,7 +216,8 @@ impl Member<Zab> {
         self.protocol.seen = self.protocol.seen.max(accepted);
         let Some(l) = self.protocol.looking.as_mut().filter(|l| l.round == round) else { return };
         l.refused.insert(from, VoteRefusal::LeaderAlive);
-        let (refused, departed) = (&l.refused, self.detector.gone);
+        let refused = &l.refused;
+        let departed = self.detector.gone;
         let may_vote = |id| !refused.contains_key(&id) && departed != Some(id);
         if self.protocol.members.now.is_quorum(may_vote) {
             return;
@@ -227,10 +231,12 @@ impl Member<Zab> {
 
     /// Updates this node's vote, and starts discovery if it has won.
     fn tally_notifications(&mut self) {
-        let (id, local_rank) = (self.id, self.rank());
+        let id = self.id;
+        let local_rank = self.rank();
         let may_campaign = self.may_campaign();
         let Some(l) = &mut self.protocol.looking else { return };
-        let (notifications, members) = (&l.notifications, &self.protocol.members.now);
+        let notifications = &l.notifications;
+        let members = &self.protocol.members.now;
         let has_quorum_connectivity = may_campaign
             && members.is_quorum(|member| {
                 member == id

@@ -101,7 +101,9 @@ impl Member<Zab> {
 
     /// Updates the leader's peers to match the membership.
     fn update_peers(&mut self) {
-        let (now, commit, epoch) = (self.now, self.protocol.commit, self.protocol.accepted);
+        let now = self.now;
+        let commit = self.protocol.commit;
+        let epoch = self.protocol.accepted;
         let member_ids = self.protocol.members.now.all();
         let Some(lead) = &mut self.lead else { return };
         // Notify removed members of the commit.

@@ -320,7 +320,8 @@ impl Body {
             14 => Body::Ack { matched: r.varint("matched index")? },
             15 => Body::Commit { commit: r.varint("commit index")? },
             16 => {
-                let (round, commit) = (r.varint("round")?, r.varint("commit index")?);
+                let round = r.varint("round")?;
+                let commit = r.varint("commit index")?;
                 Body::Ping { round, commit, established: read_bool(r, "established flag")? }
             }
             17 => Body::Pong { round: r.varint("round")?, active: r.varint("active membership")? },

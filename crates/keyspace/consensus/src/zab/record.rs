@@ -130,7 +130,8 @@ impl Record {
             boundary = Some(Box::new(Boundary { meta, reset: flags & HAS_RESET != 0 }));
         }
         let cut = if flags & HAS_CUT != 0 { Some(r.varint("cut")?) } else { None };
-        let (mut first, mut entries) = (0, Entries::default());
+        let mut first = 0;
+        let mut entries = Entries::default();
         if flags & HAS_ENTRIES != 0 {
             first = r.varint("first index")?;
             entries = read_entries(&mut r, first)?;

@@ -28,7 +28,8 @@ use synod_base::{NodeId, Tick, is_planted};
 impl Member<Zab> {
     /// Starts synchronising a peer whose history has `rank`.
     pub(super) fn begin_session(&mut self, to: NodeId, rank: Rank) {
-        let (start, now) = (self.protocol.log.start(), self.now);
+        let start = self.protocol.log.start();
+        let now = self.now;
         let settled = rank.current == self.protocol.accepted;
         let match_index = self.protocol.log.find_match_point(rank.index, rank.term).0;
         // The peer verifies the epoch at that position, as it does for any other.
@@ -73,12 +74,13 @@ impl Member<Zab> {
     /// Sends each peer its missing entries, within the flow-control limits.
     pub(super) fn stream(&mut self) {
         let Some(lead) = &mut self.lead else { return };
-        let (max, commit) = (self.limits.append_bytes_max as u64, self.protocol.commit);
+        let max = self.limits.append_bytes_max as u64;
+        let commit = self.protocol.commit;
         let mut too_old = Vec::new();
         for (&to, peer) in &mut lead.peers {
             let Some(s) = &mut peer.session else { continue };
-            let (messages, bytes) =
-                (self.limits.inflight_messages_max, self.limits.inflight_bytes_max);
+            let messages = self.limits.inflight_messages_max;
+            let bytes = self.limits.inflight_bytes_max;
             while s.may_send(self.now, messages, bytes) {
                 let prev_index = s.next() - 1;
                 let is_replicating = s.phase() == Phase::Replicate;
@@ -123,7 +125,8 @@ impl Member<Zab> {
 
     /// Resends NEWLEADER if it or its acknowledgement may have been lost.
     pub(super) fn resend_new_leader(&mut self) {
-        let (now, timeout) = (self.now, 2 * self.limits.heartbeat_ms);
+        let now = self.now;
+        let timeout = 2 * self.limits.heartbeat_ms;
         let Some(lead) = &mut self.lead else { return };
         let last = lead.protocol.begins_after;
         for (&to, peer) in &mut lead.peers {
@@ -229,7 +232,8 @@ impl Member<Zab> {
         if let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
             peer.session = Some(Progress::new(match_index, self.now));
             (peer.trunc, peer.new_leader_sent) = (true, None);
-            let (to, method) = (from, SyncMethod::Trunc);
+            let to = from;
+            let method = SyncMethod::Trunc;
             self.event(Event::Synchronised { to, how: method, after: match_index });
         }
     }

@@ -221,7 +221,8 @@ impl World {
             Act::Shrink(i) => {
                 let peers = (0..MEMBERS).filter(|&o| o != i).map(|o| NodeId(u64::from(o) + 1));
                 let change = Box::new(Change { remove: peers.collect(), ..Change::default() });
-                let (ticket, context) = (0, bytes::Bytes::new());
+                let ticket = 0;
+                let context = bytes::Bytes::new();
                 self.step(i, Input::Reconfigure { ticket, change, context });
             }
         }

@@ -193,7 +193,8 @@ impl Node {
                         self.state.applied.push(e.clone());
                     }
                     fx.push(Effect::Applied(entries.to_vec()));
-                    let (index, durable) = (self.state.index(), self.durable.index());
+                    let index = self.state.index();
+                    let durable = self.durable.index();
                     inputs.push_back(Input::Applied { index, durable });
                 }
                 Output::Forget { upto } => {

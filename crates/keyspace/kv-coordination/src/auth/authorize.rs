@@ -174,8 +174,10 @@ mod tests {
 
     #[test]
     fn each_denial_has_the_right_reason() {
-        let (users, key) = (users(), single_key("app/x"));
-        let (wider, disjoint) = (prefix_range(b"a"), prefix_range(b"b"));
+        let users = users();
+        let key = single_key("app/x");
+        let wider = prefix_range(b"a");
+        let disjoint = prefix_range(b"b");
         let denial =
             |principal: Principal, action| check_access(&users, &principal, action, Abstains).err();
         for (action, for_ann) in [
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn policy_overrides_roles_and_applies_without_auth() {
-        let (root, action) = (Principal::User(ROOT.into()), AuthAction::Call(RequiredAccess::Root));
+        let root = Principal::User(ROOT.into());
+        let action = AuthAction::Call(RequiredAccess::Root);
         assert_eq!(check_access(&users(), &root, action, Denies), Err(DenialReason::Policy));
         assert_eq!(check_access(&users(), &Principal::Anonymous, action, Allows), Ok(()));
         let off = AuthStore::default();

@@ -278,7 +278,8 @@ mod tests {
         set(&mut users, "ann");
         let holder =
             |serial| ClientCertificate::new(Some("ann".into()), serial, 1).principal(&users);
-        let (leaked, other) = (holder("1f"), holder("1f0"));
+        let leaked = holder("1f");
+        let other = holder("1f0");
         users.roles.insert(format!("{REVOKED_PREFIX}1f"), Vec::new());
         assert_eq!(denial(&users, &leaked), Some(DenialReason::Revoked));
         assert_eq!(denial(&users, &other), None);

@@ -47,7 +47,8 @@ pub struct HeartbeatMonitor {
 impl HeartbeatMonitor {
     /// Creates an empty monitor. Call [`HeartbeatMonitor::poll`] every `poll_interval_ms`.
     pub fn new(options: PhiOptions, poll_interval_ms: u64) -> HeartbeatMonitor {
-        let (senders, changes) = (BTreeMap::new(), Vec::new());
+        let senders = BTreeMap::new();
+        let changes = Vec::new();
         HeartbeatMonitor { options, poll_interval_ms, last_poll_ms: None, senders, changes }
     }
 
@@ -206,7 +207,8 @@ mod tests {
                 count_false_suspicions(simulated_peer(5, 40, Some((100, 2_000))), options, HOUR_MS),
             ]
         };
-        let (ours, others) = (rates(default), rates(eager));
+        let ours = rates(default);
+        let others = rates(eager);
         println!("an hour of 14,400 beats: default {ours:?}, phi 1 without a pause {others:?}");
         assert_eq!(ours[..3], [0, 0, 0], "jitter and pauses that are acceptable");
         // Of 144 pauses an hour of up to half a second, few exceed the acceptable pause plus 5.6
@@ -225,7 +227,8 @@ mod tests {
             let mut sender = simulated_peer(seed, jitter, None);
             let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
             listener.track(1, 1_000, 0);
-            let (mut last, mut suspected) = (0, None);
+            let mut last = 0;
+            let mut suspected = None;
             for now in 0..70_000 {
                 if now < 60_000 && sender.sends_heartbeat(now) {
                     listener.record_heartbeat(1, now);

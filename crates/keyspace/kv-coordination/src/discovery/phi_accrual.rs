@@ -104,7 +104,8 @@ impl PhiDetector {
         let min_deviation = self.options.min_deviation_ms.max(1e-3);
         let seen = self.intervals.len();
         let padding = MIN_SAMPLES.min(self.options.window).saturating_sub(seen) as f64;
-        let (count, first) = (seen as f64 + padding, self.options.first_interval_ms);
+        let count = seen as f64 + padding;
+        let first = self.options.first_interval_ms;
         let mean = (self.sum as f64 + padding * first) / count.max(1.0);
         let squares = self.sum_of_squares as f64 + padding * first * first;
         let deviation = (squares / count.max(1.0) - mean * mean).max(0.0).sqrt().max(min_deviation);
@@ -135,7 +136,8 @@ impl PhiDetector {
     pub fn suspect_at_ms(&self) -> Option<u64> {
         let last = self.last_ms?;
         // Phi increases with time, so binary search for the threshold.
-        let (mut low, mut high) = (last, last.saturating_add(1));
+        let mut low = last;
+        let mut high = last.saturating_add(1);
         while !self.is_suspect(high) && high < last.saturating_add(1 << 40) {
             high = last.saturating_add((high - last) * 2);
         }

@@ -289,7 +289,8 @@ mod tests {
     use super::*;
 
     fn kv(key: String, value: Bytes, lease: i64, created: i64) -> KeyValue {
-        let (key, mod_revision) = (key.into(), created);
+        let key = key.into();
+        let mod_revision = created;
         KeyValue { key, value, lease, create_revision: created, mod_revision, version: 1 }
     }
 

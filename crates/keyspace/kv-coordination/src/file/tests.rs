@@ -153,7 +153,8 @@ fn write_with_stale_sequencer_is_refused() {
 fn writer_waits_for_caches_of_changed_objects() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 60));
-    let (names, contents) = (CacheKey::children(path("")), CacheKey::contents(path("a")));
+    let names = CacheKey::children(path(""));
+    let contents = CacheKey::contents(path("a"));
     // Cache the node's absence and a listing without it.
     let (absent, seen) = cell.register(&contents, 1);
     assert_eq!(seen, CachedValue::Node(None));
@@ -237,7 +238,11 @@ fn release_keeps_newer_registration() {
 
 fn node(generation: i64) -> CachedValue {
     let contents = Bytes::from_static(b"x");
-    let (instance, writes, acl_generation, checksum, session) = (generation, 1, 0, 0, 0);
+    let instance = generation;
+    let writes = 1;
+    let acl_generation = 0;
+    let checksum = 0;
+    let session = 0;
     CachedValue::Node(Some(Node {
         contents,
         instance,
@@ -359,7 +364,8 @@ proptest! {
     /// No two objects share a key, and no object's keys lie in another's ranges.
     #[test]
     fn keys_belong_to_one_object(a in paths(), b in paths(), x in 1i64..99, y in 1i64..99) {
-        let (a, b) = (path(&a), path(&b));
+        let a = path(&a);
+        let b = path(&b);
         let contains = |range: &KeyRange, key: &[u8]| if range.end.is_empty() {
 range.key == key
 } else {
@@ -371,7 +377,8 @@ key >= &range.key[..] && key < &range.end[..]
                 let is_same = one == other;
                 prop_assert_eq!(contains(&one.registrations(), &other.registration(y)), is_same);
                 prop_assert_eq!(contains(&one.marks(), &other.mark(y)), is_same);
-                let (ours, theirs) = (one.registration(x), other.registration(y));
+                let ours = one.registration(x);
+                let theirs = other.registration(y);
                 prop_assert_eq!(ours == theirs, is_same && x == y);
             }
         }
@@ -389,7 +396,8 @@ key >= &range.key[..] && key < &range.end[..]
         let mut cache = FileCache::default();
         // Fills in flight, and whether the entry was released since each began.
         let mut filling: Vec<(FillId, bool)> = Vec::new();
-        let (mut revision, mut may_notify) = (0, false);
+        let mut revision = 0;
+        let mut may_notify = false;
         for step in steps {
             revision += 1;
             let give_up = |filling: &mut Vec<(FillId, bool)>| {

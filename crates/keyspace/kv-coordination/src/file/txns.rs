@@ -276,7 +276,8 @@ pub fn parse_read(object: &CacheKey, found: &RangeResult) -> Result<CachedValue,
 pub fn register(object: &CacheKey, session: i64) -> TxnRequest {
     let mut conditions = vec![range_is_empty(object.marks())];
     if !is_planted("file: an ephemeral file is cached") {
-        let (range, target) = (object.range(), CompareTarget::Lease(0));
+        let range = object.range();
+        let target = CompareTarget::Lease(0);
         conditions.push(Compare { range, target, result: CompareResult::Equal });
     }
     let key = object.registration(session);

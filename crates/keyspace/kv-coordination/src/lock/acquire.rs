@@ -77,8 +77,13 @@ pub struct Acquisition {
 impl Acquisition {
     /// Starts an acquisition.
     pub fn new(entry: QueueEntry, kind: AcquireKind) -> Acquisition {
-        let (step, purpose, existing) = (AcquireStep::Read(0), TxnPurpose::Enter, None);
-        let (token, mod_revision, uncontended, read_linearizably) = (0, 0, false, false);
+        let step = AcquireStep::Read(0);
+        let purpose = TxnPurpose::Enter;
+        let existing = None;
+        let token = 0;
+        let mod_revision = 0;
+        let uncontended = false;
+        let read_linearizably = false;
         let mut new = Acquisition {
             entry,
             step,
@@ -154,7 +159,8 @@ impl Acquisition {
         revision: i64,
         now_ms: u64,
     ) {
-        let (name, session) = (&self.entry.name, self.entry.session);
+        let name = &self.entry.name;
+        let session = self.entry.session;
         if self.token == 0 {
             self.step = match campaign_action(name, queue, candidates, session) {
                 CampaignAction::TakeLeadership(since) => {
@@ -206,7 +212,9 @@ impl Acquisition {
     /// Returns the sequencer that proves ownership of the lock.
     pub fn sequencer(&self) -> Sequencer {
         let QueueEntry { name, session, claim, .. } = &self.entry;
-        let (token, mode, session) = (self.token, claim.mode(), *session);
+        let token = self.token;
+        let mode = claim.mode();
+        let session = *session;
         Sequencer { token, mode, session, name: name.clone() }
     }
 

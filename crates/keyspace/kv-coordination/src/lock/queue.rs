@@ -29,7 +29,8 @@ pub struct Contender {
 impl Contender {
     /// Returns the sequencer for this entry.
     pub fn sequencer(&self, name: &[u8]) -> Sequencer {
-        let (token, session) = (self.kv.create_revision, self.kv.lease);
+        let token = self.kv.create_revision;
+        let session = self.kv.lease;
         Sequencer { token, mode: self.claim.mode(), session, name: name.to_vec() }
     }
 }

@@ -105,7 +105,8 @@ fn unescape(text: &str) -> Result<Vec<u8>, BadSequencer> {
             continue;
         }
         let mut digit = || bytes.next().and_then(|b| char::from(b).to_digit(16));
-        let (high, low) = (digit(), digit());
+        let high = digit();
+        let low = digit();
         let (Some(high), Some(low)) = (high, low) else {
             return Err(BadSequencer("% is not followed by two hexadecimal digits"));
         };

@@ -38,7 +38,9 @@ impl Member {
         let snapshot = SnapshotMeta { membership, ..SnapshotMeta::default() };
         let recovered = Recovered { snapshot, ..Recovered::default() };
         let cell = Replica::new(Protocol::Raft, id, limits, state, recovered, id.0 << 20, Tick(0));
-        let (out, events, done) = (Vec::new(), Vec::new(), Vec::new());
+        let out = Vec::new();
+        let events = Vec::new();
+        let done = Vec::new();
         Member { cell: cell.unwrap(), now: 0, out, events, jobs: 0, sent: 0, done, applies: 0 }
     }
 
@@ -154,7 +156,9 @@ fn flow(a: &mut Member, b: &mut Member, messages: usize) {
 
 #[test]
 fn active_stream_is_kept_and_others_are_refused() {
-    let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
+    let mut one = Member::source(1, 30);
+    let mut two = Member::source(2, 40);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(1)));
@@ -174,7 +178,9 @@ fn active_stream_is_kept_and_others_are_refused() {
 
 #[test]
 fn idle_stream_yields_to_another_sender() {
-    let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
+    let mut one = Member::source(1, 30);
+    let mut two = Member::source(2, 40);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 9);
     to.wait(to.cell.stream_active_ms() - 10);
@@ -195,7 +201,9 @@ fn idle_stream_yields_to_another_sender() {
 
 #[test]
 fn disconnected_stream_resumes_or_yields() {
-    let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
+    let mut one = Member::source(1, 30);
+    let mut two = Member::source(2, 40);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 9);
     to.step(CellInput::Disconnected(NodeId(2)));
@@ -218,7 +226,8 @@ fn disconnected_stream_resumes_or_yields() {
 
 #[test]
 fn new_stream_from_same_sender_replaces_old_one() {
-    let (mut one, mut to) = (Member::source(1, 30), receiver());
+    let mut one = Member::source(1, 30);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 9);
     let old = to.cell.transfers.receiving.as_ref().map(|r| r.stream);
@@ -232,11 +241,13 @@ fn new_stream_from_same_sender_replaces_old_one() {
 
 #[test]
 fn late_acknowledgement_is_ignored_but_restarted_receiver_ends_the_transfer() {
-    let (mut one, mut to) = (Member::source(1, 30), receiver());
+    let mut one = Member::source(1, 30);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 9);
     let sending = &one.cell.transfers.sending[&RECEIVER];
-    let (stream, first_unacked) = (sending.stream, sending.unacked[0].0);
+    let stream = sending.stream;
+    let first_unacked = sending.unacked[0].0;
     assert!(first_unacked > 2, "{first_unacked}");
 
     let message = PeerMessage::SnapshotAck { stream, next: 2, installed: None, failed: false };
@@ -251,14 +262,17 @@ fn late_acknowledgement_is_ignored_but_restarted_receiver_ends_the_transfer() {
 /// forever.
 #[test]
 fn slow_sender_sends_keepalives() {
-    let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
+    let mut one = Member::source(1, 30);
+    let mut two = Member::source(2, 40);
+    let mut to = receiver();
     one.start_transfer();
     flow(&mut one, &mut to, 3);
     // The next read is slow, and everything sent so far is acknowledged.
     one.cell.transfers.sending.get_mut(&RECEIVER).unwrap().reading = true;
     flow(&mut one, &mut to, 1_000);
     assert!(one.cell.transfers.sending[&RECEIVER].unacked.is_empty());
-    let (half, idle) = (to.cell.stream_active_ms() / 2, CellLimits::default().snapshot_idle_ms);
+    let half = to.cell.stream_active_ms() / 2;
+    let idle = CellLimits::default().snapshot_idle_ms;
     let advance_to = |one: &mut Member, to: &mut Member, ms: u64| {
         for _ in 0..ms / half {
             one.wait(half);
@@ -279,7 +293,8 @@ fn slow_sender_sends_keepalives() {
 
 #[test]
 fn a_sender_waits_longer_while_the_receiver_installs() {
-    let (mut one, mut to) = (Member::source(1, 30), receiver());
+    let mut one = Member::source(1, 30);
+    let mut to = receiver();
     one.start_transfer();
     while !one.cell.transfers.sending[&RECEIVER].complete {
         flow(&mut one, &mut to, 1);

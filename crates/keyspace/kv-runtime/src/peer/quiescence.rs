@@ -177,7 +177,8 @@ mod tests {
     fn leader_quiesces_last_and_wakes_on_any_activity() {
         let lead = QuiesceStatus { is_leader: true, ..STAND };
         let peers: BTreeSet<NodeId> = [NodeId(2), NodeId(3)].into();
-        let (mut leader, mut follower) = (Quiescence::default(), Quiescence::default());
+        let mut leader = Quiescence::default();
+        let mut follower = Quiescence::default();
         assert!(!leader.should_propose(10, &lead) && !follower.should_propose(10, &STAND));
         assert!(
             !leader.should_propose(900, &lead)

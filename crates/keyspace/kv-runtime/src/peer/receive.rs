@@ -45,7 +45,8 @@ async fn read_frames(
     let mut buffer = BytesMut::with_capacity(64 << 10);
     let mut batch = Vec::new();
     // Bytes received since the core thread last drained the mailbox.
-    let (mut waiting, mut drains) = (0, mailbox.drains());
+    let mut waiting = 0;
+    let mut drains = mailbox.drains();
     // The peer's metrics exist only once this member also dials it.
     let mut peer_metrics = None;
     loop {
@@ -109,11 +110,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = listener.local_addr().unwrap();
         let (sender, accepted) = tokio::join!(TcpStream::connect(to), listener.accept());
-        let (mut sender, accepted) = (sender.unwrap(), accepted.unwrap().0);
+        let mut sender = sender.unwrap();
+        let accepted = accepted.unwrap().0;
         let mailbox = Arc::new(Mailbox::new());
         let reading = mailbox.clone();
         synod_task::spawn(async move {
-            let (mut stream, metrics) = (Stream::Plain(accepted), MemberMetrics::default());
+            let mut stream = Stream::Plain(accepted);
+            let metrics = MemberMetrics::default();
             read_frames(&mut stream, NodeId(2), &reading, &metrics).await
         });
         let items = vec![(1, WriteRequest::Command(vec![b'v'; 1 << 20].into()))];

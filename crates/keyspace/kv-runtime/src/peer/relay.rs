@@ -51,7 +51,8 @@ impl RelayedMessage {
         if payload.len() < 24 {
             return Err(io::Error::other("a relayed message has no destination"));
         }
-        let (from, incarnation) = (NodeId(payload.get_u64_le()), payload.get_u64_le());
+        let from = NodeId(payload.get_u64_le());
+        let incarnation = payload.get_u64_le();
         Ok(RelayedMessage { from, incarnation, to: NodeId(payload.get_u64_le()), payload })
     }
 }
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn unresponsive_peer_is_reached_through_relay() {
-        let (mut ways, third) = (RouteState::default(), NodeId(3));
+        let mut ways = RouteState::default();
+        let third = NodeId(3);
         assert_eq!(ways.choose(1_000, true, 1 << 20), Route::Direct);
         ways.on_probe(1_000);
         assert_eq!(ways.choose(1_000 + ECHO_TIMEOUT_MS, true, 10), Route::Direct);

@@ -88,7 +88,8 @@ async fn accept(listener: TcpListener, registry: Arc<CellRegistry>, tls: Option<
                     tracing::debug!(address = %from, "too many connections are waiting for their handshake");
                     continue;
                 };
-                let (registry, tls) = (registry.clone(), tls.clone());
+                let registry = registry.clone();
+                let tls = tls.clone();
                 tokio::task::spawn_local(async move {
                     if let Err(e) = serve(stream, guard, &registry, tls).await {
                         tracing::debug!(address = %from, error = %e, "a peer's connection ended");
@@ -183,7 +184,8 @@ async fn handle_handshake(
                     .await;
             }
             write_json(&mut stream, &HandshakeResponse::Welcome { supports_relay: true }).await?;
-            let (mailbox, metrics) = (handle.0.mailbox.clone(), handle.0.metrics.clone());
+            let mailbox = handle.0.mailbox.clone();
+            let metrics = handle.0.metrics.clone();
             mailbox.push(CoreMessage::Connected { from, urls });
             tokio::select! {
                 () = read_stream(stream, from, mailbox.clone(), metrics) => {}
@@ -239,7 +241,8 @@ fn info(handle: &MemberHandle) -> HandshakeResponse {
         return HandshakeResponse::Fresh;
     }
     let protocol = handle.protocol().to_string();
-    let (cluster, id) = (handle.cluster_id(), handle.id().0);
+    let cluster = handle.cluster_id();
+    let id = handle.id().0;
     HandshakeResponse::Info {
         cluster,
         id,

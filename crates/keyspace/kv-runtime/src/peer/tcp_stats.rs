@@ -81,7 +81,8 @@ fn parse_response(response: &[u8]) -> Option<TcpStats> {
     }
     let mut offset = HEADER_BYTES + MESSAGE_BYTES;
     loop {
-        let (length, kind) = (usize::from(read_u16(offset)?), read_u16(offset + 2)?);
+        let length = usize::from(read_u16(offset)?);
+        let kind = read_u16(offset + 2)?;
         if kind == INET_DIAG_INFO {
             let info = response.get(offset + 4..offset + length)?;
             let read_u32 = |offset: usize| {

@@ -133,9 +133,11 @@ impl PeerLinks {
     ) -> PeerLinks {
         let heartbeats =
             HeartbeatMonitor::new(PhiOptions::default(), poll_interval.as_millis() as u64);
-        let (heartbeats, is_quiesced) = (RefCell::new(heartbeats), Cell::new(false));
+        let heartbeats = RefCell::new(heartbeats);
+        let is_quiesced = Cell::new(false);
         let echoes = Rc::new(EchoMonitor { heartbeats, started: Instant::now(), is_quiesced });
-        let (own_urls, links) = (Rc::default(), BTreeMap::new());
+        let own_urls = Rc::default();
+        let links = BTreeMap::new();
         PeerLinks { cluster, id, own_urls, links, metrics, echoes, tls, startup, mailbox }
     }
 
@@ -205,7 +207,9 @@ impl PeerLinks {
                 redial: Notify::new(),
             });
             let metrics = self.metrics.peers().entry(id).or_default().clone();
-            let (cluster, from, own_urls) = (self.cluster, self.id.0, self.own_urls.clone());
+            let cluster = self.cluster;
+            let from = self.id.0;
+            let own_urls = self.own_urls.clone();
             let (incarnation, held) = self.startup;
             let handshake = move || {
                 let urls = own_urls.borrow().clone();
@@ -322,7 +326,8 @@ impl PeerLinks {
     /// Sends a message through other members if the direct link has failed. Returns whether it was
     /// sent.
     fn send_via_relay(&self, to: NodeId, link: &Link, message: &PeerMessage) -> bool {
-        let (now, queue) = (self.echoes.now_ms(), &link.queue);
+        let now = self.echoes.now_ms();
+        let queue = &link.queue;
         let mut route_state = queue.route.get();
         // The peer is not listening, so relaying cannot help.
         let is_refused = queue.dial_failure.get() == Some(DialFailure::Refused);

@@ -59,7 +59,9 @@ impl JournalBacklog {
     /// Reads entries on a separate thread, so that neither the core nor appends block. Always sends
     /// a response.
     pub fn read(&self, to: NodeId, from: u64, upto: u64, mailbox: &Arc<Mailbox<CoreMessage>>) {
-        let (plan, dir, node) = (self.index.plan(from, upto), self.dir.clone(), self.node);
+        let plan = self.index.plan(from, upto);
+        let dir = self.dir.clone();
+        let node = self.node;
         let core = mailbox.clone();
         let run = move || core.push(read_response(to, from, read_entries(&plan, &dir, node)));
         if let Err(error) = std::thread::Builder::new().name("journal-read".into()).spawn(run) {

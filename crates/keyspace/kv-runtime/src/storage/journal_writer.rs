@@ -150,7 +150,8 @@ impl SegmentPreallocator {
 
         let Some(name) = journal.spare_to_create() else { return };
         let (tx, rx) = channel();
-        let (dir, bytes) = (self.dir.clone(), self.segment_bytes);
+        let dir = self.dir.clone();
+        let bytes = self.segment_bytes;
         let thread = std::thread::Builder::new().name("spare".into());
         let started = thread.spawn(move || {
             let result = FileDisk::open(&dir).and_then(|mut disk| {

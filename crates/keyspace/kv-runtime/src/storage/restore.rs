@@ -92,7 +92,9 @@ impl RestoreTarget {
         let mut store = DiskStore::open(dir.join("state"), DiskOptions::default())
             .map_err(with_context("cannot create the state store"))?;
         store.stage_begin().map_err(with_context("cannot import the snapshot"))?;
-        let (dir, name, token) = (dir.to_owned(), name.to_owned(), token.to_owned());
+        let dir = dir.to_owned();
+        let name = name.to_owned();
+        let token = token.to_owned();
         let initial_cluster = initial_cluster.to_vec();
         Ok(RestoreTarget { dir, store, is_staging: true, name, initial_cluster, token, protocol })
     }
@@ -175,7 +177,8 @@ impl RestoreTarget {
         }
         state.rebase(bump, 1, 1, members);
         release_read_locks(&mut state)?;
-        let (unfinished, mut empty) = (self.dir.join(CELLS_STAGING_DIR), Vec::new());
+        let unfinished = self.dir.join(CELLS_STAGING_DIR);
+        let mut empty = Vec::new();
         for cell in cells.iter() {
             let dir = unfinished.join(cell.number.to_string());
             let token = cell_token(identity.cluster, cell.number);

@@ -68,7 +68,8 @@ impl StateEditor<'_> {
 
     /// Deletes all keys with this prefix, and returns their number.
     pub fn delete_prefix(&mut self, prefix: &[u8]) -> Result<usize, StartError> {
-        let (mut rest, mut count) = (prefix_range(prefix), 0);
+        let mut rest = prefix_range(prefix);
+        let mut count = 0;
         loop {
             let page = self.0.reader().published().page(&rest, DELETE_BATCH_SIZE, usize::MAX);
             let page = page.map_err(edit_error)?;

@@ -75,7 +75,8 @@ fn replay(config: &MemberConfig) -> Result<(MemberIdentity, Replica<DiskStore>),
     let (mut cell, ..) = open(config, &mut identity)?;
     let committed = cell.consensus_status().commit;
     while cell.applied() < committed {
-        let (before, mut outputs) = (cell.applied(), Vec::new());
+        let before = cell.applied();
+        let mut outputs = Vec::new();
         cell.step(Tick(0), CellInput::Tick, &mut outputs);
         while let Some(work) = cell.take_background_apply() {
             cell.finish_background_apply(Tick(0), work.run(), &mut outputs);
@@ -96,7 +97,8 @@ fn replay(config: &MemberConfig) -> Result<(MemberIdentity, Replica<DiskStore>),
 fn copy(cell: &Replica<DiskStore>, target: &mut RestoreTarget) -> Result<(), StartError> {
     const FAILED: &str = "cannot copy the state";
     let writer = SnapshotWriter::new(cell.published(), CHUNK_BYTES);
-    let (mut reader, mut cursor) = (SnapshotReader::new(), SnapshotCursor::default());
+    let mut reader = SnapshotReader::new();
+    let mut cursor = SnapshotCursor::default();
     while let Some((chunk, next)) = writer.chunk(&cursor).map_err(with_context(FAILED))? {
         target.put(reader.feed(&chunk).map_err(with_context(FAILED))?)?;
         cursor = next;
@@ -123,7 +125,8 @@ async fn build(config: &MemberConfig, edit: Edit) -> Result<bool, StartError> {
         fs::remove_dir_all(&dir).map_err(with_context("cannot delete an unfinished copy"))?;
     }
     let token = format!("{:x}", getrandom::u64().map_err(with_context("no entropy"))?);
-    let (name, protocol) = (&config.name, old.protocol.parse().map_err(StartError)?);
+    let name = &config.name;
+    let protocol = old.protocol.parse().map_err(StartError)?;
     let alone = Vec::from_iter(config.peer_urls.iter().map(|url| (name.clone(), url.clone())));
     let mut new = MemberIdentity::for_initial_member(
         name,
@@ -203,14 +206,16 @@ mod tests {
 
     #[test]
     fn interrupted_exchange_is_finished_and_keeps_the_old_data() {
-        let (built, installing) = (STAGES[1], STAGES[2]);
+        let built = STAGES[1];
+        let installing = STAGES[2];
         let mut renames =
             Vec::from(EXCHANGED.map(|one| (one.to_owned(), format!("{built}/{one}"))));
         renames.push((built.into(), installing.into()));
         renames.extend(EXCHANGED.map(|one| (format!("{installing}/{NEW_DIR}/{one}"), one.into())));
         for done in 0..=renames.len() {
             let root = tempfile::tempdir().unwrap();
-            let (dir, new) = (root.path(), root.path().join(built).join(NEW_DIR));
+            let dir = root.path();
+            let new = root.path().join(built).join(NEW_DIR);
             fs::create_dir_all(&new).unwrap();
             for name in EXCHANGED {
                 fs::write(dir.join(name), "old").unwrap();

@@ -65,7 +65,8 @@ impl NodeSnapshot {
             _ => {}
         }
         for (name, (instance, generation)) in &current.children {
-            let (name, generation) = (name.clone(), *generation);
+            let name = name.clone();
+            let generation = *generation;
             match self.children.get(&name) {
                 Some(old) if old.0 != *instance => {
                     events.push(Event::ChildRemoved(name.clone()));
@@ -142,7 +143,8 @@ async fn stream_events(
     let mut last_leader = (cell.handle().term(), cell.handle().leader().map_or(0, |l| l.0));
     let (mut seen, mut meta) = read_snapshot(cell, path).await?;
     let mut pending = vec![Event::Started(seen.node.map_or(0, |(_, generation)| generation))];
-    let (name, key) = (path.as_str().as_bytes(), path.key());
+    let name = path.as_str().as_bytes();
+    let key = path.key();
     let key = KeyRange { key, end: Bytes::new() };
     loop {
         for event in pending.drain(..) {

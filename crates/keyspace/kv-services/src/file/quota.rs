@@ -52,7 +52,8 @@ pub fn directory_bytes(cell: &Keyspace, directory: &str) -> Result<u64> {
     // Every node has a parent, so no level follows an empty one.
     for depth in 2.. {
         let prefix = format!("{FILES}node/{depth:02}/{directory}/");
-        let (mut range, before) = (prefix_range(prefix.as_bytes()), bytes);
+        let mut range = prefix_range(prefix.as_bytes());
+        let before = bytes;
         loop {
             let page = published.page(&range, PAGE_PAIRS, PAGE_BYTES)?;
             let Some(last) = page.last() else { break };

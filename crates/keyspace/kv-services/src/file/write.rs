@@ -33,7 +33,8 @@ struct MarkLease {
 
 impl Drop for MarkLease {
     fn drop(&mut self) {
-        let (cell, id) = (self.cell.clone(), self.lease);
+        let cell = self.cell.clone();
+        let id = self.lease;
         if id == 0 {
             return;
         }
@@ -192,7 +193,8 @@ async fn make_parents(
         if has_key(cell, path.key()).await? {
             continue;
         }
-        let (change, expect) = (FileChange::Set(Bytes::new()), Expect::Absent);
+        let change = FileChange::Set(Bytes::new());
+        let expect = Expect::Absent;
         let sequencer = sequencer.cloned();
         let write = FileWrite { path, change, expect, session: 0, sequencer };
         match write_file(cell, write, deadline).await {
@@ -212,7 +214,8 @@ async fn has_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
 
 async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Result<WriteResponse> {
     let _turn = super::quota::admit(cell, &write).await?;
-    let (path, session) = (write.path.clone(), write.session);
+    let path = write.path.clone();
+    let session = write.session;
     let sequencer = write.sequencer.clone();
     let is_deletion = write.change == FileChange::Delete;
     let exists = has_key(cell, path.key()).await?;
@@ -287,7 +290,8 @@ async fn wait_for_release(cell: &Keyspace, objects: &[CacheKey]) -> Result<()> {
 
 /// Returns the number of registrations for these objects, and one registered session.
 async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i64, i64)> {
-    let (mut count, mut session) = (0, 0);
+    let mut count = 0;
+    let mut session = 0;
     for object in objects {
         let range = object.registrations();
         let request = RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() };

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn external_claims_are_validated_as_in_etcd() {
-        let (users, ours) = (AuthStore { revision: 4, ..AuthStore::default() }, jwt("ES256", 60));
+        let users = AuthStore { revision: 4, ..AuthStore::default() };
+        let ours = jwt("ES256", 60);
         let encode = |part: String| BASE64_URL_SAFE_NO_PAD.encode(part);
         let now = now_s() as f64;
         let cases = [
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn token_expires_with_ttl_or_auth_revision() {
-        let (users, jwt_es) = (AuthStore::default(), jwt("ES256", 60));
+        let users = AuthStore::default();
+        let jwt_es = jwt("ES256", 60);
         let token = jwt_es.issue(&users, "ann").expect("a token is issued");
         let read = |jwt: &Jwt, users: &AuthStore, token: &str| {
             jwt.verify(users, token).map_err(|e| e.to_string())

@@ -190,7 +190,8 @@ impl Login {
         if password_cache.contains(&users, &user, &password) {
             return Ok(true);
         }
-        let (login, name) = (self.clone(), name.to_owned());
+        let login = self.clone();
+        let name = name.to_owned();
         let check = move || {
             let is_correct = bcrypt::non_truncating_verify(&password, &user.hash).unwrap_or(false);
             if is_correct {

@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn login_backoff_grows_per_user_and_address() {
-        let (all, started) = (LoginThrottle::new(3, 30), Instant::now());
+        let all = LoginThrottle::new(3, 30);
+        let started = Instant::now();
         let (a, b): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let mut pauses = Vec::new();
         for _ in 0..10 {

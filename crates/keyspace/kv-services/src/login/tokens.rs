@@ -46,7 +46,8 @@ fn verify_signed(users: &AuthStore, secret: &[u8], token: &str) -> Option<(Princ
     let mut claims = claims.split('.');
     let name = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(claims.next()?).ok()?).ok()?;
     let mut number = || u64::from_str_radix(claims.next()?, 16).ok();
-    let (user_number, expiry) = (number()?, number()?);
+    let user_number = number()?;
+    let expiry = number()?;
     if name.is_empty() && user_number == 0 {
         return Some((Principal::Member, expiry));
     }
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn using_a_token_extends_its_lifetime() {
-        let (tokens, expiry) = (Tokens::new(300, None), 1_000);
+        let tokens = Tokens::new(300, None);
+        let expiry = 1_000;
         assert!(
             tokens.check_and_extend("idle", expiry, 999)
                 && !tokens.check_and_extend("unused", expiry, 1_000)

@@ -54,7 +54,8 @@ fn encrypt(key: &Key, context: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
 
 fn decrypt(key: &Key, context: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
     let (nonce, text) = encrypted.split_first_chunk::<NONCE_LEN>()?;
-    let (nonce, mut text) = (Nonce::assume_unique_for_key(*nonce), text.to_vec());
+    let nonce = Nonce::assume_unique_for_key(*nonce);
+    let mut text = text.to_vec();
     let length = cipher(key)?.open_in_place(nonce, Aad::from(context), &mut text).ok()?.len();
     text.truncate(length);
     Some(text)

@@ -97,7 +97,8 @@ async fn lock_errors_identify_their_cause() {
     let unknown = lock::acquire(&cell, acquire(7)).await.expect_err("no such session");
     assert_eq!(unknown, Error::NoSession(7));
     assert_eq!(unknown.to_string(), "synod: there is no session 7: it has ended or never existed");
-    let (one, other) = (open(&cell).await, open(&cell).await);
+    let one = open(&cell).await;
+    let other = open(&cell).await;
     let acquired = lock::acquire(&cell, acquire(one)).await.expect("the lock is acquired");
     assert_eq!((acquired.sequencer.session, acquired.sequencer.mode), (one, Mode::Exclusive));
     let only_try = AcquireRequest { try_only: true, ..acquire(other) };
@@ -154,7 +155,8 @@ async fn node_reads_service_registry_locally() {
             active: true,
             ..InstanceRecord::default()
         };
-        let (service, instance) = (service.to_owned(), instance.to_owned());
+        let service = service.to_owned();
+        let instance = instance.to_owned();
         let register = RegisterRequest { service, instance, session: open(&cell).await, record };
         registry::register(&cell, register).await.unwrap();
     }

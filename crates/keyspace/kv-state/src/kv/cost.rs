@@ -114,7 +114,8 @@ impl<S: Store> CostBudget<'_, S> {
     }
 
     fn charge_lease(&mut self, id: i64) -> Result<bool, StoreError> {
-        let (from, to) = (records::lease_key(id), records::lease_end(id));
+        let from = records::lease_key(id);
+        let to = records::lease_end(id);
         self.charge_scan(Space::LeaseKeys, &from, to.as_ref().map(|to| &to[..]))
     }
 

@@ -51,7 +51,8 @@ impl<V: StoreView> PublishedState<V> {
         let context = self.read_context();
         let to = to.min(self.revision);
         let mut found = Vec::new();
-        let (mut bytes, mut seen) = (0, 0);
+        let mut bytes = 0;
+        let mut seen = 0;
         let mut gathered: Vec<HistoryRecord> = Vec::new();
         let skew = i64::from(is_planted("watch: history begins one revision late"));
         let start = records::history_key((from + skew, 0));
@@ -82,14 +83,16 @@ impl<V: StoreView> PublishedState<V> {
 
     /// Returns the logical size of the keys in a range, with their versions that are not compacted.
     pub fn retained_bytes(&self, range: &KeyRange) -> Result<u64, StoreError> {
-        let (context, next_key) = (self.read_context(), records::successor_key(&range.key));
+        let context = self.read_context();
+        let next_key = records::successor_key(&range.key);
         let (from, to) = records::bounds(range).unwrap_or((&range.key[..], Some(&next_key[..])));
         let size = |kv: KeyValue| records::logical_size(&kv.key, &kv.value);
         let mut bytes = 0;
         for kv in context.pairs(from, to, self.revision) {
             bytes += size(kv?);
         }
-        let (start, end) = (records::versions_from(from), to.map(records::versions_from));
+        let start = records::versions_from(from);
+        let end = to.map(records::versions_from);
         for item in self.view.scan(Space::Versions, &start, end.as_deref(), false) {
             let (stored, record) = item?;
             if records::superseded_by(record)? > self.compacted {

@@ -97,7 +97,8 @@ impl HotKeyCache {
     }
 
     fn set_slot(&mut self, slot: usize, entry: Option<CacheEntry>) {
-        let (now, before) = (entry.is_some(), self.slots[slot].is_some());
+        let now = entry.is_some();
+        let before = self.slots[slot].is_some();
         self.occupied = self.occupied + usize::from(now) - usize::from(before);
         self.slots[slot] = entry;
     }

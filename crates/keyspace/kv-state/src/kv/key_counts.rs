@@ -246,7 +246,8 @@ pub struct KeyCountResult {
 impl KeyCountTask {
     pub(crate) fn new(view: impl StoreView, generation: u64) -> KeyCountTask {
         let scan = Box::new(move || {
-            let (mut buckets, mut keys) = (Node::new(), 0);
+            let mut buckets = Node::new();
+            let mut keys = 0;
             for item in view.scan(Space::Latest, &[], None, false) {
                 let (key, _) = item?;
                 if keys % (BUCKET_KEYS_MAX / 2) == 0 {
@@ -299,7 +300,8 @@ mod tests {
 
     /// Applies the changes and checks the counts against the actual keys.
     fn check_counts(initial: &[u16], changes: &[u16]) {
-        let (mut keys, mut store) = (BTreeSet::new(), MemStore::new());
+        let mut keys = BTreeSet::new();
+        let mut store = MemStore::new();
         let mut batch = StoreBatch::default();
         for n in initial.iter().copied().collect::<BTreeSet<_>>() {
             keys.insert(key(n));
@@ -309,7 +311,8 @@ mod tests {
         let mut status =
             KeyCountStatus::Ready(KeyCountTask::new(store.view(), 1).run().index.unwrap(), vec![]);
         for (i, n) in changes.iter().enumerate() {
-            let (key, mut batch) = (key(*n), StoreBatch::default());
+            let key = key(*n);
+            let mut batch = StoreBatch::default();
             let created = keys.insert(key.clone());
             if created {
                 batch.put(Space::Latest, key.clone(), Bytes::new())
@@ -322,7 +325,8 @@ mod tests {
             split_full_buckets(&mut status, &store.view()).unwrap();
             let Some(index) = status.index() else { panic!("it is known") };
             assert_eq!(index.len(), keys.len() as u64);
-            let (from, to) = (super::tests::key(changes[i / 2]), &key);
+            let from = super::tests::key(changes[i / 2]);
+            let to = &key;
             if from < *to {
                 let found = index.count_range(&store.view(), &from, Some(to)).unwrap();
                 assert_eq!(found, keys.range(from.clone()..to.clone()).count() as u64);

@@ -308,7 +308,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         }
         let tombstones = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
         let view = &BudgetedView { view: self.view, budget: &tombstones };
-        let (revision, compacted) = (self.revision, self.compacted);
+        let revision = self.revision;
+        let compacted = self.compacted;
         let inline_result = ReadContext { view, revision, compacted, key_counts: self.key_counts }
             .bounded_range(req, max_pairs, max_bytes)?;
         Ok(inline_result.filter(|_| tombstones.has_remaining()))
@@ -330,7 +331,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         }
         let reverse = req.order == SortOrder::Descend;
         let limit = if req.limit > 0 { req.limit as usize } else { usize::MAX };
-        let (mut result, mut bytes) = (RangeResult::default(), 0);
+        let mut result = RangeResult::default();
+        let mut bytes = 0;
         for found in self.visible_versions(from, to, self.revision, reverse) {
             let found = found?;
             result.count += 1;
@@ -385,7 +387,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         revision: i64,
         fits: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResult, StoreError> {
-        let (reverse, mut held) = (req.order == SortOrder::Descend, 0);
+        let reverse = req.order == SortOrder::Descend;
+        let mut held = 0;
         let limit = if req.limit > 0 { req.limit as usize } else { usize::MAX };
         let mut result = RangeResult::default();
         for found in self.visible_versions(from, to, revision, reverse) {
@@ -436,7 +439,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         // As in etcd, without a sort order the first `limit + 1` pairs in key order are taken, and
         // only then sorted by the target.
         let can_stop_early = req.order == SortOrder::None && !has_revision_filters(req);
-        let (mut result, mut held) = (RangeResult::default(), 0);
+        let mut result = RangeResult::default();
+        let mut held = 0;
         for found in self.visible_versions(from, to, revision, false) {
             result.count += 1;
             let kv = self.load_for(req, found?)?;

@@ -86,7 +86,8 @@ impl TxnRequest {
                 .map(op_reads)
                 .fold((0, 0), |sum: (usize, usize), n| (sum.0 + n.0, sum.1 + n.1))
         };
-        let (success, failure) = (branch_reads(&self.success), branch_reads(&self.failure));
+        let success = branch_reads(&self.success);
+        let failure = branch_reads(&self.failure);
         let range_compares = self.compare.iter().filter(|c| !c.range.end.is_empty()).count();
         (success.0.max(failure.0), success.1.max(failure.1) + range_compares)
     }

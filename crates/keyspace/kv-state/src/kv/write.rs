@@ -91,7 +91,8 @@ impl<S: Store> StateMachine<S> {
         &mut self,
         req: &TxnRequest,
     ) -> Result<Result<Outcome, Error>, StoreError> {
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
         let choice = if is_planted("state: a lock is granted twice") {
             // Injected bug: the command misses earlier writes of its batch.
             ReadContext { view: &self.view, revision, compacted, key_counts: None }.evaluate(req)?
@@ -183,7 +184,8 @@ impl<S: Store> StateMachine<S> {
             }
         }
         let view = self.overlay();
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
         Ok(ReadContext { view: &view, revision, compacted, key_counts: None }.check_ranges(ops))
     }
 
@@ -229,8 +231,8 @@ impl<S: Store> StateMachine<S> {
         // The key count at a past revision is derived from history, which lacks this transaction's
         // events so far.
         let can_use_counts = wrote == 0 || req.revision <= 0;
-        let (compacted, key_counts) =
-            (self.meta.compacted, self.key_counts.index().filter(|_| can_use_counts));
+        let compacted = self.meta.compacted;
+        let key_counts = self.key_counts.index().filter(|_| can_use_counts);
         let context = ReadContext { view: &view, revision, compacted, key_counts };
         // The revision was checked before the first write.
         Ok(context.range(req)?.unwrap_or_default())
@@ -318,7 +320,8 @@ impl<S: Store> StateMachine<S> {
     ) -> Result<(i64, Vec<KeyValue>), StoreError> {
         let mut prevs = Vec::new();
         let selection = {
-            let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+            let revision = self.meta.revision;
+            let compacted = self.meta.compacted;
             let view = self.overlay();
             let context = ReadContext { view: &view, revision, compacted, key_counts: None };
             let pairs = context.scan_live(&req.range).inspect(|live| {

@@ -139,7 +139,8 @@ impl Store for MemStore {
     }
 
     fn syncer(&self) -> Syncer {
-        let (commits, maps) = (self.commits, self.maps.clone());
+        let commits = self.commits;
+        let maps = self.maps.clone();
         let durable = Arc::clone(&self.durable);
         Box::new(move || {
             let mut durable = durable.lock().unwrap_or_else(PoisonError::into_inner);

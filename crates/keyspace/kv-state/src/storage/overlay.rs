@@ -97,7 +97,8 @@ fn scan_order(a: &Bytes, b: &Bytes, reverse: bool) -> Ordering {
 
 /// Merges two sequences of writes. The newer write of a key wins.
 fn merge<'a>(older: WriteIter<'a>, newer: WriteIter<'a>, reverse: bool) -> WriteIter<'a> {
-    let (mut older, mut newer) = (older.peekable(), newer.peekable());
+    let mut older = older.peekable();
+    let mut newer = newer.peekable();
     Box::new(std::iter::from_fn(move || {
         let order = match (older.peek(), newer.peek()) {
             (Some(old), Some(new)) => scan_order(&old.0, &new.0, reverse),

@@ -70,7 +70,8 @@ impl PackedDeletes {
             superseded_bytes: 0,
             tombstone_bytes: 0,
         };
-        let (mut pairs, mut keys) = (pairs.fuse().peekable(), Vec::new());
+        let mut pairs = pairs.fuse().peekable();
+        let mut keys = Vec::new();
         let mut leased = Vec::new();
         while pairs.peek().is_some() {
             let mut deleted = Vec::new();
@@ -81,7 +82,9 @@ impl PackedDeletes {
                 leased.extend((kv.lease != 0).then_some(run.len as u32));
                 run.len += 1;
                 keys.extend_from_slice(&kv.key);
-                let (mod_revision, lease, key_end) = (kv.mod_revision, kv.lease, keys.len() as u32);
+                let mod_revision = kv.mod_revision;
+                let lease = kv.lease;
+                let key_end = keys.len() as u32;
                 deleted.push(DeletedPair { mod_revision, lease, sub, key_end });
             }
             run.chunks.push(Chunk { keys: Bytes::copy_from_slice(&keys), pairs: deleted });
@@ -112,7 +115,8 @@ impl PackedDeletes {
 
     /// Returns a deleted key.
     pub(crate) fn key(&self, index: usize) -> Bytes {
-        let (chunk, slot) = (&self.chunks[index / CHUNK_DELETES], index % CHUNK_DELETES);
+        let chunk = &self.chunks[index / CHUNK_DELETES];
+        let slot = index % CHUNK_DELETES;
         let start = slot.checked_sub(1).map_or(0, |before| chunk.pairs[before].key_end);
         chunk.keys.slice(start as usize..chunk.pairs[slot].key_end as usize)
     }
@@ -161,7 +165,8 @@ impl PackedDeletes {
 
     /// Returns the number of writes to a space whose keys are below `key`.
     fn count_below(&self, space: Space, key: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.write_count(space));
+        let mut low = 0;
+        let mut high = self.write_count(space);
         while low < high {
             let middle = usize::midpoint(low, high);
             if self.write(space, middle).0[..] < *key {

@@ -165,8 +165,8 @@ impl HistoryRecord {
         let mut encoded = Bytes::from(out);
         let version =
             version.map(|record| (encoded.slice(version_start..record), encoded.slice(record..)));
-        let (history_key, live) =
-            (encoded.slice(end..version_start), (!self.deleted).then(|| encoded.slice(head..end)));
+        let history_key = encoded.slice(end..version_start);
+        let live = (!self.deleted).then(|| encoded.slice(head..end));
         kv.key = encoded.slice(key);
         kv.value = encoded.slice(end - kv.value.len()..end);
         encoded.truncate(end);

@@ -82,7 +82,8 @@ impl<S: Store> StateMachine<S> {
             return Ok(Err(Error::Locked));
         }
         let view = self.overlay();
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
         let context =
             ReadContext { view: &view, revision, compacted, key_counts: self.key_counts.index() };
         let mut results = [Vec::new(), Vec::new()];
@@ -122,7 +123,8 @@ impl<S: Store> StateMachine<S> {
         if self.prepared_txns.blocks_txn(&part.txn) {
             return Ok(Err(Error::Locked));
         }
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
         let context = ReadContext { view: &self.overlay(), revision, compacted, key_counts: None };
         let succeeded = others_hold && context.evaluate(&part.txn)?.succeeded;
         let results =

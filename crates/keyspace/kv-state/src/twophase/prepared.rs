@@ -36,7 +36,8 @@ impl TxnId {
     }
 
     fn read_from(r: &mut Reader) -> Result<TxnId, DecodeError> {
-        let (low, high) = (r.u64("transaction's number")?, r.u64("transaction's number")?);
+        let low = r.u64("transaction's number")?;
+        let high = r.u64("transaction's number")?;
         Ok(TxnId(u128::from(high) << 64 | u128::from(low)))
     }
 }

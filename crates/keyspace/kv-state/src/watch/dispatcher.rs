@@ -84,7 +84,8 @@ pub struct WatchDispatcher<Q> {
 impl<Q> WatchDispatcher<Q> {
     /// Creates an empty dispatcher that starts after this revision.
     pub fn new(position: i64) -> WatchDispatcher<Q> {
-        let (index, watchers) = (WatchIndex::new(), BTreeMap::new());
+        let index = WatchIndex::new();
+        let watchers = BTreeMap::new();
         WatchDispatcher { index, watchers, position, fell_behind: 0 }
     }
 

@@ -57,7 +57,8 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
                 self.keys.entry(range.key.clone()).or_default().insert(id);
             }
             Some((from, to)) if to.is_none_or(|to| from < to) => {
-                let (from, to) = (range.key.clone(), to.map(|_| range.end.clone()));
+                let from = range.key.clone();
+                let to = to.map(|_| range.end.clone());
                 self.add_boundary(from.clone());
                 if let Some(to) = &to {
                     self.add_boundary(to.clone());
@@ -86,7 +87,8 @@ impl<Id: Copy + Ord> WatchIndex<Id> {
                 }
             }
             Some((from, to)) if to.is_none_or(|to| from < to) => {
-                let (from, to) = (range.key.clone(), to.map(|_| range.end.clone()));
+                let from = range.key.clone();
+                let to = to.map(|_| range.end.clone());
                 for (_, boundary) in self.boundaries.range_mut(segment_bounds(&from, &to)) {
                     boundary.covered_by.remove(&id);
                 }

@@ -123,7 +123,8 @@ impl<S: Store> DryRun<'_, S> {
     }
 
     fn stat(&mut self, path: &[u8], node: &KeyValue) -> Result<ZnodeStat, StoreError> {
-        let (counts, acl) = (self.get(&znode_counts_key(path))?, self.acl(path)?);
+        let counts = self.get(&znode_counts_key(path))?;
+        let acl = self.acl(path)?;
         Ok(znode_stat(node, counts.as_ref(), acl.as_ref()))
     }
 
@@ -197,7 +198,9 @@ impl<S: Store> DryRun<'_, S> {
         }
         let is_container = *mode == ZnodeMode::Container;
         let lease = if *mode == ZnodeMode::Ephemeral { self.session } else { 0 };
-        let (ctime, mtime, data) = (self.at_ms, self.at_ms, data.clone());
+        let ctime = self.at_ms;
+        let mtime = self.at_ms;
+        let data = data.clone();
         let node = self.put(key, Znode { ctime, mtime, data, is_container }.encode(), lease)?;
         if is_container {
             self.put(znode_container_key(&path), Bytes::new(), 0)?;
@@ -242,7 +245,8 @@ impl<S: Store> DryRun<'_, S> {
             None => false,
             Some(marker) if marker.value.is_empty() => self.counts(path)?.created > 0,
             Some(marker) => {
-                let (node, counts) = (self.node(path)?, self.get(&znode_counts_key(path))?);
+                let node = self.node(path)?;
+                let counts = self.get(&znode_counts_key(path))?;
                 is_expired(&marker, &node, counts.as_ref(), self.at_ms)
             }
         };
@@ -303,7 +307,8 @@ impl<S: Store> StateMachine<S> {
         ops: &[ZnodeOp],
         writes: &ZnodeWrites,
     ) -> Result<Result<Vec<ZnodeOpResult>, (usize, ZnodeError)>, StoreError> {
-        let (session, at_ms) = (writes.session, writes.at_ms);
+        let session = writes.session;
+        let at_ms = writes.at_ms;
         let (pairs, pending) = Default::default();
         let mut dry_run = DryRun { state: self, pairs, pending, session, ids: None, at_ms };
         let mut results = Vec::with_capacity(ops.len());
@@ -343,7 +348,9 @@ impl<S: Store> StateMachine<S> {
 
     /// Creates the root and the other built-in znodes.
     fn create_builtin_znodes(&mut self, at_ms: u64) -> Result<(), StoreError> {
-        let (ctime, mtime, data) = (at_ms, at_ms, Some(Bytes::new()));
+        let ctime = at_ms;
+        let mtime = at_ms;
+        let data = Some(Bytes::new());
         let value = Znode { ctime, mtime, data, is_container: false }.encode();
         let put = |key: Bytes, value: Bytes| {
             PendingWrite::Put(PutRequest { key, value, ..PutRequest::default() })

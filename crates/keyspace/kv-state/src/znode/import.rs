@@ -23,7 +23,8 @@ pub fn znode_pairs(
         version,
         lease: 0,
     };
-    let (ctime, mtime) = (stat.ctime as u64, stat.mtime as u64);
+    let ctime = stat.ctime as u64;
+    let mtime = stat.mtime as u64;
     let value = Znode { ctime, mtime, data, is_container: false }.encode();
     let node = pair(znode_key(path), value, stat.mzxid, (i64::from(stat.version) + 1).max(1));
     let counts = ChildCounts {
@@ -63,8 +64,8 @@ mod tests {
         let [node, counts, stored] = &pairs[..] else { panic!("{pairs:?}") };
         let stored = StoredAcl::decode(stored.value.clone()).unwrap();
         assert_eq!((znode_stat(node, Some(counts), Some(&stored)), stored.acl), (stat, acl));
-        let (new, open) =
-            (ZnodeStat { czxid: 5, mzxid: 5, ..ZnodeStat::default() }, Acl::default());
+        let new = ZnodeStat { czxid: 5, mzxid: 5, ..ZnodeStat::default() };
+        let open = Acl::default();
         assert_eq!(znode_pairs(b"/b", None, &new, open).count(), 1);
     }
 }

@@ -322,7 +322,8 @@ impl Znode {
         let number = |offset: usize| {
             Some(u64::from_be_bytes(value.get(offset..offset + 8)?.try_into().ok()?))
         };
-        let (ctime, mtime) = (number(1)?, number(9)?);
+        let ctime = number(1)?;
+        let mtime = number(9)?;
         let has_flag = |mark: u8| value[0] & mark != 0;
         let data = has_flag(HAS_DATA).then(|| value.slice(HEADER_BYTES..));
         Some(Znode { ctime, mtime, data, is_container: has_flag(IS_CONTAINER) })
@@ -480,7 +481,8 @@ fn read_op(r: &mut Reader, total: usize) -> Result<ZnodeOp, DecodeError> {
     Ok(match kind {
         1 => {
             let has_flag = |flag: u8| version & i32::from(flag) != 0;
-            let (data, sequential) = (read_data(r)?, has_flag(SEQUENTIAL));
+            let data = read_data(r)?;
+            let sequential = has_flag(SEQUENTIAL);
             let mode = match (has_flag(EPHEMERAL), has_flag(AS_CONTAINER)) {
                 (true, _) => ZnodeMode::Ephemeral,
                 (_, true) => ZnodeMode::Container,

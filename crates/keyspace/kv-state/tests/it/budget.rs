@@ -67,7 +67,8 @@ fn previous_values_count_toward_history_page_size() {
     }
     state.commit().unwrap();
     let published = state.reader().published();
-    let (last, keys) = (published.revision(), range("a", "z").range);
+    let last = published.revision();
+    let keys = range("a", "z").range;
     let revisions = |prev: bool| {
         let history = published.history(last - 2, last, &keys, VALUE_BYTES, prev);
         history.unwrap().expect("not compacted").revisions.len()

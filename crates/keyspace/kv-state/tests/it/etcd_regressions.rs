@@ -84,7 +84,8 @@ impl Member {
 
     /// Adds a watch that starts at the given revision.
     fn watch(&mut self, watch: WatchKey, next: i64) {
-        let (range, no) = (everything(), false);
+        let range = everything();
+        let no = false;
         let follower =
             SyncedWatcher { queue: (), range, next, no_put: no, no_delete: no, prev_kv: false };
         let joined =
@@ -127,7 +128,8 @@ fn progress_notification_never_overtakes_events() {
 /// etcd #15271: watches went back in time after a partitioned member installed a snapshot.
 #[test]
 fn snapshot_install_does_not_rewind_watches() {
-    let (mut cut_off, mut leader) = (Member::new(9), Member::new(9));
+    let mut cut_off = Member::new(9);
+    let mut leader = Member::new(9);
     cut_off.watch(1, 2);
     cut_off.puts(3);
     cut_off.tell();
@@ -206,7 +208,8 @@ fn deletion_at_compacted_revision_is_delivered() {
 /// ahead) received older events and progress notifications.
 #[test]
 fn future_watch_receives_no_earlier_events() {
-    let (mut member, mut other) = (Member::new(9), Member::new(9));
+    let mut member = Member::new(9);
+    let mut other = Member::new(9);
     member.watch(1, 6);
     member.puts(2);
     member.tell();
@@ -245,7 +248,8 @@ fn log() -> Vec<Command> {
         result: CompareResult::Equal,
     };
     let old_read = RangeRequest { range: everything(), revision: 2, ..RangeRequest::default() };
-    let (success, failure) = (vec![Op::Put(put("a"))], vec![Op::Range(old_read)]);
+    let success = vec![Op::Put(put("a"))];
+    let failure = vec![Op::Range(old_read)];
     let txn = Command::Txn(TxnRequest { compare: vec![first], success, failure });
     vec![
         Command::LeaseGrant { id: 7, ttl: 5, clock: 1_000 },

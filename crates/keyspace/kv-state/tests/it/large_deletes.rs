@@ -38,7 +38,8 @@ struct Replicas {
 
 impl Replicas {
     fn new(pack_threshold: usize) -> Replicas {
-        let (mut packing, mut plain) = (state(), state());
+        let mut packing = state();
+        let mut plain = state();
         packing.set_pack_threshold(pack_threshold);
         plain.set_pack_threshold(usize::MAX);
         for state in [&mut packing, &mut plain] {
@@ -102,7 +103,8 @@ fn packing_changes_no_result_and_no_record() {
         let mut rng = Rng::new(seed);
         let mut replicas = Replicas::new(1 + seed as usize % 3);
         for _ in 0..150 {
-            let (id, revision) = (LEASES[rng.below(3) as usize], replicas.plain.revision());
+            let id = LEASES[rng.below(3) as usize];
+            let revision = replicas.plain.revision();
             match rng.below(12) {
                 0 => replicas.run(Command::LeaseRevoke { id }),
                 1 => replicas.run(Command::LeaseExpire { ids: LEASES.to_vec(), clock: u64::MAX }),
@@ -219,7 +221,8 @@ fn only_watchers_of_previous_pairs_read_packed_deletions_from_history() {
     };
     // The buffer is smaller than the deletion, and a write follows before the dispatch.
     let mut recent = RecentRevisions::new(next - 1, 4 << 10);
-    let (mut watches, mut got) = (WatchDispatcher::new(next - 1), Received::default());
+    let mut watches = WatchDispatcher::new(next - 1);
+    let mut got = Received::default();
     for (key, to, prev_kv) in [(1, 100, false), (2, 100, true), (3, 10, true)] {
         let joined = watches.join(key, watcher(span(0, to), prev_kv), |_| None, &mut got);
         assert!(joined.is_ok());

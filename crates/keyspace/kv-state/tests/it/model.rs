@@ -134,7 +134,8 @@ impl Model {
     fn end_leases(&mut self, ids: &[i64]) {
         for id in ids {
             self.leases.remove(id);
-            let (mut map, mut events) = (self.now().clone(), Vec::new());
+            let mut map = self.now().clone();
+            let mut events = Vec::new();
             self.delete(&mut map, &mut events, |kv| kv.lease == *id);
             self.finish(map, events);
         }
@@ -169,7 +170,8 @@ impl Model {
                 self.check_revision(r.revision)?;
             }
         }
-        let (mut map, mut events) = (self.now().clone(), Vec::new());
+        let mut map = self.now().clone();
+        let mut events = Vec::new();
         let mut responses = Vec::new();
         for op in ops {
             responses.push(match op {
@@ -331,7 +333,8 @@ fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
         }
         assert_eq!(got.expect("not compacted").revisions, want, "from {from}");
         // Paginated reads give the same result.
-        let (mut next, mut pieces) = (from, Vec::new());
+        let mut next = from;
+        let mut pieces = Vec::new();
         while next <= model.revision() {
             let piece = p.history(next, i64::MAX, range, 1, true).unwrap();
             let piece = piece.expect("not compacted");
@@ -417,7 +420,8 @@ proptest! {
         // A second replica commits and sweeps at different times, packs no deletions, and must end
         // up identical.
         let mut other = crate::common::state();
-        let (mut made, mut counting) = (Vec::new(), None);
+        let mut made = Vec::new();
+        let mut counting = None;
         for step in steps {
             match step {
                 Step::Compact(n) => {
@@ -471,7 +475,8 @@ proptest! {
         other.commit().unwrap();
         let q = other.reader().published();
         for revision in 0..=model.revision() {
-            let (a, b) = (p.hash_kv(revision), q.hash_kv(revision));
+            let a = p.hash_kv(revision);
+            let b = q.hash_kv(revision);
             prop_assert_eq!(a.unwrap(), b.unwrap());
         }
         prop_assert_eq!(p.hash().unwrap(), q.hash().unwrap());

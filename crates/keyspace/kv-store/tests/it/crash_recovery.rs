@@ -212,7 +212,8 @@ fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
     }
     drop(store);
     let view = DiskStore::open(dir.path(), options).unwrap().view();
-    let (mut rng, before) = (Rng::new(5), bytes_read());
+    let mut rng = Rng::new(5);
+    let before = bytes_read();
     for _ in 0..LOOKUPS {
         let key = format!("{:08}", rng.below(KEYS));
         assert!(view.get(Space::Latest, key.as_bytes()).expect("the store is readable").is_some());

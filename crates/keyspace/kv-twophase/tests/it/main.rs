@@ -15,7 +15,8 @@ fn play(seed: u64) -> Result<World, String> {
 #[cfg(not(feature = "planted"))]
 #[test]
 fn transfers_conserve_total_balance() {
-    let (mut done, mut unknown) = (0, 0);
+    let mut done = 0;
+    let mut unknown = 0;
     let seeds = if std::env::var_os("TEST_SHORT").is_some() { 50 } else { 200 };
     for seed in 0..seeds {
         let simulation = play(seed).unwrap_or_else(|broken| panic!("{broken}"));

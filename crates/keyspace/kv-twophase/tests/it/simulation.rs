@@ -179,10 +179,8 @@ impl World {
         }
         for (cell, (state, _)) in &self.cells {
             let published = state.reader().published();
-            let (parts, decided) = (
-                published.prepared_txns(),
-                published.decisions().expect("the decisions are readable"),
-            );
+            let parts = published.prepared_txns();
+            let decided = published.decisions().expect("the decisions are readable");
             if !parts.is_empty() || !decided.is_empty() {
                 return Err(format!("cell {cell} is left with {parts:?} and {decided:?}"));
             }

@@ -19,7 +19,8 @@ fn violated_rule(result: Result<(), RuleViolation>) -> &'static str {
 }
 
 fn put(key: &'static str, value: &'static str) -> Command {
-    let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
+    let key = Bytes::from_static(key.as_bytes());
+    let value = Bytes::from_static(value.as_bytes());
     Command::Put(PutRequest { key, value, ..Default::default() })
 }
 
@@ -82,7 +83,8 @@ fn sequencer(token: i64, mode: Mode) -> Sequencer {
 
 #[test]
 fn locks() {
-    let (x, s) = (Mode::Exclusive, Mode::Shared);
+    let x = Mode::Exclusive;
+    let s = Mode::Shared;
     // Successive holders, and concurrent shared holders.
     let mut checker = LockChecker::default();
     assert_eq!(violated_rule(checker.on_hold(&sequencer(5, x), 1, 0, (100, 150))), "none");
@@ -123,7 +125,8 @@ fn locks() {
 
 #[test]
 fn fences() {
-    let (x, s) = (Mode::Exclusive, Mode::Shared);
+    let x = Mode::Exclusive;
+    let s = Mode::Shared;
     let after = |first: (i64, Mode), second: (i64, Mode), revisions: (i64, i64)| {
         let mut locks = LockChecker::default();
         locks.on_write(&sequencer(first.0, first.1), revisions.0).expect("the first write");
@@ -140,7 +143,8 @@ fn fences() {
 }
 
 fn entry(index: u64, term: u64, ticket: u64, command: &Command) -> ObservedEntry {
-    let (origin, commands) = (NodeId(1), vec![command.encode()]);
+    let origin = NodeId(1);
+    let commands = vec![command.encode()];
     ObservedEntry { index, term, origin, ticket, commands }
 }
 
@@ -195,7 +199,8 @@ fn oracle() -> Oracle {
 
 #[test]
 fn conflicting_applied_entries_and_leaders_are_detected() {
-    let (one, two) = (NodeId(1), NodeId(2));
+    let one = NodeId(1);
+    let two = NodeId(2);
     let valid_entry = entry(3, 2, 2, &put("a", "2"));
     assert_eq!(violated_rule(oracle().check_applied(two, valid_entry, 0)), "none");
     let rules = [
@@ -263,13 +268,15 @@ fn log_entry(index: u64, term: u64, data: &'static str) -> Entry {
 /// Builds a Raft record with entries at these indices and ballots.
 fn record(entries: &[(u64, u64)], data: &'static str) -> RecordView {
     let log_entries: Vec<Entry> = entries.iter().map(|(i, t)| log_entry(*i, *t, data)).collect();
-    let (hard, first) = (raft::HardState::default(), entries[0].0);
+    let hard = raft::HardState::default();
+    let first = entries[0].0;
     Record::Raft(raft::Record { hard, boundary: None, first, entries: log_entries.into() }).view()
 }
 
 #[test]
 fn log_matching_violations_are_detected() {
-    let (one, two) = (NodeId(1), NodeId(2));
+    let one = NodeId(1);
+    let two = NodeId(2);
     // The first member wrote three entries; the second writes `records`.
     let second = |records: &[RecordView]| {
         let mut logs = LogChecker::default();

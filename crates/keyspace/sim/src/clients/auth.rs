@@ -71,7 +71,8 @@ impl World {
         }
         let command = Command::Checked { revision: users.revision, command: Box::new(command) };
         let ticket = (self.machines[node].id, self.last_ticket);
-        let (frontier, deadline) = (self.oracle.frontier, now + REQUEST_TIMEOUT_US);
+        let frontier = self.oracle.frontier;
+        let deadline = now + REQUEST_TIMEOUT_US;
         self.writers[number].pending = Some(PendingRequest { ticket, frontier, deadline });
         self.waiting.insert(ticket.1, Waiter::Writer(number));
         let work = WriteRequest::Command(command.encode());

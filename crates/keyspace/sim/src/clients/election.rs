@@ -131,7 +131,8 @@ pub fn check_instances(model: &Model) -> Result<(), RuleViolation> {
     if !events.iter().any(|e| !e.deleted && e.kv.key.starts_with(&range.key)) {
         return Ok(());
     }
-    let (mut modes, mut sessions) = (BTreeSet::new(), BTreeSet::new());
+    let mut modes = BTreeSet::new();
+    let mut sessions = BTreeSet::new();
     for kv in model.range(&range, revision) {
         modes.extend(InstanceRecord::decode(&kv.value).map(|record| record.mode.to_string()));
         if !sessions.insert(kv.lease) || modes.len() > 1 {
@@ -169,8 +170,10 @@ impl World {
         if !self.has_election() {
             return None;
         }
-        let (stands, priority) = (self.rng.one_in(2), self.rng.below(4) as i64);
-        let (failing, registers) = (self.rng.one_in(4), self.rng.one_in(4));
+        let stands = self.rng.one_in(2);
+        let priority = self.rng.below(4) as i64;
+        let failing = self.rng.one_in(4);
+        let registers = self.rng.one_in(4);
         let now = self.now;
         let holder = &mut self.clients[number].lock_client;
         holder.lease.as_ref()?;
@@ -202,9 +205,11 @@ impl World {
         let holder = &mut self.clients[number].lock_client;
         let session = holder.lease.as_ref()?.id;
         holder.election.healthy = !failing;
-        let (owner, healthy) = (format!("c{number}"), !failing);
+        let owner = format!("c{number}");
+        let healthy = !failing;
         let record = CandidateRecord { owner, priority, healthy, preempts: false, since_ms: 1 };
-        let (key, value) = (candidate_key(ELECTION, session), record.encode());
+        let key = candidate_key(ELECTION, session);
+        let value = record.encode();
         Some(Command::Put(PutRequest { key, value, lease: session, ..PutRequest::default() }))
     }
 
@@ -224,7 +229,8 @@ impl World {
 
     /// Prepares a service registration. Another client may use the same name or a different mode.
     fn prepare_registration(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let (other, name) = (self.rng.one_in(4), self.rng.below(6));
+        let other = self.rng.one_in(4);
+        let name = self.rng.below(6);
         let Some(up) = &self.machines[node].process else { return Ok(()) };
         let published = up.cell.reader().published();
         let holder = &mut self.clients[number].lock_client;
@@ -255,7 +261,8 @@ impl World {
             return Ok(());
         };
         let claim = LockClaim::new(Mode::Exclusive, &format!("c{number}"), 1);
-        let (name, value) = (ELECTION.to_vec(), Some(ELECTED.into()));
+        let name = ELECTION.to_vec();
+        let value = Some(ELECTED.into());
         let entry = QueueEntry { name, session, guard, claim, value };
         let mut acquisition = Acquisition::new(entry, AcquireKind::Election);
         acquisition.on_queue_read(&queue, &candidates, seen, 1);
@@ -265,7 +272,8 @@ impl World {
     }
 
     fn serve(&mut self, number: usize) -> Result<(), RuleViolation> {
-        let (now, fails) = (self.now, self.rng.one_in(40));
+        let now = self.now;
+        let fails = self.rng.one_in(40);
         let holder = &mut self.clients[number].lock_client;
         let is_leader = holder.is_leader(now);
         let election = &mut holder.election;

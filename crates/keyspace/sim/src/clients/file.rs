@@ -204,7 +204,8 @@ impl World {
     }
 
     fn read_cached(&mut self, number: usize) -> Result<(), RuleViolation> {
-        let (object, now) = (self.random_object(), self.now);
+        let object = self.random_object();
+        let now = self.now;
         let client = &mut self.file_clients[number];
         let safe = client.is_safe(now);
         let Some(seen) = client.cache.get(&object, safe) else { return Ok(()) };
@@ -237,7 +238,8 @@ impl World {
     }
 
     fn advance_file_client(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let (now, unique) = (self.now, self.last_ticket as i64 + 1);
+        let now = self.now;
+        let unique = self.last_ticket as i64 + 1;
         let client = &self.file_clients[number];
         if client.stopped {
             return Ok(());
@@ -352,7 +354,8 @@ impl World {
     ) -> Result<(), RuleViolation> {
         let pending = self.file_clients[number].pending.as_ref().filter(|b| b.ticket.1 == ticket);
         let Some(pending) = pending else { return Ok(()) };
-        let (id, frontier) = (pending.ticket, pending.frontier);
+        let id = pending.ticket;
+        let frontier = pending.frontier;
         match result {
             Ok(CellReply::Applied { outcome, revision, .. }) => {
                 self.oracle.check_response(id, frontier, &Ok((outcome.clone(), revision)))?;
@@ -400,7 +403,8 @@ impl World {
         let now = self.now;
         let client = &mut self.file_clients[number];
         let Some((_, outcome, revision)) = pending.response else { return Ok(()) };
-        let (sent, holds) = (ms(pending.start), pending.total_jump_us == self.oracle.total_jump_us);
+        let sent = ms(pending.start);
+        let holds = pending.total_jump_us == self.oracle.total_jump_us;
         match (pending.op, &outcome) {
             (FileOp::Open { lease }, Outcome::LeaseGranted(ttl)) if holds => {
                 client.reset_session();

@@ -105,7 +105,8 @@ impl World {
         start: u64,
         jump_at_start_us: u64,
     ) -> Option<u64> {
-        let (now, same) = (self.now, jump_at_start_us == self.oracle.total_jump_us);
+        let now = self.now;
+        let same = jump_at_start_us == self.oracle.total_jump_us;
         let lease = self.clients[number].lock_client.lease.as_mut()?;
         if !same {
             lease.grace_state = None;

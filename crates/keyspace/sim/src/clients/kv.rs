@@ -315,7 +315,8 @@ impl World {
         if pending.ticket.1 != ticket {
             return Ok(());
         }
-        let (id, frontier) = (pending.ticket, pending.frontier);
+        let id = pending.ticket;
+        let frontier = pending.frontier;
         match result {
             Ok(CellReply::Applied { outcome, revision, .. }) => {
                 let response = (outcome, revision);

@@ -97,7 +97,10 @@ impl LockClient {
         until: u64,
         grace_state: Option<GraceClock>,
     ) {
-        let (guard, guard_ttl, guard_until, used) = (0, 0, 0, false);
+        let guard = 0;
+        let guard_ttl = 0;
+        let guard_until = 0;
+        let used = false;
         self.lease =
             Some(Lease { id, ttl, until, guard, guard_ttl, guard_until, used, grace_state });
     }
@@ -128,8 +131,10 @@ impl World {
     /// Picks the next lock operation, or `None` to wait.
     pub(crate) fn next_step(&mut self, number: usize) -> Option<LockStep> {
         let unique = self.last_ticket as i64;
-        let (lock, shared) = (self.rng.below(LOCKS), self.rng.one_in(3));
-        let (guards, leaves) = (self.rng.one_in(3), self.rng.one_in(3));
+        let lock = self.rng.below(LOCKS);
+        let shared = self.rng.one_in(3);
+        let guards = self.rng.one_in(3);
+        let leaves = self.rng.one_in(3);
         let extra_ttl = self.rng.between(1, 2) as i64;
         if let Some(step) = self.election_step(number) {
             return Some(step);
@@ -176,7 +181,8 @@ impl World {
             let Some(lease) = &mut holder.lease else { return noop() };
             lease.used = true;
             let claim = LockClaim::new(mode, &format!("c{number}"), 1).attempt(attempt);
-            let (name, session) = (format!("lock-{lock}").into_bytes(), lease.id);
+            let name = format!("lock-{lock}").into_bytes();
+            let session = lease.id;
             let entry = QueueEntry { name, session, guard: lease.guard, claim, value: None };
             holder.acquisition = Some(Acquisition::new(entry, AcquireKind::Lock));
         }
@@ -242,8 +248,8 @@ impl World {
         number: usize,
         acquisition: Acquisition,
     ) -> Result<(), RuleViolation> {
-        let (holds, over) =
-            (acquisition.step == coord::AcquireStep::Held, acquisition.has_failed());
+        let holds = acquisition.step == coord::AcquireStep::Held;
+        let over = acquisition.has_failed();
         self.clients[number].lock_client.acquisition = (!over).then_some(acquisition);
         if holds { self.on_granted(number) } else { Ok(()) }
     }
@@ -280,7 +286,8 @@ impl World {
         }
         let now = self.now;
         let Some(held) = &self.clients[number].lock_client.lease else { return Ok(()) };
-        let (is_own, ttl) = (held.id == lease, held.ttl);
+        let is_own = held.id == lease;
+        let ttl = held.ttl;
         let grace_deadline = if is_own {
             self.on_grace_renewal(number, pending.start, pending.total_jump_us)
         } else {

@@ -69,13 +69,14 @@ impl WatchSink<()> for Queues {
 
 impl WatchHub {
     pub fn new(revision: i64) -> WatchHub {
-        let (recent, watches) =
-            (RecentRevisions::new(revision, RECENT_BYTES), WatchDispatcher::new(revision));
+        let recent = RecentRevisions::new(revision, RECENT_BYTES);
+        let watches = WatchDispatcher::new(revision);
         WatchHub { recent, watches, queues: Queues::default(), dispatch_scheduled: false }
     }
 
     fn dispatch(&mut self) {
-        let (since, newest) = (self.recent.since(self.watches.position()), self.recent.newest());
+        let since = self.recent.since(self.watches.position());
+        let newest = self.recent.newest();
         self.watches.dispatch(since, newest, &mut self.queues);
     }
 
@@ -104,7 +105,8 @@ pub struct Watcher {
 
 impl Watcher {
     pub fn new(key: WatchKey, range: KeyRange, no_delete: bool) -> Watcher {
-        let (machine, behind) = (None, None);
+        let machine = None;
+        let behind = None;
         Watcher {
             range,
             no_delete,
@@ -189,7 +191,8 @@ impl Watcher {
     ) -> Result<(), RuleViolation> {
         let Some(next) = self.catch_up_from else { return Ok(()) };
         if next >= published.compacted() {
-            let (range, no_delete) = (self.range.clone(), self.no_delete);
+            let range = self.range.clone();
+            let no_delete = self.no_delete;
             let follower =
                 SyncedWatcher { queue: (), range, next, no_put: false, no_delete, prev_kv: true };
             let WatchHub { recent, watches, queues, .. } = hub;
@@ -291,7 +294,8 @@ impl World {
             self.schedule_read(index);
             return Ok(());
         }
-        let (model, published) = (&self.oracle.model, up.cell.reader().published());
+        let model = &self.oracle.model;
+        let published = up.cell.reader().published();
         watcher.read(&mut up.hub, model)?;
         watcher.catch_up(&mut up.hub, &published, model)?;
         // Request a progress notification every time, even while reading history.

@@ -231,8 +231,8 @@ impl World {
     pub fn heal_all_but_one(&mut self) -> bool {
         let mut rng = Rng::new(self.scenario.seed ^ 0x57a7);
         let faults = &self.scenario.faults;
-        let (partial, minority) =
-            (faults.contains(Fault::Partial), faults.contains(Fault::Minority));
+        let partial = faults.contains(Fault::Partial);
+        let minority = faults.contains(Fault::Minority);
         if self.machines.len() < 3 || !(partial || minority) {
             return false;
         }
@@ -306,7 +306,8 @@ impl World {
             && self.expected_members().all(is_intact)
             && self.leader().is_some_and(|l| {
                 let Some(up) = &self.machines[l].process else { return false };
-                let (members, status) = (up.cell.membership(), up.cell.consensus_status());
+                let members = up.cell.membership();
+                let status = up.cell.consensus_status();
                 // The end of a membership change must be committed, not just logged. The remaining
                 // members must also know of it, or they still need the old voters.
                 let knows_membership = |m: &&crate::machine::Machine| {

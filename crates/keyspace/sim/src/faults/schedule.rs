@@ -112,14 +112,16 @@ impl FaultAction {
         };
         match self {
             FaultAction::Storm { loss, duplicate, max_delay_us: late, duration_us } => {
-                let (duration_us, late) = (ms(duration_us), ms(late));
+                let duration_us = ms(duration_us);
+                let late = ms(late);
                 format!(
                     "storm for {duration_us}: loses 1 in {loss}, repeats 1 in {duplicate}, \
                      {late} late"
                 )
             }
             FaultAction::SlowLink { from, to, delay, duration_us } => {
-                let (from, to) = (name(*from), name(*to));
+                let from = name(*from);
+                let to = name(*to);
                 format!("slow link {from}→{to}, by {} for {}", ms(delay), ms(duration_us))
             }
             FaultAction::Isolate { node, duration_us } => {

@@ -54,7 +54,8 @@ pub fn initial_changes(writers: u64) -> Vec<AuthChange> {
 
 impl AuthModel {
     pub fn new(writers: u64) -> AuthModel {
-        let (members, permitted_roles) = (BTreeSet::new(), BTreeSet::new());
+        let members = BTreeSet::new();
+        let permitted_roles = BTreeSet::new();
         let mut model =
             AuthModel { enabled: false, revision: 1, users_with_role: members, permitted_roles };
         for change in initial_changes(writers) {

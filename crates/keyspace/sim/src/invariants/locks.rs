@@ -48,7 +48,8 @@ impl LockChecker {
         now: u64,
         (until, delay_until): (u64, u64),
     ) -> Result<(), RuleViolation> {
-        let (from, to) = ((s.name.clone(), 0), (s.name.clone(), u64::MAX));
+        let from = (s.name.clone(), 0);
+        let to = (s.name.clone(), u64::MAX);
         for ((_, other), held) in self.holders.range(from..=to) {
             if *other == client || !conflicts(held.mode, s.mode) {
                 continue;
@@ -90,7 +91,8 @@ impl LockChecker {
 
     /// Records a fenced write at a revision and checks the token order.
     pub fn on_write(&mut self, s: &Sequencer, revision: i64) -> Result<(), RuleViolation> {
-        let (from, to) = ((s.name.clone(), 0), (s.name.clone(), i64::MAX));
+        let from = (s.name.clone(), 0);
+        let to = (s.name.clone(), i64::MAX);
         for ((_, write_revision), (token, mode)) in self.writes.range(from..=to) {
             let in_order = match write_revision.cmp(&revision) {
                 std::cmp::Ordering::Less => *token <= s.token,

@@ -195,7 +195,8 @@ impl Tracer {
             PeerMessage::Consensus(m) => format!("{m:?}"),
             other => format!("{other:?}"),
         };
-        let (kind, name) = (MessageKind::from_message(message), kinds::variant_name(&variant));
+        let kind = MessageKind::from_message(message);
+        let name = kinds::variant_name(&variant);
         self.arrows.push(Arrow { from, to, sent: now, arrives, kind, name });
     }
 

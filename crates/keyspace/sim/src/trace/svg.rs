@@ -92,7 +92,8 @@ impl Tracer {
     /// Renders the diagram as SVG.
     pub fn svg(&self, machines: usize) -> String {
         let height = self.height(machines);
-        let (width, bottom) = (lane(machines) - 130.0, self.top() + height);
+        let width = lane(machines) - 130.0;
+        let bottom = self.top() + height;
         // The last labels of a full column may extend below the end time.
         let total_height = bottom + 20.0 + ROW * 12.0;
         let mut s = format!(
@@ -149,7 +150,8 @@ impl Tracer {
             ("stroke=\"#1e8449\" stroke-width=\"2\"", "committed and applied, up to this index"),
         ];
         for (n, (style, caption)) in symbols.into_iter().enumerate() {
-            let (x, y) = (420.0, 16.0 + ROW * n as f64);
+            let x = 420.0;
+            let y = 16.0 + ROW * n as f64;
             // A commit is a short tick.
             let to = if n + 1 == symbols.len() { x + 10.0 } else { x + 36.0 };
             let _ = writeln!(
@@ -160,7 +162,8 @@ impl Tracer {
                 y + 4.0
             );
         }
-        let (from, to) = (self.from / 1_000, self.to / 1_000);
+        let from = self.from / 1_000;
+        let to = self.to / 1_000;
         let mut caption = format!("from {from} to {to} ms; time runs downwards");
         if self.arrows_truncated {
             caption += "; there were more messages than are drawn: show a shorter time";
@@ -178,7 +181,8 @@ impl Tracer {
     fn heading(&self, s: &mut String, node: usize, bottom: f64) {
         let ids: Vec<_> =
             self.names.iter().filter(|(w, _)| *w == node).map(|(_, id)| name(*id)).collect();
-        let (x, top) = (lane(node), self.top());
+        let x = lane(node);
+        let top = self.top();
         let _ = writeln!(
             s,
             "<text x=\"{x}\" y=\"{}\" text-anchor=\"middle\" font-size=\"14\" \
@@ -202,7 +206,8 @@ impl Tracer {
                 }
             };
             let until = stretch.until.unwrap_or(self.to);
-            let (a, b) = (self.y(stretch.from, height), self.y(until, height));
+            let a = self.y(stretch.from, height);
+            let b = self.y(until, height);
             for node in &stretch.lanes {
                 let x = lane(*node) - beside;
                 let _ = writeln!(
@@ -229,7 +234,9 @@ impl Tracer {
         let is_heartbeat = |a: &&super::Arrow| a.kind == MessageKind::Heartbeat;
         let (below, above): (Vec<_>, Vec<_>) = self.arrows.iter().partition(is_heartbeat);
         for a in below.into_iter().chain(above) {
-            let (x1, y1, x2) = (lane(a.from), self.y(a.sent, height), lane(a.to));
+            let x1 = lane(a.from);
+            let y1 = self.y(a.sent, height);
+            let x2 = lane(a.to);
             let (colour, dash) = a.kind.style();
             let number = MessageKind::ALL.iter().position(|k| *k == a.kind).unwrap_or(0);
             let (x2, y2, style) = match a.arrives {
@@ -265,7 +272,8 @@ impl Tracer {
     fn commits(&self, s: &mut String, node: usize, height: f64) {
         let mut column = Column::default();
         for (time, _, index) in self.commits.iter().filter(|c| c.1 == node) {
-            let (x, y) = (lane(node), self.y(*time, height));
+            let x = lane(node);
+            let y = self.y(*time, height);
             let _ = writeln!(
                 s,
                 "<line x1=\"{}\" x2=\"{}\" y1=\"{y:.1}\" y2=\"{y:.1}\" stroke=\"#1e8449\" \

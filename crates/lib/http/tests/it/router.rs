@@ -49,7 +49,8 @@ async fn api_streams_both_ways_in_constant_memory() {
     let serving = open(router, 10).await;
     let stream = TcpStream::connect(serving.addresses[0]).await.unwrap();
     let (mut from, mut to) = stream.into_split();
-    let (total, before) = (stream_bytes(), resident());
+    let total = stream_bytes();
+    let before = resident();
     let sending = tokio::spawn(async move {
         let head = format!("POST /mirror HTTP/1.1\r\nhost: x\r\ncontent-length: {total}\r\n\r\n");
         to.write_all(head.as_bytes()).await.unwrap();
@@ -59,7 +60,9 @@ async fn api_streams_both_ways_in_constant_memory() {
         }
         to
     });
-    let (mut buffer, mut received, mut most) = (vec![0; 1 << 20], 0, 0);
+    let mut buffer = vec![0; 1 << 20];
+    let mut received = 0;
+    let mut most = 0;
     while received < total {
         let n = from.read(&mut buffer).await.unwrap();
         assert!(n > 0, "it ended after {received} bytes");

@@ -302,10 +302,14 @@ fn corrupt_map_output_is_recomputed() {
     let job = fixture.prepare(&["in"], &Fixture::job()).unwrap();
     let stop = CancelHandle::default();
     let (plan, log, on_read) = (&job.plan, &|_, _: &[u8]| {}, &|_, _| {});
-    let (mut tasks, mut damaged, mut ran) = (TaskTracker::new(3, 1, 4), false, Vec::new());
+    let mut tasks = TaskTracker::new(3, 1, 4);
+    let mut damaged = false;
+    let mut ran = Vec::new();
     while let Some(attempt) = tasks.start_next() {
-        let (sorted, suffix) = (tasks.map_outputs(), String::new());
-        let (shared, map_outputs) = (&job.shared, &|| sorted.clone());
+        let sorted = tasks.map_outputs();
+        let suffix = String::new();
+        let shared = &job.shared;
+        let map_outputs = &|| sorted.clone();
         let site = TaskContext {
             plan,
             shared,

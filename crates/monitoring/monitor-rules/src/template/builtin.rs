@@ -162,7 +162,8 @@ fn slice(args: &[Value]) -> Result<Value, String> {
             .ok_or_else(|| format!("index out of range: {n}")),
         Some(other) => Err(format!("cannot index slice/array with type {}", other.type_name())),
     };
-    let (from, to) = (bound(1, 0)?, bound(2, length)?);
+    let from = bound(1, 0)?;
+    let to = bound(2, length)?;
     if from > to {
         return Err(format!("invalid slice index: {from} > {to}"));
     }

@@ -112,7 +112,8 @@ impl Executor<'_> {
 
     /// Runs [`Executor::list`] in a new variable scope.
     fn run_in_scope(&mut self, nodes: &[Node], dot: &Value) -> Result<(), Stop> {
-        let (scope, depth) = (self.variables.len(), self.depth);
+        let scope = self.variables.len();
+        let depth = self.depth;
         let result = self.list(nodes, dot);
         self.variables.truncate(scope);
         self.depth = depth;

@@ -218,7 +218,9 @@ pub(crate) fn quote(text: &str) -> String {
 
 /// Implements Go's `printf`. Formatting errors appear in the output.
 pub(crate) fn printf(format: &str, values: &[Value]) -> String {
-    let (mut out, mut rest, mut next) = (String::new(), format, 0);
+    let mut out = String::new();
+    let mut rest = format;
+    let mut next = 0;
     while let Some(pos) = rest.find('%') {
         out.push_str(&rest[..pos]);
         rest = &rest[pos + 1..];

@@ -237,10 +237,13 @@ fn humanize_duration(v: f64) -> String {
     if v.abs() < 1.0 {
         return humanize(v) + "s";
     }
-    let (sign, size) = (if v < 0.0 { "-" } else { "" }, v.abs());
+    let sign = if v < 0.0 { "-" } else { "" };
+    let size = v.abs();
     let total_seconds = size as i64;
-    let (days, hours) = (total_seconds / 86_400, total_seconds / 3_600 % 24);
-    let (minutes, seconds) = (total_seconds / 60 % 60, total_seconds % 60);
+    let days = total_seconds / 86_400;
+    let hours = total_seconds / 3_600 % 24;
+    let minutes = total_seconds / 60 % 60;
+    let seconds = total_seconds % 60;
     if days > 0 {
         format!("{sign}{days}d {hours}h {minutes}m {seconds}s")
     } else if hours > 0 {
@@ -254,7 +257,8 @@ fn humanize_duration(v: f64) -> String {
 
 /// Formats seconds as a Go duration.
 fn format_go_duration(v: f64) -> String {
-    let (sign, size) = (if v < 0.0 { "-" } else { "" }, v.abs());
+    let sign = if v < 0.0 { "-" } else { "" };
+    let size = v.abs();
     let decimals = |v: f64| {
         let text = format!("{v:.9}");
         text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -291,7 +295,9 @@ fn seconds_to_ms(seconds: f64) -> Result<i64, String> {
 pub(crate) fn format_go_time(ms: i64) -> String {
     let (year, month, day) = synod_base::civil_from_days(ms.div_euclid(86_400_000));
     let rest = ms.rem_euclid(86_400_000);
-    let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1_000 % 60);
+    let hours = rest / 3_600_000;
+    let minutes = rest / 60_000 % 60;
+    let seconds = rest / 1_000 % 60;
     let fraction = match rest % 1_000 {
         0 => String::new(),
         ms => format!(".{ms:03}").trim_end_matches('0').to_owned(),
@@ -327,7 +333,8 @@ fn pattern(text: &str) -> Result<Regex, String> {
 /// Replaces all matches. Checks the size as it goes, since a pattern that matches everywhere
 /// multiplies the text.
 fn replace_all(regex: &str, replacement: &str, text: &str) -> Result<String, String> {
-    let (mut out, mut from) = (String::new(), 0);
+    let mut out = String::new();
+    let mut from = 0;
     for found in pattern(regex)?.captures_iter(text) {
         let Some(full_match) = found.get(0) else { continue };
         out.push_str(&text[from..full_match.start()]);
@@ -354,7 +361,8 @@ fn lower(c: char) -> char {
 
 /// Capitalizes each word.
 fn title(text: &str) -> String {
-    let (mut out, mut inside) = (String::new(), false);
+    let mut out = String::new();
+    let mut inside = false;
     for c in text.chars() {
         if inside {
             out.push(c);

@@ -44,7 +44,9 @@ fn is_space(c: char) -> bool {
 
 /// Splits a template into text and action segments.
 pub(crate) fn tokenize(text: &str) -> Result<Vec<Segment>, TemplateError> {
-    let (mut out, mut rest, mut trim) = (Vec::new(), text, false);
+    let mut out = Vec::new();
+    let mut rest = text;
+    let mut trim = false;
     loop {
         let line = 1 + text[..text.len() - rest.len()].matches('\n').count();
         let Some(pos) = rest.find("{{") else {
@@ -99,7 +101,8 @@ fn strip_close(rest: &str) -> Option<(&str, bool)> {
 type Action<'a> = (Vec<Word>, &'a str, bool);
 
 fn action(text: &str, line: usize) -> Result<Action<'_>, TemplateError> {
-    let (mut tokens, mut rest) = (Vec::new(), text);
+    let mut tokens = Vec::new();
+    let mut rest = text;
     let mut adjacent = false;
     loop {
         if let Some((after, trims)) = strip_close(rest) {
@@ -164,7 +167,8 @@ fn lex_token(rest: &str, c: char) -> Result<(Token, usize), String> {
 }
 
 fn lex_quoted(rest: &str) -> Result<(Token, usize), String> {
-    let (mut out, mut pos) = (String::new(), 1);
+    let mut out = String::new();
+    let mut pos = 1;
     loop {
         let c = rest[pos..].chars().next().filter(|c| *c != '\n');
         match c.ok_or("unterminated quoted string")? {

@@ -22,7 +22,8 @@ pub fn labels(text: &str) -> Result<Labels, String> {
 
 /// Parses a series' values, one per interval. `None` is a missing sample.
 pub fn values(text: &str) -> Result<Vec<Option<SampleValue>>, String> {
-    let (mut out, mut rest) = (Vec::new(), text.trim_start());
+    let mut out = Vec::new();
+    let mut rest = text.trim_start();
     while !rest.is_empty() {
         let item = &rest[..item_end(rest)];
         expand_item(item, &mut out).map_err(|reason| format!("in {item:?}: {reason}"))?;
@@ -42,7 +43,8 @@ pub(crate) fn histogram(text: &str) -> Result<Histogram, String> {
 
 /// Returns the end of the first item: the first whitespace outside a histogram.
 fn item_end(text: &str) -> usize {
-    let (mut pos, mut inside) = (0, false);
+    let mut pos = 0;
+    let mut inside = false;
     while let Some(c) = text[pos..].chars().next() {
         let mark = if inside { "}}" } else { "{{" };
         if text[pos..].starts_with(mark) {

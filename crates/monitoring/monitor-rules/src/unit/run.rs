@@ -54,7 +54,8 @@ pub fn run(file: &TestFile, test: &RuleTest, rules: &[(String, RuleFile)]) -> Te
         for group in &mut groups {
             group.eval(test.start + now_ms, &store);
             for rule in group.rules.iter().filter(|r| r.health == RuleHealth::Failed) {
-                let (name, time) = (rule.spec.name(), format_duration(now_ms));
+                let name = rule.spec.name();
+                let time = format_duration(now_ms);
                 // Report it once, since it probably fails at every evaluation.
                 if reported.insert((group.name.clone(), name.to_owned())) {
                     failures.push(format!("rule {name}, at {time}: {}", rule.error));
@@ -89,8 +90,8 @@ fn alert_failure(test: &AlertTest, groups: &[RuleGroup]) -> Option<String> {
         let texts = texts.iter().map(|(n, v)| format!("\n        {n}: {v}"));
         format!("{labels}{}", texts.collect::<String>())
     };
-    let (actual, expected) =
-        (actual.iter().map(show).collect(), expected.iter().map(show).collect());
+    let actual = actual.iter().map(show).collect();
+    let expected = expected.iter().map(show).collect();
     Some(format_diff(
         &format!("alert {} at {}", test.name, format_time(test.eval_time_ms)),
         expected,

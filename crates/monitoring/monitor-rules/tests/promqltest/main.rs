@@ -53,7 +53,8 @@ impl Memory {
 fn hint(samples: &mut [HistogramSample]) {
     let counts = |h: &Histogram| h.hint != ResetHint::Gauge && !h.is_stale();
     for i in 1..samples.len() {
-        let (before, current) = (samples[i - 1].value.clone(), &mut samples[i].value);
+        let before = samples[i - 1].value.clone();
+        let current = &mut samples[i].value;
         if counts(&before) && current.hint == ResetHint::Unknown && !current.is_reset_since(&before)
         {
             Arc::make_mut(current).hint = ResetHint::NoReset;
@@ -72,7 +73,8 @@ fn floats_close(a: f64, b: f64) -> bool {
 
 fn approx_eq(a: &Histogram, b: &Histogram) -> bool {
     let bounds = |h: &Histogram| h.buckets().map(|b| (b.upper, b.count)).collect::<Vec<_>>();
-    let (x, y) = (bounds(a), bounds(b));
+    let x = bounds(a);
+    let y = bounds(b);
     floats_close(a.count, b.count)
         && floats_close(a.sum, b.sum)
         && a.bounds == b.bounds
@@ -127,7 +129,8 @@ fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option
         (answer, _) => return Some(format!("got {answer:?}")),
     };
     let Value::Series(wanted) = &expected.value else { return None };
-    let (mut wanted, mut actual) = (wanted.clone(), actual);
+    let mut wanted = wanted.clone();
+    let mut actual = actual;
     if !expected.ordered {
         wanted.sort_by(|a, b| a.labels.cmp(&b.labels));
         actual.sort_by(|a, b| a.labels.cmp(&b.labels));

@@ -139,7 +139,9 @@ fn time(text: &str) -> Result<i64, String> {
 
 /// Parses a series and its samples.
 fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
-    let (mut quoted, mut depth, mut end) = (None, 0, line.len());
+    let mut quoted = None;
+    let mut depth = 0;
+    let mut end = line.len();
     for (at, c) in line.char_indices() {
         match (quoted, c) {
             (Some(quote), c) if c == quote => quoted = None,
@@ -178,7 +180,9 @@ fn query(text: &str) -> Result<(QueryRange, &str), String> {
     }
     let mut words = text.splitn(8, char::is_whitespace).skip(2).step_by(2);
     let mut next = || words.next().ok_or_else(missing_time);
-    let (start, end, step) = (time(next()?)?, time(next()?)?, time(next()?)?);
+    let start = time(next()?)?;
+    let end = time(next()?)?;
+    let step = time(next()?)?;
     let rest = text.splitn(8, char::is_whitespace).nth(7).ok_or_else(missing_time)?;
     Ok((QueryRange { start, end, step }, rest))
 }
@@ -195,7 +199,8 @@ fn eval(word: &str, text: &str, below: &[&str]) -> Result<Expected, String> {
         warnings: message("eval_warn"),
         infos: message("eval_info"),
     };
-    let (mut commands, mut times) = (Vec::new(), query);
+    let mut commands = Vec::new();
+    let mut times = query;
     for line in below {
         if let Some(rest) = line.strip_prefix("expect range vector ") {
             // The timestamps of the samples that the range selector returns.

@@ -159,7 +159,8 @@ impl<'a> Fanout<'a> {
                 self.warn(peer, &reason);
                 continue;
             }
-            let (client, request) = (self.monitor.client().clone(), request(peer));
+            let client = self.monitor.client().clone();
+            let request = request(peer);
             let call = async move {
                 let failed = |reason| PeerError { reason, unreachable: false };
                 let request = request.map_err(|e| failed(e.to_string()))?;
@@ -241,7 +242,8 @@ impl<'a> Fanout<'a> {
         from: i64,
         to: i64,
     ) -> Result<Vec<Series>, String> {
-        let (head, samples_max) = (&self.monitor.0.head, self.monitor.0.settings.query.samples);
+        let head = &self.monitor.0.head;
+        let samples_max = self.monitor.0.settings.query.samples;
         let local =
             select_in_budget(&mut lock_ignoring_poison(&self.memory), samples_max, |most| {
                 synod_tsdb::select_all(head, self.monitor.blocks(), matchers, from, to, most)

@@ -48,7 +48,8 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
 
 /// Returns whether the `Accept` header prefers protobuf to text.
 fn wants_protobuf(headers: &HeaderMap) -> bool {
-    let (mut protobuf, mut text) = (0.0_f32, 0.0_f32);
+    let mut protobuf = 0.0_f32;
+    let mut text = 0.0_f32;
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
     for kind in accept.flat_map(|value| value.split(',')) {
         let mut parts = kind.split(';').map(str::trim);
@@ -109,7 +110,8 @@ fn latest_samples(monitor: &Monitor, form: &Params) -> Result<Vec<LatestSample>,
 
 /// Returns the latest sample, or `None` if the series is stale.
 fn latest_sample(series: Series) -> Option<LatestSample> {
-    let (number, native) = (series.samples.last(), series.histograms.last());
+    let number = series.samples.last();
+    let native = series.histograms.last();
     let labels = series.labels;
     match (number, native) {
         (number, Some(native)) if number.is_none_or(|n| n.timestamp_ms < native.timestamp_ms) => {
@@ -141,7 +143,8 @@ fn exposed_labels(monitor: &Monitor, labels: &Labels) -> Labels {
 
 fn encode_text(monitor: &Monitor, latest: &[LatestSample]) -> String {
     let all_metadata = monitor.metadata();
-    let (mut out, mut family) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut family = String::new();
     for LatestSample { labels, timestamp_ms, value } in latest {
         // The text format has no native histograms.
         let Value::Number(value) = value else { continue };
@@ -289,7 +292,8 @@ mod tests {
             let sample = HistogramSample { timestamp_ms: 7, value: value.clone() };
             let metric =
                 Metric { histogram: Some(to_exposition_histogram(&sample)), ..Metric::default() };
-            let (name, kind) = ("h".to_owned(), histogram_type(&value));
+            let name = "h".to_owned();
+            let kind = histogram_type(&value);
             let family = MetricFamily { name, kind, help: String::new(), metric: vec![metric] };
             let (_, found) = read(&family.encode_length_delimited_to_vec(), false).expect(text);
             assert_eq!(found.len(), 1, "{text}");

@@ -44,7 +44,8 @@ impl Monitor {
         if let Some(response) = self.forward_traces(&request).await {
             return response;
         }
-        let (monitor, started) = (self.clone(), Instant::now());
+        let monitor = self.clone();
+        let started = Instant::now();
         // If the client disconnects, this future and the guard are dropped, which cancels the
         // query.
         let cancel = CancelFlag::default();
@@ -454,7 +455,8 @@ fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> 
     let meta = |(name, entries): (&String, &serde_json::Value)| {
         let m = entries.get(0)?;
         let kind = text(m, "type");
-        let (help, unit) = (text(m, "help"), text(m, "unit"));
+        let help = text(m, "help");
+        let unit = text(m, "unit");
         Some((name.clone(), MetricMetadata { kind, help, unit }))
     };
     Ok(data.iter().filter_map(meta).collect())
@@ -464,7 +466,8 @@ fn parse_metadata(body: &[u8]) -> Result<Vec<(String, MetricMetadata)>, String> 
 /// underscore.
 fn unescape_name(name: &str) -> String {
     let Some(rest) = name.strip_prefix("U__") else { return name.to_owned() };
-    let (mut out, mut rest) = (String::new(), rest);
+    let mut out = String::new();
+    let mut rest = rest;
     while let Some(pos) = rest.find('_') {
         out.push_str(&rest[..pos]);
         rest = &rest[pos + 1..];

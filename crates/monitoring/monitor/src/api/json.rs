@@ -279,7 +279,8 @@ pub(crate) fn respond(result: Result<ApiResponse, ApiError>) -> Response<Bytes> 
             (StatusCode::OK, body + "}")
         }
         Err(f) => {
-            let (kind, reason) = (f.kind, text(&f.reason));
+            let kind = f.kind;
+            let reason = text(&f.reason);
             let body =
                 format!("{{\"status\":\"error\",\"errorType\":\"{kind}\",\"error\":{reason}}}");
             (f.status, body)

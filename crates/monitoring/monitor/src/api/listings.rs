@@ -43,7 +43,8 @@ impl Monitor {
         body.extend_pairs(scoped.iter().map(|selector| ("match[]", format_selector(selector))));
         body.extend_pairs(["start", "end"].iter().filter_map(|name| Some((name, form.get(name)?))));
         let limit = limit.checked_add(1).unwrap_or(0);
-        let (body, fanout) = (body.finish(), self.fanout(form, self.0.settings.query_timeout)?);
+        let body = body.finish();
+        let fanout = self.fanout(form, self.0.settings.query_timeout)?;
         let responses = fanout.broadcast(
             |peer| {
                 Request::post(format!("{}/api/v1/series?nodes=local&limit={limit}", peer.url))
@@ -79,7 +80,8 @@ impl Monitor {
     ) -> Result<ApiResponse, ApiError> {
         let limit = form.limit().map_err(ApiError::bad_data)?;
         let (from, to) = form.time_range().map_err(ApiError::bad_data)?;
-        let (mut listing, mut selectors) = (Listing::of_strings(limit), selectors(form)?);
+        let mut listing = Listing::of_strings(limit);
+        let mut selectors = selectors(form)?;
         let mut warnings = if form.scope().limits_listing(name, &selectors) {
             if selectors.is_empty() {
                 let has_label = name.and_then(|name| Matcher::new(name, "!=", "").ok());

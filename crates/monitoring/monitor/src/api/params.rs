@@ -111,7 +111,8 @@ impl Params {
 
     /// Returns the range from `start` to `end`. A missing bound is unlimited.
     pub fn time_range(&self) -> Result<(i64, i64), String> {
-        let (start, end) = (self.time("start")?, self.time("end")?);
+        let start = self.time("start")?;
+        let end = self.time("end")?;
         Ok((start.unwrap_or(i64::MIN), end.unwrap_or(i64::MAX)))
     }
 

@@ -62,12 +62,14 @@ fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError>
         Some(exhausted) => (memory::status(exhausted, StatusCode::BAD_REQUEST), reason),
         None => (StatusCode::INTERNAL_SERVER_ERROR, reason),
     };
-    let (mut results, mut count) = (Vec::new(), 0);
+    let mut results = Vec::new();
+    let mut count = 0;
     for query in decoded.queries {
         let matchers: Result<Vec<Matcher>, String> =
             query.matchers.iter().map(decode_matcher).collect();
         let matchers = matchers.map_err(bad_request)?;
-        let (from, to) = (query.start_timestamp_ms, query.end_timestamp_ms);
+        let from = query.start_timestamp_ms;
+        let to = query.end_timestamp_ms;
         let is_external =
             |m: &&Matcher| external.iter().any(|(n, v)| *n == m.name && m.is_match(v));
         let stored: Vec<Matcher> = matchers.iter().filter(|m| !is_external(m)).cloned().collect();

@@ -67,7 +67,8 @@ impl Monitor {
     }
 
     pub(crate) fn flags(&self) -> String {
-        let (s, limits) = (&self.0.settings, self.limits());
+        let s = &self.0.settings;
+        let limits = self.limits();
         let flags = [
             ("query.lookback-delta", format_duration(s.query.lookback)),
             ("query.max-samples", s.query.samples.to_string()),
@@ -91,7 +92,8 @@ impl Monitor {
         };
         let head = self.head();
         let stats = head.stats();
-        let (mut names, mut pairs) = (BTreeMap::new(), BTreeMap::new());
+        let mut names = BTreeMap::new();
+        let mut pairs = BTreeMap::new();
         for labels in head
             .labels_of(&[], i64::MIN, i64::MAX)
             .into_iter()
@@ -102,7 +104,8 @@ impl Monitor {
                 *pairs.entry((name.to_owned(), value.to_owned())).or_insert(0usize) += 1;
             }
         }
-        let (mut values, mut bytes) = (BTreeMap::new(), BTreeMap::new());
+        let mut values = BTreeMap::new();
+        let mut bytes = BTreeMap::new();
         for ((name, value), series) in &pairs {
             *values.entry(name.clone()).or_insert(0) += 1;
             *bytes.entry(name.clone()).or_insert(0) += value.len() * series;

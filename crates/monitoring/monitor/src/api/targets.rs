@@ -71,7 +71,8 @@ impl Monitor {
         let metric = form.get("metric").filter(|m| !m.is_empty());
         let active = self.targets().active.values().map(|s| s.target.labels.clone()).collect();
         let active: Vec<Labels> = active;
-        let (mut found, metadata) = (Vec::new(), self.metadata());
+        let mut found = Vec::new();
+        let metadata = self.metadata();
         for target in active.iter().filter(|labels| all_match(&matchers, labels)) {
             for name in self.recent_metric_names(target) {
                 let Some((name, meta)) = find_metadata(&metadata, &name) else { continue };
@@ -93,7 +94,8 @@ impl Monitor {
                 let _ = write!(out, ",\"metric\":{}", text(name));
             }
             let kind = if meta.kind.is_empty() { "unknown" } else { &meta.kind };
-            let (help, unit) = (text(&meta.help), text(&meta.unit));
+            let help = text(&meta.help);
+            let unit = text(&meta.unit);
             let _ = write!(out, ",\"type\":{},\"help\":{help},\"unit\":{unit}}}", text(kind));
         });
         Ok(out)

@@ -97,7 +97,8 @@ fn check_tls(tls: &mut Tls, base: &Path) -> Validated<()> {
     inline_or_file(&tls.ca, &mut tls.ca_file, "tls_config.ca", base)?;
     inline_or_file(&tls.cert, &mut tls.cert_file, "tls_config.cert", base)?;
     inline_or_file(&tls.key, &mut tls.key_file, "tls_config.key", base)?;
-    let (cert, key) = (tls.cert.is_empty() && tls.cert_file.is_empty(), &tls.key);
+    let cert = tls.cert.is_empty() && tls.cert_file.is_empty();
+    let key = &tls.key;
     if cert != (key.is_empty() && tls.key_file.is_empty()) {
         return Err(FieldError::new(
             "tls_config",
@@ -136,7 +137,8 @@ fn check_oauth2(oauth: &mut OAuth2, base: &Path, ignored: &mut IgnoredFields<'_>
 }
 
 fn check_proxy(proxy: &Proxy) -> Validated<()> {
-    let (url, no) = (!proxy.proxy_url.is_empty(), !proxy.no_proxy.is_empty());
+    let url = !proxy.proxy_url.is_empty();
+    let no = !proxy.no_proxy.is_empty();
     if proxy.proxy_from_environment && (url || no) {
         return Err(FieldError::verbatim(
             "proxy_from_environment",

@@ -40,7 +40,8 @@ impl SectionLinter<'_> {
     /// Records an error with its position in the file.
     fn error(&mut self, error: FieldError) {
         let SectionLinter { report, path, section, name } = self;
-        let (section, name) = (section.clone(), name.to_owned());
+        let section = section.clone();
+        let name = name.to_owned();
         let text = crate::files::read(&path).unwrap_or_default();
         let message =
             ConfigError { included: None, section, name, error }.render(&text, base_dir(path));

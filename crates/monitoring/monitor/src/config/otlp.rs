@@ -77,7 +77,8 @@ pub(super) fn otlp(raw: &yaml::Otlp) -> Validated<OtlpConfig> {
         }
     };
     let promote_all = raw.promote_all_resource_attributes;
-    let (promoted, ignored) = (&raw.promote_resource_attributes, &raw.ignore_resource_attributes);
+    let promoted = &raw.promote_resource_attributes;
+    let ignored = &raw.ignore_resource_attributes;
     let (listed, other, name) = if promote_all {
         (ignored, promoted, "otlp.promote_resource_attributes")
     } else {

@@ -41,7 +41,8 @@ pub(super) fn locate(
     let root: Spanned<YamlNode> =
         serde_saphyr::from_str_with_options(synod_monitor_rules::first_document(text), options)
             .ok()?;
-    let (mut position, mut node) = (None, &root);
+    let mut position = None;
+    let mut node = &root;
     for word in identifiers(section) {
         (position, node) = node.value.child(word).map(|(position, node)| (Some(position), node))?;
     }

@@ -64,7 +64,8 @@ pub(super) fn check(listed: Option<&[String]>, field: &str) -> Validated<()> {
 }
 
 fn accept_header<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> String {
-    let (mut out, mut weight) = (String::new(), PROTOCOLS.len() + 1);
+    let mut out = String::new();
+    let mut weight = PROTOCOLS.len() + 1;
     for (_, media_type, any_name) in names.filter_map(|name| PROTOCOLS.iter().find(|f| f.0 == name))
     {
         let escaping_param =
@@ -83,8 +84,8 @@ fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Validated<&'a str> {
         "legacy" => Ok(true),
         other => Err(FieldError::invalid(field, other, "is neither utf8 nor legacy")),
     };
-    let (job_scheme, global_scheme) =
-        (&*scrape.metric_name_validation_scheme, &*global.metric_name_validation_scheme);
+    let job_scheme = &*scrape.metric_name_validation_scheme;
+    let global_scheme = &*global.metric_name_validation_scheme;
     let global_is_legacy = parse_is_legacy(global_scheme, "global.metric_name_validation_scheme")?;
     let job_is_legacy = parse_is_legacy(job_scheme, "metric_name_validation_scheme")?;
     let is_legacy = if job_scheme.is_empty() { global_is_legacy } else { job_is_legacy };

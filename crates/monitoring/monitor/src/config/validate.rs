@@ -110,7 +110,8 @@ fn build_config<'a>(
     validate_global(file)?;
     let mut jobs: Vec<Job> = Vec::new();
     for (included, i, scrape) in scrapes {
-        let (section, name) = (format!("scrape_configs[{i}]"), scrape.job_name.clone());
+        let section = format!("scrape_configs[{i}]");
+        let name = scrape.job_name.clone();
         let location =
             if name.is_empty() { section.clone() } else { format!("{section} ({name})") };
         let built = build_job(
@@ -350,7 +351,8 @@ fn max_schema(factor: Option<f64>) -> Validated<Option<i32>> {
         // Buckets of schema n grow by 2^(2^-n).
         Some(factor) => {
             let schema = (-factor.log2().log2()).floor();
-            let (coarsest, finest) = (*SCHEMAS.start(), *SCHEMAS.end());
+            let coarsest = *SCHEMAS.start();
+            let finest = *SCHEMAS.end();
             Ok(Some((schema as i32).clamp(coarsest, finest)))
         }
     }
@@ -588,7 +590,8 @@ pub fn parse_size(text: &str) -> Option<u64> {
     if text == "0" {
         return Some(0);
     }
-    let (mut sum, mut rest) = (0.0, text);
+    let mut sum = 0.0;
+    let mut rest = text;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..end].parse().ok()?;
@@ -642,7 +645,8 @@ pub(crate) fn redact_url(url: &str) -> String {
 
 /// Expands the environment variables `$NAME` and `${NAME}`. `$$` is a literal dollar sign.
 fn expand_env(text: &str) -> String {
-    let (mut out, mut rest) = (String::new(), text);
+    let mut out = String::new();
+    let mut rest = text;
     while let Some(pos) = rest.find('$') {
         out.push_str(&rest[..pos]);
         rest = &rest[pos + 1..];

@@ -170,7 +170,8 @@ pub(crate) fn decode(
     mut body: &[u8],
     memory: &mut Reservation,
 ) -> Result<(BTreeMap<String, Family>, bool), String> {
-    let (mut families, mut has_timestamp) = (BTreeMap::<String, Family>::new(), false);
+    let mut families = BTreeMap::<String, Family>::new();
+    let mut has_timestamp = false;
     while !body.is_empty() {
         let message =
             MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;

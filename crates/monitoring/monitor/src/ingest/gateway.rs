@@ -121,7 +121,8 @@ fn apply_request(monitor: &Monitor, request: &Request<Bytes>) -> Result<StatusCo
     let bad_request = |reason: String| (StatusCode::BAD_REQUEST, reason);
     let key = parse_grouping_key(request.uri().path()).map_err(bad_request)?;
     let form = Params::new(request.uri().query().unwrap_or_default(), &[]);
-    let (gateway, now) = (monitor.gateway(), now_ms());
+    let gateway = monitor.gateway();
+    let now = now_ms();
     let mut reservation = Reservation::default();
     let (ended, forgotten, status) = match *request.method() {
         Method::PUT | Method::POST => {
@@ -176,7 +177,8 @@ fn apply_push(
     let new = parse_push(request, key, reservation)?;
     let kept_bytes = monitor.gateway().kept_bytes(key, &new, replace_all);
     reservation.grow(kept_bytes * LABEL_COPIES).map_err(Rejection::exhausted)?;
-    let (names, mut acquired) = (new.keys().cloned().collect(), Vec::new());
+    let names = new.keys().cloned().collect();
+    let mut acquired = Vec::new();
     // Create the series first, so that the client is informed if a limit is hit.
     let mut samples = new.values().flat_map(|family| &family.samples);
     let acquire_result = samples.try_for_each(|(labels, _)| match monitor.series(labels) {
@@ -329,7 +331,8 @@ fn parse_push(
 
 /// Parses the text format into families. Also returns whether any sample has a timestamp.
 fn parse_text(text: &str, openmetrics: bool) -> Result<(BTreeMap<String, Family>, bool), String> {
-    let (mut lines, mut families) = (Vec::new(), BTreeMap::<String, Family>::new());
+    let mut lines = Vec::new();
+    let mut families = BTreeMap::<String, Family>::new();
     let mut has_timestamp = false;
     let sample = |line: exposition::SampleLine<'_>| {
         has_timestamp |= line.timestamp_ms.is_some();

@@ -88,7 +88,8 @@ fn expand_spans(
         counts.to_vec()
     };
     if indices.len() != counts.len() {
-        let (described, sent) = (indices.len(), counts.len());
+        let described = indices.len();
+        let sent = counts.len();
         return Err(InvalidHistogram(format!(
             "the histogram's spans describe {described} buckets, but {sent} bucket counts were sent"
         )));

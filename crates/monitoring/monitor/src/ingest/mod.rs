@@ -283,7 +283,8 @@ fn decode_v2(
         };
         let histograms = valid_histograms(&labels, &series.histograms, outcome);
         if let Some(meta) = &series.metadata {
-            let (help, unit) = (symbol(meta.help_ref)?, symbol(meta.unit_ref)?);
+            let help = symbol(meta.help_ref)?;
+            let unit = symbol(meta.unit_ref)?;
             record_metadata(monitor, labels.get(NAME), meta.kind, help, unit);
         }
         let samples = series.samples.iter().map(|s| (s.timestamp, s.value)).collect();
@@ -304,7 +305,8 @@ type HistogramsByTime = BTreeMap<i64, Vec<(SeriesId, Arc<Histogram>)>>;
 fn append(monitor: &Monitor, batch: Vec<DecodedSeries>, outcome: &mut WriteOutcome) {
     let mut acquired = Vec::with_capacity(batch.len());
     let mut by_time: BTreeMap<i64, Vec<(SeriesId, f64)>> = BTreeMap::new();
-    let (mut exemplars, mut natives) = (Vec::new(), HistogramsByTime::new());
+    let mut exemplars = Vec::new();
+    let mut natives = HistogramsByTime::new();
     for DecodedSeries { labels, samples, histograms, exemplars: series_exemplars } in batch {
         if labels.get(NAME).is_empty() {
             outcome.reject(format!("series {labels} has no metric name"));

@@ -234,7 +234,8 @@ impl OtlpBatch {
 
 /// Converts an exemplar. Its labels are the trace ID, the span ID and as many attributes as fit.
 fn convert_exemplar(raw: &PointExemplar, default_timestamp_ms: i64) -> Exemplar {
-    let (trace, span) = (synod_base::hex(&raw.trace_id), synod_base::hex(&raw.span_id));
+    let trace = synod_base::hex(&raw.trace_id);
+    let span = synod_base::hex(&raw.span_id);
     let mut labels = Labels::new([("trace_id", &*trace), ("span_id", &*span)]);
     let chars = |n: &str, v: &str| n.chars().count() + v.chars().count();
     let mut used: usize = labels.iter().map(|(n, v)| chars(n, v)).sum();
@@ -256,7 +257,8 @@ fn convert_exemplar(raw: &PointExemplar, default_timestamp_ms: i64) -> Exemplar 
 
 /// Ingests the acceptable points and returns the rejections.
 fn ingest_export(monitor: &Monitor, exported: ExportRequest) -> OtlpBatch {
-    let (mut batch, config) = (OtlpBatch::default(), monitor.config());
+    let mut batch = OtlpBatch::default();
+    let config = monitor.config();
     for resource in exported.resource_metrics {
         let attributes = resource.resource.map(|r| r.attributes).unwrap_or_default();
         let (base, info) = resource_labels(&attributes, &config.otlp);
@@ -275,8 +277,8 @@ fn ingest_export(monitor: &Monitor, exported: ExportRequest) -> OtlpBatch {
             batch.by_time.entry(latest).or_default().push((info, 1.0, None));
         }
     }
-    let (by_time, histograms) =
-        (std::mem::take(&mut batch.by_time), std::mem::take(&mut batch.histograms));
+    let by_time = std::mem::take(&mut batch.by_time);
+    let histograms = std::mem::take(&mut batch.histograms);
     let times: BTreeSet<i64> = by_time.keys().chain(histograms.keys()).copied().collect();
     for timestamp in times {
         let numbers = by_time.get(&timestamp).map_or(&[][..], |rows| rows);
@@ -348,7 +350,8 @@ fn resource_labels(attributes: &[KeyValue], otlp: &OtlpConfig) -> (BaseLabels, O
         let found = attributes.iter().find(|a| a.key == key);
         found.and_then(|a| a.value.as_ref()).map(attribute_text).unwrap_or_default()
     };
-    let (space, name) = (get("service.namespace"), get("service.name"));
+    let space = get("service.namespace");
+    let name = get("service.name");
     let job = if space.is_empty() { name } else { format!("{space}/{name}") };
     let overrides = Labels::new([("job", job), ("instance", get("service.instance.id"))]);
     let filter_attributes = |is: &dyn Fn(&str) -> bool| -> Vec<KeyValue> {

@@ -93,7 +93,8 @@ fn resource_metrics(json: &Json) -> Parsed<ResourceMetrics> {
 }
 
 fn scope_of(json: &Json) -> Parsed<Scope> {
-    let (name, version) = (string(json, "name")?, string(json, "version")?);
+    let name = string(json, "name")?;
+    let version = string(json, "version")?;
     Ok(Scope { name, version, attributes: attributes(json)? })
 }
 

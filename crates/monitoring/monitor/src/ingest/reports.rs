@@ -181,7 +181,8 @@ struct Report<'a> {
 impl<'a> Report<'a> {
     fn parse(kind: ReportKind, sender: &str, body: &'a [u8]) -> Result<Report<'a>, ReportError> {
         let page = std::str::from_utf8(body).map_err(|e| ReportError::Malformed(e.to_string()))?;
-        let (mut samples, mut metadata) = (Vec::new(), Vec::new());
+        let mut samples = Vec::new();
+        let mut metadata = Vec::new();
         let on_sample = |line: SampleLine<'a>| {
             let labels = parse_labels(line.series)?;
             if !kind.includes(labels.get(NAME)) {
@@ -299,7 +300,8 @@ impl Monitor {
             Ok(envelope) => envelope,
             Err(error) => return error.into_response(),
         };
-        let (monitor, body) = (self.clone(), request.body().clone());
+        let monitor = self.clone();
+        let body = request.body().clone();
         let is_relayed = envelope.is_relayed;
         let store = move || monitor.store_report(kind, &envelope, &body);
         let stored = synod_task::spawn_blocking(store).await;
@@ -332,9 +334,11 @@ impl Monitor {
         // Held until the samples are appended, so that reports are stored in order.
         let mut ledger = lock_ignoring_poison(&self.0.reports.0[kind as usize]);
         ledger.check_sender(envelope)?;
-        let (now, stored_ms) = (Instant::now(), now_ms());
+        let now = Instant::now();
+        let stored_ms = now_ms();
         let mut samples: Vec<(SeriesId, f64)> = Vec::with_capacity(report.samples.len());
-        let (mut zeros, mut called) = (Vec::new(), BTreeSet::new());
+        let mut zeros = Vec::new();
+        let mut called = BTreeSet::new();
         for (labels, value) in &report.samples {
             if *value > 0.0 && labels.get(NAME) == REQUESTS {
                 called.insert(labels.get("service").to_owned());
@@ -475,7 +479,8 @@ mod tests {
     fn series_go_stale_when_omitted_or_sender_times_out() {
         let mut head = Head::new(Limits::default());
         let [a, b] = [0, 1].map(|number| head.series(&task(number)).unwrap());
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let mut ledger = Ledger::default();
+        let now = Instant::now();
         let sender = |series: &[SeriesId]| Sender {
             position: (7, 2),
             received: now,
@@ -499,7 +504,8 @@ mod tests {
 
     #[test]
     fn new_series_beyond_the_limit_wait_for_old_ones_to_expire() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let mut ledger = Ledger::default();
+        let now = Instant::now();
         assert!((0..SERIES_MAX).all(|number| ledger.admit(&task(number), now)));
         assert!(!ledger.admit(&task(SERIES_MAX), now) && ledger.admit(&task(0), now));
         let later = now + 2 * SERIES_WINDOW;

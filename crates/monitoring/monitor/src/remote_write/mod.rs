@@ -187,7 +187,8 @@ impl WriteQueue {
 /// Removes up to `max` samples from the front. Histogram batches are not split and may exceed the
 /// limit.
 fn take_front(batches: &mut VecDeque<Batch>, max: usize) -> Vec<Batch> {
-    let (mut taken, mut room) = (Vec::new(), max);
+    let mut taken = Vec::new();
+    let mut room = max;
     while room > 0 {
         let Some((timestamp_ms, mut values)) = batches.pop_front() else { break };
         if let BatchValues::Floats(samples) = &mut values
@@ -314,7 +315,8 @@ mod tests {
             (time, BatchValues::Floats(ids.iter().map(|id| (*id, time as f64)).collect()))
         };
         let shards = split_by_shard((0..10).map(batch).collect(), 4, &RandomState::new());
-        let (mut seen, mut used) = (HashMap::<SeriesId, Vec<f64>>::new(), 0);
+        let mut seen = HashMap::<SeriesId, Vec<f64>>::new();
+        let mut used = 0;
         for (shard_of, mut shard) in shards.into_iter().enumerate() {
             let mut values_by_series: HashMap<SeriesId, Vec<f64>> = HashMap::new();
             loop {

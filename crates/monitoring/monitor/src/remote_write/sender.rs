@@ -106,7 +106,8 @@ impl Sender {
     }
 
     pub async fn run(mut self) {
-        let (endpoint, queue) = (self.endpoint.clone(), self.endpoint.settings.queue.clone());
+        let endpoint = self.endpoint.clone();
+        let queue = self.endpoint.settings.queue.clone();
         let (batch_size, (min, max)) = (queue.samples_max, queue.shards);
         loop {
             endpoint.queue.wait(batch_size, queue.deadline).await;
@@ -249,7 +250,8 @@ impl Endpoint {
     /// Retries with exponential backoff until the receiver accepts or permanently rejects the
     /// request.
     async fn deliver(&self, request: Request) {
-        let (receiver, samples) = (&self.settings.name, request.samples());
+        let receiver = &self.settings.name;
+        let samples = request.samples();
         let (mut backoff, longest) = self.settings.queue.backoff;
         let body = |version2: bool| request.body(version2, &self.monitor.metadata());
         let mut version2 = !self.use_v1.load(Ordering::Relaxed);

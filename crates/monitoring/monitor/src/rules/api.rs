@@ -107,7 +107,9 @@ impl Monitor {
     /// `/api/v1/rules`.
     pub(crate) fn rules_api(&self, form: &Params) -> Result<String, ApiError> {
         let filter = RuleFilter::new(form)?;
-        let (mut shown, mut next, mut reached) = (Vec::new(), None, filter.next_token.is_none());
+        let mut shown = Vec::new();
+        let mut next = None;
+        let mut reached = filter.next_token.is_none();
         for handle in self.0.rules.running() {
             let running = handle.lock();
             let group = &running.group;
@@ -209,7 +211,8 @@ fn rule_json(out: &mut String, rule: &Rule, elapsed: Duration, with_alerts: bool
             *keep_firing_ms as f64 / 1_000.0
         );
     }
-    let (name, query) = (text(rule.spec.name()), text(&rule.spec.expr.to_string()));
+    let name = text(rule.spec.name());
+    let query = text(&rule.spec.expr.to_string());
     let _ = write!(out, "\"name\":{name},\"query\":{query},\"labels\":");
     labels_json(out, &labels_of(rule));
     let kind = match &rule.spec.kind {

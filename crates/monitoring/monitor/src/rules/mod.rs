@@ -293,7 +293,8 @@ fn start(
         group.copy_state(previous_group, now_ms(), &monitor.rule_store());
         stats = old.stats();
     }
-    let (file, name) = (group.file.clone(), group.name.clone());
+    let file = group.file.clone();
+    let name = group.name.clone();
     let rule_durations = vec![Duration::ZERO; group.rules.len()];
     let state = Mutex::new(GroupState { group, rule_durations, duration: Duration::ZERO });
     Arc::new(GroupHandle { file, name, state, stats: Mutex::new(stats) })
@@ -301,7 +302,8 @@ fn start(
 
 /// Evaluates a group at its interval.
 async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
-    let (file, name) = (&group.file, &group.name);
+    let file = &group.file;
+    let name = &group.name;
     let mut last = scheduled_time(file, name, interval, now_ms());
     let mut rounds = 0u32;
     let progress = Progress::new("rule evaluation");
@@ -321,7 +323,8 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
         // Restore after the second evaluation, when the inputs have been scraped or recorded by
         // other rules.
         let should_restore = rounds == 2;
-        let (task_monitor, handle) = (monitor.clone(), group.clone());
+        let task_monitor = monitor.clone();
+        let handle = group.clone();
         let evaluating = synod_task::spawn_blocking(move || {
             evaluate(&task_monitor, &handle, due, missed);
             if should_restore {
@@ -373,9 +376,10 @@ fn evaluate(monitor: &Monitor, handle: &GroupHandle, eval_ms: i64, missed: u64) 
     let firing = active().filter(|a| a.state == AlertState::Firing).count();
     let pending = active().count() - firing;
     let mut stats = lock_ignoring_poison(&handle.stats);
-    let (evaluations, failures) =
-        (stats.evaluations + rule_count as u64, stats.failures + failures);
-    let (missed, duration) = (stats.missed + missed, running.duration);
+    let evaluations = stats.evaluations + rule_count as u64;
+    let failures = stats.failures + failures;
+    let missed = stats.missed + missed;
+    let duration = running.duration;
     *stats = GroupStats { missed, evaluations, failures, duration, pending, firing };
 }
 

@@ -70,7 +70,8 @@ impl ScrapeCache {
             self.slots.len() as Slot - 1
         });
         self.slots[slot as usize] = Some(entry);
-        let (slots, hasher) = (&self.slots, &self.hasher);
+        let slots = &self.slots;
+        let hasher = &self.hasher;
         self.by_text.insert_unique(self.hasher.hash_one(text), slot, |slot| {
             slots[*slot as usize].as_ref().map_or(0, |entry| hasher.hash_one(&*entry.text))
         });
@@ -133,7 +134,9 @@ mod tests {
 
     /// Simulates a scrape and returns how many lines needed a lookup.
     fn scrape(lines: &mut ScrapeCache, page: &str) -> usize {
-        let (mut slot, mut searched, mut found) = (None, 0, Vec::new());
+        let mut slot = None;
+        let mut searched = 0;
+        let mut found = Vec::new();
         for text in page.split_whitespace() {
             let guess = lines.successor(slot).filter(|(_, entry)| *entry.text == *text);
             slot = Some(match guess {

@@ -68,7 +68,8 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
         tokio::time::sleep(LIST_INTERVAL).await;
         let list = cluster.deployed.clone();
         let Ok(instances) = synod_task::spawn_blocking(move || list()).await else { continue };
-        let (mut before, mut probes) = (std::mem::take(&mut probe_results), JoinSet::new());
+        let mut before = std::mem::take(&mut probe_results);
+        let mut probes = JoinSet::new();
         for labels in instances.iter().filter(|labels| !labels.get(ADDRESS).is_empty()) {
             let probe = before.remove(labels).unwrap_or_else(|| match labels.get(PATH) {
                 // A new instance gets one round to start listening.
@@ -82,7 +83,8 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
                 && probes.len() < PROBES_MAX
                 && let Ok(Some(target)) = Target::new(&job, labels)
             {
-                let (client, labels) = (client.clone(), labels.clone());
+                let client = client.clone();
+                let labels = labels.clone();
                 let secret = cluster.balancer_secret.clone();
                 probes.spawn(synod_task::boxed(async move {
                     (labels, delay, has_metrics(&client, &target, &secret).await)
@@ -93,7 +95,8 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
         while let Some(probed) = probes.join_next().await {
             // A page that makes its probe panic must not end the discovery of the others.
             let Ok((labels, delay, found)) = probed else { continue };
-            let (due, delay) = (Instant::now() + delay, RETRY_DELAY_MAX.min(4 * delay));
+            let due = Instant::now() + delay;
+            let delay = RETRY_DELAY_MAX.min(4 * delay);
             probe_results.insert(
                 labels,
                 if found { Probe::HasMetrics } else { Probe::Pending { due, delay } },

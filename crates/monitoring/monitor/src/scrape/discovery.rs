@@ -227,7 +227,8 @@ async fn discover_http(
         return Err(format!("content type {:?} is not JSON", content_type.unwrap_or_default()));
     }
     let text = std::str::from_utf8(response.body()).map_err(|e| e.to_string())?;
-    let (groups, url) = (parse_target_groups(text)?, redact_url(url));
+    let groups = parse_target_groups(text)?;
+    let url = redact_url(url);
     Ok(groups.iter().flat_map(|g| group_targets(g, &[("__meta_url", &url)])).collect())
 }
 
@@ -268,7 +269,8 @@ async fn discover_dns(
                 (address, vec![("__meta_dns_ns_record_target", target)])
             }
             RData::SRV(srv) => {
-                let (target, port) = (srv.target.to_utf8(), srv.port.to_string());
+                let target = srv.target.to_utf8();
+                let port = srv.port.to_string();
                 let extra_labels = vec![
                     ("__meta_dns_srv_record_target", target.clone()),
                     ("__meta_dns_srv_record_port", port.clone()),

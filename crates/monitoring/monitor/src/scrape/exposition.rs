@@ -186,7 +186,8 @@ fn parse_float(text: &str) -> Option<f64> {
 
 /// Returns the end of the name and labels: after the closing brace, or at the first whitespace.
 fn series_end(line: &str) -> Result<usize, String> {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     let mut in_braces = false;
     for (pos, c) in line.bytes().enumerate() {
         match c {
@@ -275,7 +276,8 @@ fn take_quoted(text: &str) -> Result<(String, &str), String> {
     let Some(rest) = text.strip_prefix('"') else {
         return Err(format!("expected a quoted string at {text:?}"));
     };
-    let (mut out, mut escaped) = (String::new(), false);
+    let mut out = String::new();
+    let mut escaped = false;
     for (pos, c) in rest.char_indices() {
         match c {
             'n' if escaped => out.push('\n'),

@@ -134,7 +134,9 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     let (mut pools, mut failed) =
         sync_pools(&config.jobs, Vec::new(), true, &cluster.registry, &monitor);
     log_failures(&failed, &JobFailures::new());
-    let (mut tried, mut reread, mut pruned) = (Instant::now(), Instant::now(), Instant::now());
+    let mut tried = Instant::now();
+    let mut reread = Instant::now();
+    let mut pruned = Instant::now();
     let mut ticker = synod_kv_runtime::aligned_interval(POLL_INTERVAL);
     let progress = Progress::new("the discovery of scrape targets");
     loop {
@@ -198,7 +200,8 @@ fn sync_pools(
 ) -> (Vec<ScrapePool>, JobFailures) {
     let mut before: HashMap<String, ScrapePool> =
         before.into_iter().map(|pool| (pool.job.name.clone(), pool)).collect();
-    let (mut pools, mut failed) = (Vec::new(), JobFailures::new());
+    let mut pools = Vec::new();
+    let mut failed = JobFailures::new();
     for job in jobs {
         match before.remove(&job.name) {
             // On reload, restart a job that uses TLS files, since they may have changed.
@@ -273,7 +276,9 @@ impl ScrapePool {
         if discovered == self.discovered {
             return;
         }
-        let (mut desired, mut dropped, mut failed) = (HashMap::new(), Vec::new(), String::new());
+        let mut desired = HashMap::new();
+        let mut dropped = Vec::new();
+        let mut failed = String::new();
         for labels in &discovered {
             match Target::new(&self.job, labels) {
                 Ok(Some(target)) => {
@@ -307,7 +312,8 @@ impl ScrapePool {
         for (key, target) in desired {
             self.tasks.entry(key.clone()).or_insert_with(|| {
                 targets.active.insert(key, TargetStatus::new(target.clone()));
-                let (client, over) = (self.client.clone(), self.over_limit.clone());
+                let client = self.client.clone();
+                let over = self.over_limit.clone();
                 if let Some(reason) = &client_error {
                     update_status(&mut targets, &target, Duration::ZERO, Err(reason.clone()));
                 }

@@ -30,7 +30,8 @@ pub(crate) fn read(
     mut body: &[u8],
     classic: bool,
 ) -> Result<(String, Vec<ScrapedHistogram>), String> {
-    let (mut text, mut natives) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut natives = Vec::new();
     while !body.is_empty() {
         let family = MetricFamily::decode_length_delimited(&mut body).map_err(|e| e.to_string())?;
         let kinds = ["counter", "gauge", "summary", "untyped", "histogram", "gaugehistogram"];

@@ -122,8 +122,9 @@ impl Scraper {
             "" => target.labels.clone(),
             node => target.labels.with("node", node),
         };
-        let (cache, report_series, rejected) =
-            (ScrapeCache::default(), HashMap::new(), Rejections::default());
+        let cache = ScrapeCache::default();
+        let report_series = HashMap::new();
+        let rejected = Rejections::default();
         Scraper { monitor, target, cache, labels, report_series, rejected, application: None }
     }
 
@@ -396,7 +397,8 @@ impl Scraper {
         if !succeeded {
             self.cache.start_scrape();
         }
-        let (mut ended, track_staleness) = (Vec::new(), self.target.job.track_staleness);
+        let mut ended = Vec::new();
+        let track_staleness = self.target.job.track_staleness;
         self.cache.evict_unseen(|entry| {
             ended.extend(
                 entry.id.filter(|_| track_staleness || !entry.has_timestamp).map(|id| (id, STALE)),
@@ -409,7 +411,8 @@ impl Scraper {
 
     /// Appends the scrape's own metrics, such as `up`.
     fn append_report(&mut self, scrape_ms: i64, report: &[(&'static str, f64)]) {
-        let (mut samples, mut acquired) = (Vec::new(), Vec::new());
+        let mut samples = Vec::new();
+        let mut acquired = Vec::new();
         for &(name, value) in report {
             let labels = match name {
                 NODE_STATUS if self.target.node().is_empty() => continue,
@@ -477,7 +480,8 @@ fn limit_resolution(
     }
     while bounded.len() > max {
         if bounded.is_custom() || bounded.schema <= *SCHEMAS.start() {
-            let (bucket_count, limit) = (bounded.len(), limits.buckets);
+            let bucket_count = bounded.len();
+            let limit = limits.buckets;
             return Err(format!(
                 "native_histogram_bucket_limit exceeded: {bucket_count}, limit {limit}"
             ));

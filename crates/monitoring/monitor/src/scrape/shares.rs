@@ -70,8 +70,8 @@ impl Monitor {
         let created = found.iter().filter(|id| id.is_none()).count();
         // These series are scraped without being configured, so they must leave capacity for all
         // other series.
-        let (max, total) =
-            (self.0.settings.limits.series / 2, self.head().stats().series + created);
+        let max = self.0.settings.limits.series / 2;
+        let total = self.head().stats().series + created;
         let verdict = (self.0.shares.quota)(application, used as u64, needed as u64);
         let share = default_share(max, total.saturating_sub(needed));
         match verdict {

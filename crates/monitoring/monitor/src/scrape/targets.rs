@@ -78,7 +78,8 @@ pub struct TargetStatus {
 
 impl TargetStatus {
     pub(crate) fn new(target: Target) -> TargetStatus {
-        let (duration, error) = (Duration::ZERO, String::new());
+        let duration = Duration::ZERO;
+        let error = String::new();
         TargetStatus { target, health: Health::Unknown, last: None, duration, error }
     }
 }
@@ -122,7 +123,8 @@ impl Target {
             let invalid_label = || format!("target {discovered}: {name} {:?}", labels.get(name));
             ms.map(|ms| Duration::from_millis(ms as u64)).ok_or_else(invalid_label)
         };
-        let (interval, timeout) = (duration_label(INTERVAL)?, duration_label(TIMEOUT)?);
+        let interval = duration_label(INTERVAL)?;
+        let timeout = duration_label(TIMEOUT)?;
         if timeout > interval {
             return Err(format!(
                 "target {discovered}: the scrape timeout is longer than the interval"

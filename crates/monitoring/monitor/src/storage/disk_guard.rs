@@ -85,7 +85,8 @@ impl DiskGuard {
         };
         self.free.store(free, Ordering::Relaxed);
         self.reserve.store(reserve, Ordering::Relaxed);
-        let (before, current) = (self.level(), level(self.level(), free, reserve));
+        let before = self.level();
+        let current = level(self.level(), free, reserve);
         self.level.store(current as u8, Ordering::Relaxed);
         let taken = match current {
             IngestLevel::All => "everything",

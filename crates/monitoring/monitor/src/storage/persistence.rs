@@ -128,7 +128,8 @@ impl Monitor {
 
 impl Shared {
     pub(crate) fn limits(&self) -> Limits {
-        let (mut limits, config) = (self.settings.limits, self.config());
+        let mut limits = self.settings.limits;
+        let config = self.config();
         let ms = |d: Duration| d.as_millis() as i64;
         limits.out_of_order = config.out_of_order.map_or(limits.out_of_order, ms);
         limits.retention = config.retention.map_or(limits.retention, ms);
@@ -230,7 +231,8 @@ fn open_blocks(shared: &Shared) {
 fn apply_limits(shared: &Shared, head: &mut Head) {
     let limits = shared.limits();
     head.set_limits(limits);
-    let (count, limit) = (head.stats().series, limits.series);
+    let count = head.stats().series;
+    let limit = limits.series;
     if count > limit {
         tracing::warn!(
             count,
@@ -249,10 +251,12 @@ fn open_log(
 ) -> Result<SeriesLog<FileDisk>, String> {
     let dir = &*shared.settings.dir;
     let disk = || FileDisk::open(dir).map_err(|e| e.to_string());
-    let (limits, floor) = (head.limits(), head.floor());
+    let limits = head.limits();
+    let floor = head.floor();
     match SeriesLog::open_spilling(disk()?, log_options(), head, spill) {
         Ok((log, recovered)) => {
-            let (samples, skipped) = (recovered.samples, recovered.skipped);
+            let samples = recovered.samples;
+            let skipped = recovered.skipped;
             if samples > 0 || skipped > 0 {
                 let in_files = recovered.from_spill;
                 tracing::info!(samples, skipped, in_files, "replayed the series WAL");
@@ -473,7 +477,8 @@ fn log_bytes(shared: &Shared) -> u64 {
 }
 
 fn apply_retention(shared: &Shared, blocks: &BlockSet) {
-    let (limits, newest) = (shared.limits(), shared.newest());
+    let limits = shared.limits();
+    let newest = shared.newest();
     blocks.apply_retention(&limits, newest, log_bytes(shared));
     let bytes = blocks.bytes();
     let shortfall = shared.disk_guard.take_shortfall(bytes);

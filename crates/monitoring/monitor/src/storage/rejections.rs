@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn out_of_order_error_mentions_clock_skew() {
-        let (now, newest) = (10_000_000, 13_600_000);
+        let now = 10_000_000;
+        let newest = 13_600_000;
         let message = explain_rejection(&AppendError::OutOfOrder, now - 5, now, newest);
         assert!(
             message.starts_with("out of order sample: ") && message.contains(" 3600 s "),

@@ -103,11 +103,13 @@ impl Trace {
     /// the spans that have a server span as a child.
     fn call_of(&self, held_span: &HeldSpan, age_ms: i64, answered: &BTreeSet<u64>) -> Option<Call> {
         let span = &held_span.span;
-        let (status, mut latency_us) = (span.status, span.duration_us);
+        let status = span.status;
+        let mut latency_us = span.duration_us;
         if span.kind == SpanKind::Client {
             let is_due = age_ms >= WAIT_MS && !span.peer.is_empty() && !answered.contains(&span.id);
             return is_due.then(|| {
-                let (service, caller) = (span.peer.to_string(), span.service.to_string());
+                let service = span.peer.to_string();
+                let caller = span.service.to_string();
                 Call { edge: Edge { service, caller, ..Edge::default() }, status, latency_us }
             });
         }
@@ -245,7 +247,8 @@ impl CallGraph {
             examples.retain(|example| now_ms - example.kept_ms <= EXAMPLE_RETENTION_MS);
             !examples.is_empty()
         });
-        let (mut traces, mut refused) = (std::mem::take(&mut self.traces), 0);
+        let mut traces = std::mem::take(&mut self.traces);
+        let mut refused = 0;
         traces.retain(|_, trace| {
             let is_finished = now_ms - trace.last_ms >= TRACE_IDLE_MS
                 || now_ms - trace.first_ms >= TRACE_AGE_MAX_MS;
@@ -415,7 +418,8 @@ mod tests {
     fn slowest_requests_and_latest_failures_are_kept() {
         let mut graph = CallGraph::default();
         for n in 1..=10 {
-            let (status, duration_us) = (if n > 5 { 503 } else { 200 }, 100 - n as u64);
+            let status = if n > 5 { 503 } else { 200 };
+            let duration_us = 100 - n as u64;
             graph.add(Span { status, duration_us, ..span(n, (1, 0), Server, "web") }, 0);
         }
         graph.advance(TRACE_IDLE_MS, &BTreeSet::new());

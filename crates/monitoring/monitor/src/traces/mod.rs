@@ -85,7 +85,8 @@ impl Monitor {
             (memory::status(reason, StatusCode::PAYLOAD_TOO_LARGE), reason.to_string())
         })?;
         let spans = wire::read(body, is_json).map_err(|e| (StatusCode::BAD_REQUEST, e))?;
-        let (mut graph, now) = (lock_ignoring_poison(&self.0.traces.0), now_ms());
+        let mut graph = lock_ignoring_poison(&self.0.traces.0);
+        let now = now_ms();
         let mut partial = PartialSuccess::default();
         for span in spans {
             partial.error_message = match span.map(|span| graph.add(span, now)) {
@@ -121,7 +122,8 @@ impl Monitor {
 /// Reports the requests that this node has seen in traces.
 pub(crate) async fn report_loop(monitor: Monitor) {
     let node = if monitor.node().is_empty() { "local" } else { monitor.node() };
-    let (kind, sender) = (ReportKind::Traces, url_encode(node));
+    let kind = ReportKind::Traces;
+    let sender = url_encode(node);
     let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
     for sequence in 1..u64::MAX {
         tokio::time::sleep(INTERVAL).await;

@@ -99,7 +99,8 @@ async fn grafana_requests_get_the_expected_responses() {
     let (_, info) = fixture.get("/api/v1/status/buildinfo").await;
     assert!(info["data"]["version"].is_string() && info["data"]["features"].is_null(), "{info}");
 
-    let (start, end) = ((end - 60).to_string(), end.to_string());
+    let start = (end - 60).to_string();
+    let end = end.to_string();
     let range =
         [("query", "rate(requests_total[1m])"), ("start", &start), ("end", &end), ("step", "15")];
     let (status, text) = fixture.post("/api/v1/query_range", &range).await;

@@ -13,7 +13,8 @@ async fn push(fixture: &Fixture, path: &str, encoding: &str, body: Vec<u8>) -> S
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_label_value_creates_a_distinct_group() {
     let mut fixture = Fixture::open("");
-    let (with, without) = ("/metrics/job/a/zone@base64/=", "/metrics/job/a");
+    let with = "/metrics/job/a/zone@base64/=";
+    let without = "/metrics/job/a";
     assert_eq!(push(&fixture, without, "", b"x 1\n".to_vec()).await, StatusCode::OK);
     assert_eq!(push(&fixture, with, "", b"y 2\n".to_vec()).await, StatusCode::OK);
     for _ in 0..2 {

@@ -426,7 +426,8 @@ async fn pushed_groups_are_listed_and_wiped() {
     let answer = fixture.send(Method::PUT, "/metrics/job/a/zone/x", &[], page.to_owned()).await;
     assert_eq!(answer.status(), StatusCode::OK, "{answer:?}");
     let (_, listed) = fixture.get("/api/v1/metrics").await;
-    let (group, labels) = (&listed["data"][0], json!({"job": "a", "zone": "x"}));
+    let group = &listed["data"][0];
+    let labels = json!({"job": "a", "zone": "x"});
     assert_eq!((&group["labels"], &group["last_push_successful"]), (&labels, &json!(true)));
     let took =
         json!([{"labels": labels, "buckets": {"1": "2", "+Inf": "3"}, "sum": "4.5", "count": "3"}]);

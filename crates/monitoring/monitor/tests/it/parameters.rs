@@ -132,7 +132,8 @@ async fn target_metadata_is_listed_and_filtered() {
         page("# HELP x What it is.\n# TYPE x counter\nx_total 1\n# TYPE y gauge\ny 1\n")
     });
     let b = serve(move |_| page("# TYPE y gauge\ny 2\n"));
-    let (a, b) = (a.await, b.await);
+    let a = a.await;
+    let b = b.await;
     let fixture = Fixture::open(&format!(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 100ms\n  static_configs: [{{targets: [\"{a}\"]}}]\n\
          - job_name: b\n  scrape_interval: 100ms\n  static_configs: [{{targets: [\"{b}\"]}}]\n"

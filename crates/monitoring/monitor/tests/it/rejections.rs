@@ -98,7 +98,8 @@ async fn full_head_returns_a_retryable_status() {
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_series_does_not_fail_the_scrape() {
     let labels: Vec<String> = (0..100).map(|n| format!("label_{n}=\"v\"")).collect();
-    let (many_labels, long_value) = (labels.join(","), "x".repeat(14 << 10));
+    let many_labels = labels.join(",");
+    let long_value = "x".repeat(14 << 10);
     let huge = "y".repeat(1 << 20);
     let body = format!(
         "a 1\nmany{{{many_labels}}} 2\nlong{{l=\"{long_value}\"}} 3\nhuge{{l=\"{huge}\"}} 4\nb 5\n"

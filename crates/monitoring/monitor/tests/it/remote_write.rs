@@ -53,7 +53,8 @@ async fn status(fixture: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> Rece
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn remote_write_relabels_and_retries() {
     for message in ["prometheus.WriteRequest", "io.prometheus.write.v2.Request"] {
-        let (remote, request_count) = (Fixture::open(""), Arc::new(AtomicUsize::new(0)));
+        let remote = Fixture::open("");
+        let request_count = Arc::new(AtomicUsize::new(0));
         let url = receiver(remote.monitor.clone(), 3, request_count.clone()).await;
         let fixture = Fixture::open(&format!(
             "global: {{external_labels: {{region: eu}}}}\nremote_write:\n- url: \"{url}\"\n  name: far\n  \
@@ -174,7 +175,8 @@ async fn sender_falls_back_to_remote_write_1() {
     // Some receivers reject version 2. Others decode it as an empty request and report success.
     for unknown in [StatusCode::UNSUPPORTED_MEDIA_TYPE, StatusCode::NO_CONTENT] {
         let remote = Fixture::open("");
-        let (monitor, runtime) = (remote.monitor.clone(), tokio::runtime::Handle::current());
+        let monitor = remote.monitor.clone();
+        let runtime = tokio::runtime::Handle::current();
         let newer = Arc::new(AtomicUsize::new(0));
         let count = newer.clone();
         let address = serve(move |request| {
@@ -204,8 +206,10 @@ async fn sender_falls_back_to_remote_write_1() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn slow_receiver_gets_concurrent_requests_in_series_order() {
     let remote = Fixture::open("");
-    let (monitor, runtime) = (remote.monitor.clone(), tokio::runtime::Handle::current());
-    let (at_once, most) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
+    let monitor = remote.monitor.clone();
+    let runtime = tokio::runtime::Handle::current();
+    let at_once = AtomicUsize::new(0);
+    let most = Arc::new(AtomicUsize::new(0));
     let seen = most.clone();
     let address = serve(move |request| {
         seen.fetch_max(at_once.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);

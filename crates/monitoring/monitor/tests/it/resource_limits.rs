@@ -42,7 +42,8 @@ async fn is_ingested(fixture: &Fixture, series: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
-    let (own, others) = (serve(|_| page()).await, serve(|_| page()).await);
+    let own = serve(|_| page()).await;
+    let others = serve(|_| page()).await;
     let free = Arc::new(AtomicU64::new(2_000 * MIB));
     let disk = free.clone();
     let member = Labels::new([("__address__", &*own.to_string()), (INTERVAL, "100ms")]);
@@ -74,7 +75,8 @@ async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
             push("/api/v1/otlp/v1/metrics", Method::POST, "application/json", "{}".into()).await,
         ]
     };
-    let (own, theirs) = ("x{job=\"own\"}", "x{job=\"theirs\"}");
+    let own = "x{job=\"own\"}";
+    let theirs = "x{job=\"theirs\"}";
     until("both are scraped", async || {
         is_ingested(&fixture, own).await && is_ingested(&fixture, theirs).await
     })

@@ -65,7 +65,8 @@ type Received = Arc<Mutex<Vec<(String, Value)>>>;
 /// Starts a server that fails the given number of requests first. Returns its address and the
 /// requests it receives.
 async fn listener(failures: usize) -> (String, Received) {
-    let (received, request_count) = (Received::default(), AtomicUsize::new(0));
+    let received = Received::default();
+    let request_count = AtomicUsize::new(0);
     let list = received.clone();
     let address = serve(move |request: Request<Bytes>| {
         let status =

@@ -64,7 +64,8 @@ type Taken = Arc<Mutex<Vec<Value>>>;
 async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken) {
     use base64::Engine;
     let pair = base64::engine::general_purpose::STANDARD.encode(format!("synod:{password}"));
-    let (wanted, taken) = (format!("Basic {pair}"), Taken::default());
+    let wanted = format!("Basic {pair}");
+    let taken = Taken::default();
     let list = taken.clone();
     let address = serve_tls_with(known, move |request: Request<Bytes>| {
         let message = request.headers().get("authorization").and_then(|v| v.to_str().ok());

@@ -145,7 +145,8 @@ fn promtool(args: &[&str]) -> String {
     let program = root.join("target/peers/deb/prometheus/usr/bin/promtool");
     require_peer(&program);
     let run = Command::new(program).args(args).output().expect("promtool runs");
-    let (out, err) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
+    let out = String::from_utf8_lossy(&run.stdout);
+    let err = String::from_utf8_lossy(&run.stderr);
     assert!(run.status.success(), "{args:?}: {out}{err}");
     out.into_owned()
 }

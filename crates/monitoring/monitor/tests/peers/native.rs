@@ -262,7 +262,8 @@ async fn compare(
                 wrong.push(format!("{query} at {time}: {reason}"));
             }
         }
-        let (start, end) = (text(moments[0]), text(moments[moments.len() - 1]));
+        let start = text(moments[0]);
+        let end = text(moments[moments.len() - 1]);
         let step = ["97", "61"][i % 2];
         let form = [("query", query), ("start", &start), ("end", &end), ("step", step)];
         let (_, actual) = call_api(monitor, "/api/v1/query_range", &form).await;

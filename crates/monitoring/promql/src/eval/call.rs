@@ -32,7 +32,8 @@ impl Evaluator<'_> {
                 return Ok(Value::Scalar(vec![self.query_bound(name); steps]));
             }
             "min_of" | "max_of" => {
-                let (a, b) = (self.scalar(&args[0], query)?, self.scalar(&args[1], query)?);
+                let a = self.scalar(&args[0], query)?;
+                let b = self.scalar(&args[1], query)?;
                 let pick = if name == "min_of" { float_min } else { float_max };
                 return Ok(Value::Scalar(a.iter().zip(b).map(|(a, b)| pick(*a, b)).collect()));
             }
@@ -86,7 +87,8 @@ impl Evaluator<'_> {
             // Counter start timestamps are not tracked.
             "start_timestamp" => self.vector(&args[0], query).map(|_| Vec::new())?,
             "histogram_fraction" => {
-                let (lower, upper) = (self.scalar(&args[0], query)?, self.scalar(&args[1], query)?);
+                let lower = self.scalar(&args[0], query)?;
+                let upper = self.scalar(&args[1], query)?;
                 self.histogram_fraction(&args[2], &lower, &upper, query)?
             }
             "histogram_avg" | "histogram_count" | "histogram_sum" | "histogram_stddev"
@@ -369,7 +371,8 @@ fn has_prior_equality(matchers: &[Matcher], matcher: &Matcher) -> bool {
 fn sort_by_value(mut columns: Vec<Column>, descending: bool) -> Vec<Column> {
     let value = |c: &Column| c.values.first().copied().unwrap_or(ABSENT);
     columns.sort_by(|a, b| {
-        let (a, b) = (value(a), value(b));
+        let a = value(a);
+        let b = value(b);
         match (a.is_nan(), b.is_nan()) {
             (false, false) if descending => b.total_cmp(&a),
             (false, false) => a.total_cmp(&b),

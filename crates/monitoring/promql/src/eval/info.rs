@@ -173,7 +173,8 @@ fn enrich(
 ) -> Result<Vec<Column>, Error> {
     let mut enriched: BTreeMap<Labels, Column> = BTreeMap::new();
     for step in (0..column.values.len()).filter(|step| column.has_value(*step)) {
-        let (mut labels, mut found) = (column.labels.clone(), false);
+        let mut labels = column.labels.clone();
+        let mut found = false;
         for infos in info_series.into_iter().flat_map(BTreeMap::values) {
             if let Some(info) = newest(infos, step)? {
                 found = true;
@@ -200,7 +201,8 @@ fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
         match newest {
             Some(other) if other.values[step] > info.values[step] => {}
             Some(other) if other.values[step] == info.values[step] => {
-                let (a, b) = (&other.labels, &info.labels);
+                let a = &other.labels;
+                let b = &info.labels;
                 let reason = format!("found duplicate series for info metric: {a} and {b}");
                 return Err(Error::execution(reason));
             }

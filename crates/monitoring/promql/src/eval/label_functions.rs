@@ -112,7 +112,8 @@ fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
     loop {
         let ((x, after_x), (y, after_y)) = (a.split_at(chunk_len(a)), b.split_at(chunk_len(b)));
         let order = if starts_with_digit(x) && starts_with_digit(y) {
-            let (x, y) = (x.trim_start_matches('0'), y.trim_start_matches('0'));
+            let x = x.trim_start_matches('0');
+            let y = y.trim_start_matches('0');
             x.len().cmp(&y.len()).then_with(|| x.cmp(y))
         } else {
             x.cmp(y)
@@ -130,7 +131,8 @@ pub(super) fn date_part(part: &str, time: f64) -> f64 {
         return f64::NAN;
     }
     let time = time as i64;
-    let (days, second) = (time.div_euclid(86_400), time.rem_euclid(86_400));
+    let days = time.div_euclid(86_400);
+    let second = time.rem_euclid(86_400);
     let (year, month, day) = civil_from_days(days);
     (match part {
         "minute" => second / 60 % 60,

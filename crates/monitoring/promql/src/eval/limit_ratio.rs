@@ -38,7 +38,8 @@ fn round(state: u64, lane: u64) -> u64 {
 /// Computes XXH64 with seed 0.
 fn xxh64(bytes: &[u8]) -> u64 {
     let [p1, p2, p3, p4, p5] = PRIMES;
-    let (mut hash, mut rest) = (p5, bytes);
+    let mut hash = p5;
+    let mut rest = bytes;
     if bytes.len() >= 32 {
         let mut states = [p1.wrapping_add(p2), p2, 0, p1.wrapping_neg()];
         while let Some((stripe, after)) = rest.split_at_checked(32) {

@@ -320,7 +320,8 @@ impl Evaluator<'_> {
             return self.modified_matrix(node, selector, query).map(QueryValue::Matrix);
         }
         let windows = self.windows(node, query)?;
-        let (range, end) = (windows.range, windows.ends[0]);
+        let range = windows.range;
+        let end = windows.ends[0];
         let in_window = |timestamp: i64| timestamp > end - range && timestamp <= end;
         let series = windows.series.into_iter().map(|mut s| {
             s.samples.retain(|s| in_window(s.timestamp_ms) && !is_stale(s.value));
@@ -350,7 +351,8 @@ impl Evaluator<'_> {
     /// Warns if a ratio is outside -1 to 1.
     fn check_ratio(&self, node: &Node, ratios: &[f64]) {
         if let Some(ratio) = ratios.iter().find(|ratio| ratio.abs() > 1.0) {
-            let (got, max) = (aggregate::format_float(*ratio), ratio.signum());
+            let got = aggregate::format_float(*ratio);
+            let max = ratio.signum();
             let text = "ratio value should be between -1 and 1";
             self.annotate(node, true, format!("{text}, got {got}, capping to {max}"));
         }
@@ -460,7 +462,8 @@ impl Evaluator<'_> {
                 Ok(Value::Vector(self.aggregate(spec, param, columns, query)?))
             }
             Expr::Binary { op, left, right, returns_bool, matching } => {
-                let (left, right) = (self.value(left, query)?, self.value(right, query)?);
+                let left = self.value(left, query)?;
+                let right = self.value(right, query)?;
                 let spec =
                     binary::BinarySpec { op: *op, returns_bool: *returns_bool, matching, node };
                 self.binary(spec, left, right)

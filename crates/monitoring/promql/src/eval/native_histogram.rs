@@ -99,7 +99,8 @@ impl Evaluator<'_> {
         histograms: &[&Arc<Histogram>],
         mean: bool,
     ) -> Result<Histogram, IncompatibleLayout> {
-        let (sum, count) = (self.sum(node, histograms)?, histograms.len() as f64);
+        let sum = self.sum(node, histograms)?;
+        let count = histograms.len() as f64;
         if !mean {
             return Ok(sum);
         }

@@ -52,7 +52,9 @@ pub(super) fn mean(values: &[f64]) -> f64 {
 
 /// Returns the population variance (Welford's algorithm).
 pub(super) fn variance(values: impl IntoIterator<Item = f64>) -> f64 {
-    let (mut n, mut mean, mut squares) = (0.0, KahanSum::default(), KahanSum::default());
+    let mut n = 0.0;
+    let mut mean = KahanSum::default();
+    let mut squares = KahanSum::default();
     for v in values {
         n += 1.0;
         let delta = v - mean.get();
@@ -100,7 +102,8 @@ pub(super) fn extrapolated_rate(
     counter: bool,
     per_second: bool,
 ) -> Option<f64> {
-    let (first, last) = (window.first()?, window.last()?);
+    let first = window.first()?;
+    let last = window.last()?;
     if window.len() < 2 {
         return None;
     }
@@ -182,7 +185,8 @@ pub(super) fn linear_regression(window: &[Sample], origin: i64) -> Option<(f64, 
     // Use a single pass, because windows overlap and each sample is in many.
     let mut sums = [(); 4].map(|()| KahanSum::default());
     for sample in window {
-        let (x, y) = ((sample.timestamp_ms - origin) as f64 / 1_000.0, sample.value);
+        let x = (sample.timestamp_ms - origin) as f64 / 1_000.0;
+        let y = sample.value;
         sums.iter_mut().zip([x, y, x * y, x * x]).for_each(|(sum, term)| sum.add(term));
     }
     let [sum_x, sum_y, sum_xy, sum_xx] = sums.map(|sum| sum.get());
@@ -198,7 +202,8 @@ pub(super) fn integral(window: &[Sample], strategy: Option<f64>) -> f64 {
     let value = |s: &Sample| if s.value.is_nan() { 0.0 } else { s.value };
     let mut sum = KahanSum::default();
     for pair in window.windows(2) {
-        let (a, b) = (value(&pair[0]), value(&pair[1]));
+        let a = value(&pair[0]);
+        let b = value(&pair[1]);
         let seconds = (pair[1].timestamp_ms - pair[0].timestamp_ms) as f64 / 1_000.0;
         match strategy {
             Some(0.0) => sum.add(a * seconds),
@@ -216,7 +221,8 @@ pub(super) fn integral(window: &[Sample], strategy: Option<f64>) -> f64 {
 /// Applies Holt's linear method. Both factors are between 0 and 1.
 pub(super) fn holt_smoothing(window: &[Sample], factor: f64, trend_factor: f64) -> Option<f64> {
     let [first, second, ..] = window else { return None };
-    let (mut before, mut level) = (0.0, first.value);
+    let mut before = 0.0;
+    let mut level = first.value;
     let mut trend = second.value - first.value;
     for (i, sample) in window.iter().enumerate().skip(1) {
         let scaled = factor * sample.value;

@@ -113,7 +113,8 @@ fn boundary_points(samples: &[Sample], span: RangeBounds, counter: bool, out: &m
 }
 
 fn eval_points(name: &str, points: &[Sample], range: i64) -> Option<f64> {
-    let (first, last) = (points.first()?, points.last()?);
+    let first = points.first()?;
+    let last = points.last()?;
     let resets = points.windows(2).filter(|pair| name != "delta" && pair[1].value < pair[0].value);
     let change = || last.value - first.value + resets.map(|pair| pair[0].value).sum::<f64>();
     match name {
@@ -221,7 +222,8 @@ impl Evaluator<'_> {
         let windows = self.modified_windows(node, query)?;
         self.reserve_columns(windows.series.len(), query)?;
         let Windows { series, range, ends } = windows;
-        let (counter, mut buffer) = (name != "delta", Vec::new());
+        let counter = name != "delta";
+        let mut buffer = Vec::new();
         let compares_pairs = matches!(name, "changes" | "resets");
         let mut eval_floats = |samples: &[Sample], end: i64| {
             // Estimate this window's size from the previous one.

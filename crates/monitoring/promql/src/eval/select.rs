@@ -197,8 +197,8 @@ impl Windows {
     /// Returns the total number of samples in all windows.
     fn sample_count(&self) -> u64 {
         let count_samples = |s: &Series| {
-            let (mut numbers, mut histograms) =
-                (SlidingWindow::default(), SlidingWindow::default());
+            let mut numbers = SlidingWindow::default();
+            let mut histograms = SlidingWindow::default();
             let window = |end: &i64| {
                 let numbers = numbers.advance(&s.samples, *end, self.range, |s| s.timestamp_ms);
                 let histograms =

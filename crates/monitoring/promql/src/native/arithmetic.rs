@@ -55,9 +55,11 @@ fn merge_buckets(
     mut combine: impl FnMut(i32, f64, f64) -> f64,
 ) -> Vec<(i32, f64)> {
     let mut merged = Vec::with_capacity(a.len().max(b.len()));
-    let (mut a, mut b) = (a.iter().peekable(), b.iter().peekable());
+    let mut a = a.iter().peekable();
+    let mut b = b.iter().peekable();
     loop {
-        let (left, right) = (a.peek().map(|x| x.0), b.peek().map(|x| x.0));
+        let left = a.peek().map(|x| x.0);
+        let right = b.peek().map(|x| x.0);
         let index = match (left, right) {
             (None, None) => return merged,
             (Some(x), Some(y)) => x.min(y),
@@ -107,7 +109,8 @@ impl Histogram {
     fn widened_zero(&self, threshold: f64) -> (f64, f64) {
         let mut zero_width = threshold;
         loop {
-            let (mut count, before) = (self.zero_count, zero_width);
+            let mut count = self.zero_count;
+            let before = zero_width;
             for buckets in [&self.positive, &self.negative] {
                 let inner = |index: i32| bound(index.saturating_sub(1), self.schema);
                 for &(index, bucket_count) in buckets.iter().take_while(|b| inner(b.0) < zero_width)
@@ -134,7 +137,8 @@ impl Histogram {
             return;
         }
         (self.zero_count, self.zero_threshold) = self.widened_zero(threshold);
-        let (zero_width, schema) = (self.zero_threshold, self.schema);
+        let zero_width = self.zero_threshold;
+        let schema = self.schema;
         self.positive.retain(|(index, _)| bound(*index, schema) > zero_width);
         self.negative.retain(|(index, _)| bound(*index, schema) > zero_width);
     }
@@ -188,7 +192,8 @@ impl Histogram {
             *self = std::mem::take(self).with_bounds(&other.bounds);
         }
         if self.zero_threshold != other.zero_threshold {
-            let (zero_width, schema) = (other.zero_threshold, self.schema);
+            let zero_width = other.zero_threshold;
+            let schema = self.schema;
             for buckets in [&mut self.positive, &mut self.negative] {
                 let absorbed =
                     buckets.partition_point(|(index, _)| bound(*index, schema) <= zero_width);
@@ -305,8 +310,8 @@ impl Histogram {
         }
         if self.is_custom() {
             let bounds = common_bounds(&self.bounds, &before.bounds);
-            let (now, before) =
-                (self.clone().with_bounds(&bounds), before.clone().with_bounds(&bounds));
+            let now = self.clone().with_bounds(&bounds);
+            let before = before.clone().with_bounds(&bounds);
             return any_decreased(&now.positive, &before.positive);
         }
         if finer {

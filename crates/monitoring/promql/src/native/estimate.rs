@@ -45,7 +45,8 @@ impl Histogram {
         // NaN observations are in no bucket, so with them we must count from below.
         let upwards = self.sum.is_nan() || q < 0.5;
         let mut rank = if upwards { q * self.count } else { (1.0 - q) * self.count };
-        let (mut count, mut last) = (0.0, None);
+        let mut count = 0.0;
+        let mut last = None;
         let mut reaches_rank = |bucket: Bucket| {
             count += bucket.count;
             last = Some(bucket);
@@ -76,7 +77,8 @@ impl Histogram {
         if self.is_linear(bucket) {
             return bucket.lower + (bucket.upper - bucket.lower) * share;
         }
-        let (lower, upper) = (bucket.lower.abs().log2(), bucket.upper.abs().log2());
+        let lower = bucket.lower.abs().log2();
+        let upper = bucket.upper.abs().log2();
         if bucket.lower > 0.0 {
             (lower + (upper - lower) * share).exp2()
         } else {
@@ -92,7 +94,8 @@ impl Histogram {
             }
             return (value - bucket.lower) / (bucket.upper - bucket.lower);
         }
-        let (lower, upper) = (bucket.lower.abs().log2(), bucket.upper.abs().log2());
+        let lower = bucket.lower.abs().log2();
+        let upper = bucket.upper.abs().log2();
         let value_log = value.abs().log2();
         if value > 0.0 {
             (value_log - lower) / (upper - lower)

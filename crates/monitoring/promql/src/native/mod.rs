@@ -208,7 +208,8 @@ impl Histogram {
     fn check_count(&self) -> Result<(), InvalidHistogram> {
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let total: f64 = counts.sum::<f64>() + self.zero_count;
-        let (excess, near) = (total - self.count, 1e-9 * total.abs().max(self.count.abs()));
+        let excess = total - self.count;
+        let near = 1e-9 * total.abs().max(self.count.abs());
         if excess > near || !self.sum.is_nan() && excess < -near {
             return invalid(format!(
                 "the count is {} observations, but the buckets add up to {total}",
@@ -255,7 +256,8 @@ impl Histogram {
 
     /// Encodes these buckets' indices as spans.
     pub fn spans(buckets: &[(i32, f64)]) -> Vec<BucketSpan> {
-        let (mut spans, mut next) = (Vec::<BucketSpan>::new(), 0i32);
+        let mut spans = Vec::<BucketSpan>::new();
+        let mut next = 0i32;
         for (index, _) in buckets {
             match spans.last_mut() {
                 Some(last) if *index == next => last.length += 1,
@@ -270,7 +272,8 @@ impl Histogram {
     pub fn indices(
         spans: impl IntoIterator<Item = BucketSpan>,
     ) -> Result<Vec<i32>, InvalidHistogram> {
-        let (mut indices, mut next) = (Vec::new(), 0i32);
+        let mut indices = Vec::new();
+        let mut next = 0i32;
         for (i, span) in spans.into_iter().enumerate() {
             if i > 0 && span.offset < 0 {
                 return invalid("spans overlap");

@@ -154,7 +154,8 @@ fn any_histogram() -> impl Strategy<Value = Histogram> {
             let counts = |b: std::collections::BTreeMap<i32, u32>| -> Vec<(i32, f64)> {
                 b.into_iter().map(|(i, count)| (i, f64::from(count))).collect()
             };
-            let (positive, negative) = (counts(positive), counts(negative));
+            let positive = counts(positive);
+            let negative = counts(negative);
             let total: f64 = positive.iter().chain(&negative).map(|b| b.1).sum();
             Histogram {
                 schema,
@@ -188,7 +189,8 @@ proptest! {
 
     #[test]
     fn a_total_is_all_added_up(all in prop::collection::vec(any_histogram(), 1..6)) {
-        let (mut total, mut sum) = (HistogramSum::new(all[0].clone()), all[0].clone());
+        let mut total = HistogramSum::new(all[0].clone());
+        let mut sum = all[0].clone();
         for h in &all[1..] {
             prop_assert_eq!(total.add(h), sum.add(h));
         }

@@ -20,12 +20,11 @@ fn format_general(v: f64) -> String {
 
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (open, close) = (
-            if self.lower_inclusive { '[' } else { '(' },
-            if self.upper_inclusive { ']' } else { ')' },
-        );
-        let (lower, upper, count) =
-            (format_general(self.lower), format_general(self.upper), format_general(self.count));
+        let open = if self.lower_inclusive { '[' } else { '(' };
+        let close = if self.upper_inclusive { ']' } else { ')' };
+        let lower = format_general(self.lower);
+        let upper = format_general(self.upper);
+        let count = format_general(self.count);
         write!(f, "{open}{lower},{upper}{close}:{count}")
     }
 }
@@ -46,9 +45,12 @@ pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
     let body =
         text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram must begin with {{".into()))?;
     let end = body.find("}}").ok_or(InvalidHistogram("}} is missing".into()))?;
-    let (mut rest, behind) = (body[..end].trim_start(), &body[end + 2..]);
-    let (mut read, mut offsets) = (Histogram::default(), [0i32; 2]);
-    let (mut positive, mut negative) = (Vec::new(), Vec::new());
+    let mut rest = body[..end].trim_start();
+    let behind = &body[end + 2..];
+    let mut read = Histogram::default();
+    let mut offsets = [0i32; 2];
+    let mut positive = Vec::new();
+    let mut negative = Vec::new();
     while !rest.is_empty() {
         let (name, value, after) = split_pair(rest)?;
         rest = after;

@@ -17,7 +17,8 @@ impl Histogram {
     pub(crate) fn trimmed(self, cutoff: f64, above: bool) -> Histogram {
         let before = self.compacted();
         let mut after = before.clone();
-        let (mut sum, mut changed) = (0.0, false);
+        let mut sum = 0.0;
+        let mut changed = false;
         let mut apply_remainder = |count: &mut f64, left: Remainder| {
             changed |= left.count != *count;
             *count = left.count;
@@ -31,8 +32,8 @@ impl Histogram {
             count,
         };
         for (index, count) in &mut after.negative {
-            let (lower, upper) =
-                (-before.upper_bound(*index), -before.upper_bound(index.saturating_sub(1)));
+            let lower = -before.upper_bound(*index);
+            let upper = -before.upper_bound(index.saturating_sub(1));
             apply_remainder(count, before.remainder(&bucket(lower, upper, *count), cutoff, above));
         }
         if before.zero_count != 0.0 {
@@ -42,8 +43,8 @@ impl Histogram {
             apply_remainder(&mut after.zero_count, before.remainder(&zero, cutoff, above));
         }
         for (index, count) in &mut after.positive {
-            let (lower, upper) =
-                (before.upper_bound(index.saturating_sub(1)), before.upper_bound(*index));
+            let lower = before.upper_bound(index.saturating_sub(1));
+            let upper = before.upper_bound(*index);
             apply_remainder(count, before.remainder(&bucket(lower, upper, *count), cutoff, above));
         }
         if !changed {

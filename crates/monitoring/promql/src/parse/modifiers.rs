@@ -34,7 +34,8 @@ impl Parser {
         node: &mut Node,
         modifier: RangeModifier,
     ) -> Result<(), Error> {
-        let (name, place) = (modifier.name(), self.end());
+        let name = modifier.name();
+        let place = self.end();
         let selector = match &mut node.expr {
             Expr::Vector(_) if modifier == RangeModifier::Anchored => {
                 Err("is for range vectors only")
@@ -66,7 +67,8 @@ impl Parser {
                 return self.fail("filling in missing series not allowed for set operators");
             }
             self.next();
-            let (left, right) = (which != "fill_right", which != "fill_left");
+            let left = which != "fill_right";
+            let right = which != "fill_left";
             let is_duplicate =
                 left && matching.fill_left.is_some() || right && matching.fill_right.is_some();
             if is_duplicate {

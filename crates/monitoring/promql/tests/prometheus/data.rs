@@ -90,8 +90,10 @@ impl Data {
                     f64::NEG_INFINITY => "-Inf".to_owned(),
                     v => format!("{v:?}"),
                 };
-                let (name, labels) = (series.labels.get(NAME), labels.join(","));
-                let (seconds, ms) = (s.timestamp_ms / 1_000, s.timestamp_ms % 1_000);
+                let name = series.labels.get(NAME);
+                let labels = labels.join(",");
+                let seconds = s.timestamp_ms / 1_000;
+                let ms = s.timestamp_ms % 1_000;
                 writeln!(text, "{name}{{{labels}}} {value} {seconds}.{ms:03}").unwrap();
             }
         }

@@ -138,7 +138,8 @@ fn query_prometheus(
     ranged: bool,
 ) -> ExpectedText {
     let seconds = |ms: i64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
-    let (start, end) = (seconds(when.start), seconds(when.end));
+    let start = seconds(when.start);
+    let end = seconds(when.end);
     let answer = if ranged {
         let step = seconds(when.step);
         let form = [("query", text), ("start", &start), ("end", &end), ("step", &step)];
@@ -193,7 +194,8 @@ fn difference(ours: &ExpectedText, theirs: &ExpectedText, ordered: bool) -> Opti
         _ => return Some(format!("ours {ours:?}\ntheirs {theirs:?}")),
     };
     let by_labels = |rows: &[Row]| rows.iter().cloned().collect::<BTreeMap<_, _>>();
-    let (a, b) = (by_labels(ours), by_labels(theirs));
+    let a = by_labels(ours);
+    let b = by_labels(theirs);
     if ours.len() != theirs.len() || a.len() != ours.len() || !a.keys().eq(b.keys()) {
         let only = |a: &BTreeMap<_, _>, b: &BTreeMap<_, _>| {
             a.iter()
@@ -209,8 +211,10 @@ fn difference(ours: &ExpectedText, theirs: &ExpectedText, ordered: bool) -> Opti
             let index =
                 values.iter().zip(other).position(|(x, y)| x.0 != y.0 || !same_value(x.1, y.1));
             let index = index.unwrap_or(values.len().min(other.len()));
-            let (count, others) = (values.len(), other.len());
-            let (x, y) = (values.get(index), other.get(index));
+            let count = values.len();
+            let others = other.len();
+            let x = values.get(index);
+            let y = other.get(index);
             return Some(format!("{labels:?}: ours {x:?} of {count}, theirs {y:?} of {others}"));
         }
     }
@@ -221,7 +225,8 @@ fn difference(ours: &ExpectedText, theirs: &ExpectedText, ordered: bool) -> Opti
 
 #[test]
 fn queries_cover_every_function() {
-    let (queries, newer) = (queries::all(), queries::prometheus3::all());
+    let queries = queries::all();
+    let newer = queries::prometheus3::all();
     for function in &synod_promql::functions::FUNCTIONS {
         let call = format!("{}(", function.name);
         // After `@`, `start()` and `end()` are not function calls.
@@ -263,7 +268,10 @@ fn query_results_match_prometheus() {
     let ranges = [(300, 3_900, 97), (1_207, 2_300, 31)]
         .map(|(from, to, step)| (BASE + from * 1_000 + 13, BASE + to * 1_000 + 13, step * 1_000))
         .map(|(start, end, step)| QueryRange { start, end, step });
-    let (mut compared, mut errors, mut empty, mut wrong) = (0, 0, 0, Vec::new());
+    let mut compared = 0;
+    let mut errors = 0;
+    let mut empty = 0;
+    let mut wrong = Vec::new();
     for (i, text) in queries.iter().enumerate() {
         let left_out = match peer::newer() {
             None => ALLOWED.iter().any(|(allowed, _)| allowed == text),
@@ -276,10 +284,8 @@ fn query_results_match_prometheus() {
         let sorts = ["sort", "topk", "bottomk"].iter().any(|s| text.starts_with(s));
         let instant_cases = [instants[i % 5], instants[(i + 2) % 5]].map(|when| (when, false));
         for (when, ranged) in instant_cases.into_iter().chain([(ranges[i % 2], true)]) {
-            let (ours, theirs) = (
-                query_synod(&data, text, when, ranged),
-                query_prometheus(&server, text, when, ranged),
-            );
+            let ours = query_synod(&data, text, when, ranged);
+            let theirs = query_prometheus(&server, text, when, ranged);
             let ordered = sorts && !ranged && !text.contains(" by ") && !text.contains(" without ");
             compared += 1;
             errors += usize::from(matches!(theirs, ExpectedText::Error(_)));

@@ -83,7 +83,8 @@ impl Prometheus {
     fn request(&self, method: &str, path: &str, body: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
-        let (kind, length) = ("application/x-www-form-urlencoded", body.len());
+        let kind = "application/x-www-form-urlencoded";
+        let length = body.len();
         write!(
             connection,
             "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Type: {kind}\r\n\

@@ -68,7 +68,8 @@ pub fn newer() -> Vec<String> {
 }
 
 fn newer_one(random: &mut Random) -> String {
-    let (selector, of) = (pick(random, &SELECTORS), vector(random, 1));
+    let selector = pick(random, &SELECTORS);
+    let of = vector(random, 1);
     let time = if random.below(3) == 0 { pick(random, &TIMES) } else { "" };
     match random.below(6) {
         0 => {
@@ -79,7 +80,8 @@ fn newer_one(random: &mut Random) -> String {
         1 => format!("{}({selector} smoothed{time})", pick(random, &["sum", "-", "info", "count"])),
         2 => {
             let functions = ["first", "mad", "ts_of_first", "ts_of_last", "ts_of_max", "ts_of_min"];
-            let (function, range) = (pick(random, &functions), pick(random, &SUBQUERIES));
+            let function = pick(random, &functions);
+            let range = pick(random, &SUBQUERIES);
             format!("{function}_over_time(({of}){range}{time})")
         }
         3 => {
@@ -198,7 +200,8 @@ fn vector(random: &mut Random, depth: usize) -> String {
         5 | 6 => {
             let bound = pick(random, &NUMBERS);
             let op = operator(random);
-            let (left, right) = (vector(random, depth - 1), bound.to_owned());
+            let left = vector(random, depth - 1);
+            let right = bound.to_owned();
             let (left, right) = if random.below(3) == 0 { (right, left) } else { (left, right) };
             format!("({left} {op} {right})")
         }
@@ -248,6 +251,7 @@ fn binary(random: &mut Random, depth: usize) -> String {
         let group = pick(random, &["group_left", "group_right"]);
         matching += &format!(" {group} {}", labels(random));
     }
-    let (left, right) = (vector(random, depth - 1), vector(random, depth - 1));
+    let left = vector(random, depth - 1);
+    let right = vector(random, depth - 1);
     format!("({left} {op} {matching} {right})")
 }

@@ -57,7 +57,8 @@ pub(crate) fn open(dir: &Path) -> Result<Vec<FileReader>, BlockError> {
 pub fn check_header(file: &impl ReadAt) -> Result<(), BlockError> {
     let bytes = super::bytes::read(file, 0, HEADER_LEN as u64)?;
     let mut cursor = Cursor(&bytes);
-    let (magic, version) = (cursor.u32()?, cursor.u8()?);
+    let magic = cursor.u32()?;
+    let version = cursor.u8()?;
     if magic != MAGIC || version != VERSION {
         return damaged(format!("invalid chunk file: magic {magic:x}, version {version}"));
     }
@@ -79,7 +80,8 @@ impl<'a, R: ReadAt> ChunkReader<'a, R> {
 
     /// Returns the encoding and data of the chunk at `chunk_ref`.
     pub fn get(&mut self, chunk_ref: u64) -> Result<(u8, &[u8]), BlockError> {
-        let (number, offset) = (chunk_ref >> 32, chunk_ref & u64::from(u32::MAX));
+        let number = chunk_ref >> 32;
+        let offset = chunk_ref & u64::from(u32::MAX);
         let Some(file) = self.files.get(number as usize) else {
             return damaged(format!("chunk file {} does not exist", number + 1));
         };

@@ -118,7 +118,8 @@ fn best_width(residuals: &[u64]) -> (u32, u64) {
 /// Writes a column. Returns `None` if a residual is too large.
 fn put_column(out: &mut BitWriter, numbers: &[i64]) -> Option<()> {
     let steps: Vec<i64> = numbers.windows(2).map(|two| two[1].wrapping_sub(two[0])).collect();
-    let (constant, linear) = (ColumnPlan::new(&steps, false), ColumnPlan::new(&steps, true));
+    let constant = ColumnPlan::new(&steps, false);
+    let linear = ColumnPlan::new(&steps, true);
     let plan = if linear.bits < constant.bits { linear } else { constant };
     if plan.bits == u64::MAX {
         return None;
@@ -139,8 +140,10 @@ fn read_column(
     count: usize,
     out: &mut Vec<i64>,
 ) -> Result<(), CorruptChunk> {
-    let (linear, width) = (reader.get(1)? == 1, reader.get(6)? as u32);
-    let (mut timestamp, mut step) = (reader.varint()?, reader.varint()?);
+    let linear = reader.get(1)? == 1;
+    let width = reader.get(6)? as u32;
+    let mut timestamp = reader.varint()?;
+    let mut step = reader.varint()?;
     out.clear();
     out.push(timestamp);
     for _ in 1..count {

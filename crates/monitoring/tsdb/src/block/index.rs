@@ -79,7 +79,8 @@ impl<R: ReadAt> IndexReader<R> {
     pub fn open(source: R) -> Result<IndexReader<R>, BlockError> {
         let head = read(&source, 0, 5)?;
         let mut head = Cursor(&head);
-        let (magic, version) = (head.u32()?, head.u8()?);
+        let magic = head.u32()?;
+        let version = head.u8()?;
         if magic != MAGIC || version != VERSION {
             return damaged(format!("invalid index: magic {magic:x}, version {version}"));
         }
@@ -243,7 +244,8 @@ impl<R: ReadAt> IndexReader<R> {
         &self,
         matchers: &'a [Matcher],
     ) -> Result<(Postings, Vec<&'a Matcher>), BlockError> {
-        let (mut equal, mut rest) = (Vec::new(), Vec::new());
+        let mut equal = Vec::new();
+        let mut rest = Vec::new();
         for matcher in matchers.iter().filter(|m| !m.matches_all()) {
             match matcher.equal_to().filter(|value| !value.is_empty()) {
                 Some(value) => equal.push(self.postings_for(&matcher.name, value)?),
@@ -269,7 +271,8 @@ impl<R: ReadAt> IndexReader<R> {
                 pending.push(matcher);
                 continue;
             }
-            let (offsets, limit) = (self.postings_offsets(matcher)?, found.len() / SELECTIVITY);
+            let offsets = self.postings_offsets(matcher)?;
+            let limit = found.len() / SELECTIVITY;
             if offsets.len() <= limit && self.count(&offsets)? <= limit {
                 found = intersection(found, &self.union(&offsets)?);
             } else {

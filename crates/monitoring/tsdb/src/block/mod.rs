@@ -228,9 +228,12 @@ impl Block {
         to: i64,
         budget: &mut usize,
     ) -> Result<Vec<Series>, BlockError> {
-        let (mut found, mut reader) = (Vec::new(), self.chunks.reader());
+        let mut found = Vec::new();
+        let mut reader = self.chunks.reader();
         self.for_each_match(matchers, |number, labels, entry| {
-            let (mut samples, mut histograms, mut weight) = (Vec::new(), Vec::new(), 0);
+            let mut samples = Vec::new();
+            let mut histograms = Vec::new();
+            let mut weight = 0;
             for chunk in entry.chunks.iter().filter(|c| c.min <= to && c.max >= from) {
                 let before = histograms.len();
                 if !reader.read(chunk.position, (from, to), &mut samples, &mut histograms)? {
@@ -420,13 +423,15 @@ impl SeriesCursor<'_> {
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         for chunk in &entry.chunks {
             let (encoding, data) = self.chunks.get(chunk.position)?;
-            let (min, max) = (chunk.min, chunk.max);
+            let min = chunk.min;
+            let max = chunk.max;
             let is_known_encoding = encoding == XOR || is_histogram(encoding);
             if !is_known_encoding || !deleted.iter().any(|(from, to)| *from <= max && *to >= min) {
                 chunks.push(ChunkData { min, max, encoding, data: data.into() });
                 continue;
             }
-            let (mut samples, mut histograms) = (Vec::new(), Vec::new());
+            let mut samples = Vec::new();
+            let mut histograms = Vec::new();
             let all_times = (i64::MIN, i64::MAX);
             if !read_any(encoding, data, all_times, &mut samples, &mut histograms)? {
                 chunks.push(ChunkData { min, max, encoding, data: data.into() });
@@ -452,9 +457,11 @@ pub(crate) fn encode_floats(samples: Vec<Sample>, range: i64) -> impl Iterator<I
 /// Encodes unsorted floats and histograms into chunks, starting a new chunk whenever the sample
 /// type changes.
 fn encode_mixed(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkData> {
-    let (samples, histograms) =
-        (sort_dedup(samples), head_histograms::sort_dedup_histograms(histograms));
-    let (mut floats, mut natives, mut chunks) = (&samples[..], &histograms[..], Vec::new());
+    let samples = sort_dedup(samples);
+    let histograms = head_histograms::sort_dedup_histograms(histograms);
+    let mut floats = &samples[..];
+    let mut natives = &histograms[..];
+    let mut chunks = Vec::new();
     while !floats.is_empty() || !natives.is_empty() {
         let next = natives.first().map_or(i64::MAX, |h| h.timestamp_ms);
         let (run, rest) = floats.split_at(floats.partition_point(|s| s.timestamp_ms < next));
@@ -482,7 +489,9 @@ pub(crate) fn merge_chunks(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
     }
     let mut chunks: Vec<(usize, ChunkData)> = chunks.into_iter().enumerate().collect();
     chunks.sort_by_key(|(_, c)| c.min);
-    let (mut merged, mut group, mut end) = (Vec::new(), Vec::new(), i64::MIN);
+    let mut merged = Vec::new();
+    let mut group = Vec::new();
+    let mut end = i64::MIN;
     for (source, chunk) in chunks {
         if chunk.min > end {
             merged.extend(merge_overlapping(std::mem::take(&mut group)));
@@ -496,7 +505,9 @@ pub(crate) fn merge_chunks(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
 
 /// Merges a time-ordered group of overlapping chunks, each paired with its source position.
 fn merge_overlapping(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
-    let (mut samples, mut histograms, times) = (Vec::new(), Vec::new(), (i64::MIN, i64::MAX));
+    let mut samples = Vec::new();
+    let mut histograms = Vec::new();
+    let times = (i64::MIN, i64::MAX);
     let mut decode = |(_, c): &&(usize, ChunkData)| {
         let result = read_any(c.encoding, &c.data, times, &mut samples, &mut histograms);
         result.unwrap_or(false)
@@ -522,7 +533,8 @@ pub(crate) fn merge_symbols(blocks: &[Arc<Block>]) -> Result<MergedSymbols, (usi
     for (number, reader) in readers.iter_mut().enumerate() {
         next.push(reader.next().map_err(|error| (number, error))?);
     }
-    let (mut list, mut mappings) = (Vec::<Arc<str>>::new(), vec![Vec::new(); blocks.len()]);
+    let mut list = Vec::<Arc<str>>::new();
+    let mut mappings = vec![Vec::new(); blocks.len()];
     while let Some(min) = next.iter().flatten().min().cloned() {
         let sources = readers.iter_mut().zip(&mut next).zip(&mut mappings).enumerate();
         for (number, ((reader, next), map)) in sources {

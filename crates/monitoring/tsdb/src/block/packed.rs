@@ -46,7 +46,8 @@ pub(crate) enum StoredChunk<'a> {
 
 /// Reads the next chunk of a group. Also returns its size in a plain chunk file.
 fn next_chunk<'a>(cursor: &mut Cursor<'a>) -> Result<(StoredChunk<'a>, u64), BlockError> {
-    let (encoding, len) = (cursor.u8()?, cursor.uvarint()?);
+    let encoding = cursor.u8()?;
+    let len = cursor.uvarint()?;
     if len > CHUNK_BYTES_MAX {
         return damaged(format!("a packed chunk has an invalid length of {len} bytes"));
     }
@@ -81,7 +82,8 @@ pub fn decode_group(
     bytes: &[u8],
     mut visit: impl FnMut(bool, u8, &[u8]),
 ) -> Result<(), BlockError> {
-    let (mut cursor, mut columns) = (Cursor(bytes), ColumnDecoder::default());
+    let mut cursor = Cursor(bytes);
+    let mut columns = ColumnDecoder::default();
     while !cursor.0.is_empty() {
         let (stored, _) = next_chunk(&mut cursor)?;
         let mut buffer = Box::default();
@@ -119,7 +121,8 @@ impl<R: ReadAt> PackedFile<R> {
     /// Opens the file and reads its group table.
     pub fn open(source: R) -> Result<PackedFile<R>, BlockError> {
         let head = read(&source, 0, HEADER_LEN as u64)?;
-        let (magic, version) = (Cursor(&head).u32()?, head[4]);
+        let magic = Cursor(&head).u32()?;
+        let version = head[4];
         if magic != MAGIC || version != VERSION {
             return damaged(format!("invalid packed file: magic {magic:x}, version {version}"));
         }
@@ -134,7 +137,8 @@ impl<R: ReadAt> PackedFile<R> {
         if crc32c(summed) != Cursor(sum).u32()? {
             return damaged("checksum mismatch in the packed chunk table");
         }
-        let (mut cursor, mut groups) = (Cursor(&bytes[..len as usize]), Vec::new());
+        let mut cursor = Cursor(&bytes[..len as usize]);
+        let mut groups = Vec::new();
         let mut next = Group { first_ref: 0, offset: HEADER_LEN as u64 };
         while !cursor.0.is_empty() {
             next.first_ref = next.first_ref.saturating_add(cursor.uvarint()?);
@@ -170,9 +174,11 @@ impl<R: ReadAt> PackedFile<R> {
         &self,
         mut visit: impl FnMut(u64, u8, &[u8]) -> Result<(), BlockError>,
     ) -> Result<(), BlockError> {
-        let (mut columns, mut buffer) = (ColumnDecoder::default(), Box::default());
+        let mut columns = ColumnDecoder::default();
+        let mut buffer = Box::default();
         for (number, group) in self.groups.iter().enumerate() {
-            let (bytes, mut chunk_ref) = (self.group(number)?, group.first_ref);
+            let bytes = self.group(number)?;
+            let mut chunk_ref = group.first_ref;
             let mut cursor = Cursor(&bytes);
             while !cursor.0.is_empty() {
                 let (stored, size) = next_chunk(&mut cursor)?;
@@ -193,7 +199,8 @@ impl<R: ReadAt> PackedFile<R> {
 
     /// Returns the total size of the chunk files that this file replaces.
     pub fn plain_bytes(&self) -> Result<u64, BlockError> {
-        let (file, mut bytes) = (|group: &Group| group.first_ref >> 32, 0);
+        let file = |group: &Group| group.first_ref >> 32;
+        let mut bytes = 0;
         for (number, group) in self.groups.iter().enumerate() {
             if self.groups.get(number + 1).is_some_and(|next| file(next) == file(group)) {
                 continue;
@@ -290,7 +297,10 @@ pub(crate) fn write(
     header[..4].copy_from_slice(&MAGIC.to_be_bytes());
     header[4] = VERSION;
     out.put(&header)?;
-    let (mut table, mut group, mut first, mut before) = (Vec::new(), Vec::new(), 0, 0);
+    let mut table = Vec::new();
+    let mut group = Vec::new();
+    let mut first = 0;
+    let mut before = 0;
     let mut end_group =
         |group: &mut Vec<u8>, first: u64, out: &mut OffsetWriter| -> Result<(), BlockError> {
             if !group.is_empty() {
@@ -305,7 +315,8 @@ pub(crate) fn write(
         };
     let mut reader = ChunkReader::new(chunks);
     for (number, file) in chunks.iter().enumerate() {
-        let (mut file_offset, end) = (HEADER_LEN as u64, file.len());
+        let mut file_offset = HEADER_LEN as u64;
+        let end = file.len();
         while file_offset < end {
             if stopping.load(Ordering::Relaxed) {
                 return Err(BlockError::Stopped);

@@ -14,7 +14,8 @@ pub(crate) struct Tombstones(HashMap<u64, Vec<(i64, i64)>>);
 impl Tombstones {
     pub fn read(bytes: &[u8]) -> Result<Tombstones, BlockError> {
         let mut head = Cursor(bytes);
-        let (magic, version) = (head.u32()?, head.u8()?);
+        let magic = head.u32()?;
+        let version = head.u8()?;
         let Some(len) = head.0.len().checked_sub(4) else {
             return damaged("the tombstones' checksum is missing");
         };
@@ -25,9 +26,12 @@ impl Tombstones {
         if crc32c(entries) != head.u32()? {
             return damaged("checksum mismatch in the tombstones");
         }
-        let (mut cursor, mut tombstones) = (Cursor(entries), HashMap::<u64, Vec<_>>::new());
+        let mut cursor = Cursor(entries);
+        let mut tombstones = HashMap::<u64, Vec<_>>::new();
         while !cursor.0.is_empty() {
-            let (series, from, to) = (cursor.uvarint()?, cursor.varint()?, cursor.varint()?);
+            let series = cursor.uvarint()?;
+            let from = cursor.varint()?;
+            let to = cursor.varint()?;
             tombstones.entry(series).or_default().push((from, to));
         }
         Ok(Tombstones(tombstones))

@@ -321,7 +321,8 @@ impl<'a> BlockWriter<'a> {
 
     /// Replaces the chunk files with a `packed` file. Returns whether packing was possible.
     fn pack(&self) -> Result<bool, BlockError> {
-        let (dir, dest) = (self.temp_dir.join("chunks"), &self.dest);
+        let dir = self.temp_dir.join("chunks");
+        let dest = &self.dest;
         let written =
             packed::write(&self.temp_dir, &chunks::open(&dir)?, &*dest.files, dest.stopping);
         match written {

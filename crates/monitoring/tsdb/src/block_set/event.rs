@@ -72,7 +72,8 @@ impl fmt::Display for BlockEvent {
                 write!(f, "deleted the incomplete block {}", path.display())
             }
             BlockEvent::Quarantined { block, to: Ok(to), reason } => {
-                let (block, to) = (block.display(), to.display());
+                let block = block.display();
+                let to = to.display();
                 write!(f, "the block {block} is damaged ({reason}); it was moved to {to}")
             }
             BlockEvent::Quarantined { block, to: Err(e), reason } => {

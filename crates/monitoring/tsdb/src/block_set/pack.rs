@@ -42,7 +42,9 @@ impl BlockSet {
             Ok(new) => Arc::new(new),
             Err(error) => return self.handle_pack_error(&block, error).map(|()| true),
         };
-        let (before, after, dir) = (block.bytes(), new.bytes(), new.dir().to_owned());
+        let before = block.bytes();
+        let after = new.bytes();
+        let dir = new.dir().to_owned();
         self.replace(std::slice::from_ref(&block), vec![new]);
         if let Err(e) = fs::remove_dir_all(dir.join("chunks")) {
             (self.on_event)(BlockEvent::DeleteFailed(dir.join("chunks"), e.to_string()));
@@ -54,7 +56,8 @@ impl BlockSet {
     /// Writes the `packed` file and renames the directory to `ULID.packed`. On error the block is
     /// unchanged.
     fn pack_block(&self, block: &Block) -> Result<Block, BlockError> {
-        let (dir, file) = (block.dir(), block.dir().join(packed::FILE_NAME));
+        let dir = block.dir();
+        let file = block.dir().join(packed::FILE_NAME);
         let to = dir.with_file_name(format!("{}{PACKED_SUFFIX}", block.meta().ulid));
         let pack = || {
             block.write_packed(&*self.files, &self.stopping)?;
@@ -111,7 +114,8 @@ impl BlockSet {
     /// valid even if that fails. Returns the block's directory, which is renamed back if only the
     /// plain form is readable.
     pub(super) fn finish_packing(&self, block: PathBuf) -> PathBuf {
-        let (chunks, packed) = (block.join("chunks"), block.join(packed::FILE_NAME));
+        let chunks = block.join("chunks");
+        let packed = block.join(packed::FILE_NAME);
         if !chunks.exists() || !packed.exists() {
             return block;
         }
@@ -153,7 +157,8 @@ fn is_block_specific(e: &io::Error) -> bool {
 pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, BlockError> {
     let block = Block::open(block)?;
     let name = &block.meta().ulid;
-    let (output, temp_dir) = (to.join(name), to.join(format!("{name}{CREATING_SUFFIX}")));
+    let output = to.join(name);
+    let temp_dir = to.join(format!("{name}{CREATING_SUFFIX}"));
     if output.exists() {
         return Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
@@ -174,7 +179,8 @@ pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, BlockError> {
 fn write_plain(block: &Block, temp_dir: &Path) -> Result<(), BlockError> {
     let dir = temp_dir.join("chunks");
     fs::create_dir_all(&dir)?;
-    let (mut out, mut number) = (None::<OffsetWriter>, 0);
+    let mut out = None::<OffsetWriter>;
+    let mut number = 0;
     block.for_each_packed_chunk(|chunk_ref, encoding, data| {
         if out.is_none() || number != chunk_ref >> 32 {
             if let Some(full) = out.take() {

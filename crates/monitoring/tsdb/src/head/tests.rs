@@ -145,7 +145,8 @@ fn old_samples_are_rejected_without_window() {
     let mut head = Head::new(Limits::default());
     let id =
         |head: &mut Head, n: &str| head.series(&Labels::new([("n", n)])).expect("within the limit");
-    let (a, b) = (id(&mut head, "a"), id(&mut head, "b"));
+    let a = id(&mut head, "a");
+    let b = id(&mut head, "b");
     assert_eq!(head.append(a, sample(10 * hour, 1.0)), Ok(AppendOutcome::InOrder));
     assert_eq!(head.append(b, sample(7 * hour - 1, 1.0)), Err(AppendError::OutOfBounds));
     assert_eq!(head.append(b, sample(7 * hour, 1.0)), Ok(AppendOutcome::InOrder));

@@ -80,7 +80,8 @@ fn accumulate(start: i64, steps: Vec<(i64, Histogram)>) -> Vec<HistogramSample> 
 }
 
 fn decode_chunks(chunks: &[(u8, SealedChunk)]) -> Vec<HistogramSample> {
-    let (mut found, mut ends) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut ends = Vec::new();
     for (kind, chunk) in chunks {
         let known = read(&[(*kind, &chunk.data)], (i64::MIN, i64::MAX), &mut found, &mut ends);
         assert_eq!(known, Ok(true));
@@ -134,7 +135,8 @@ proptest! {
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..5),
         noise in prop::collection::vec(any::<u8>(), 0..60),
     ) {
-        let (mut found, mut ends) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut ends = Vec::new();
         let mut reads = |kind: u8, data: &[u8]| {
             let _ = read(&[(kind, data)], (i64::MIN, i64::MAX), &mut found, &mut ends);
         };
@@ -217,8 +219,8 @@ fn histograms_are_recovered_from_the_log() {
     let mut first = head();
     let (mut log, _) =
         SeriesLog::open(MemDisk::default(), options(), &mut first).expect("the stored data opens");
-    let (mut gather, id) =
-        (LogBuffer::default(), first.series(&labels("m")).expect("within the limit"));
+    let mut gather = LogBuffer::default();
+    let id = first.series(&labels("m")).expect("within the limit");
     for round in 1..30 {
         let timestamp_ms = round * 1_000;
         if round % 3 == 0 {

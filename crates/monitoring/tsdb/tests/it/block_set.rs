@@ -20,7 +20,8 @@ fn limits() -> Limits {
 }
 
 fn labels(n: u64) -> Labels {
-    let (job, instance) = (format!("j{}", n % 3), format!("host-{n}"));
+    let job = format!("j{}", n % 3);
+    let instance = format!("host-{n}");
     Labels::new([("__name__", "m"), ("job", &*job), ("instance", &*instance)])
 }
 
@@ -30,7 +31,8 @@ fn run(store: &Store, seed: u64, series: u64, rounds: i64) -> Model {
 }
 
 fn run_with(store: &Store, seed: u64, series: u64, rounds: i64, compacts: bool) -> Model {
-    let (mut rng, mut model) = (Rng::new(seed), Model::new());
+    let mut rng = Rng::new(seed);
+    let mut model = Model::new();
     for round in 0..rounds {
         for n in 0..series {
             let is_late = rng.below(10) == 0;
@@ -249,7 +251,8 @@ fn retention_drops_blocks_by_age_and_size() {
     store.blocks.apply_retention(&Limits { retention_bytes: bytes / 2, ..limits() }, end, 0);
     assert!(store.blocks.bytes() <= bytes / 2 && !store.blocks.all().is_empty());
     assert_eq!(store.blocks.end(), Some(end), "the newest stay");
-    let (message, gone) = (store.events(), count - store.blocks.all().len());
+    let message = store.events();
+    let gone = count - store.blocks.all().len();
     let reason = format!(
         "before its retention period ended: stored metrics exceed the limit of {} bytes",
         bytes / 2
@@ -296,7 +299,8 @@ fn crash_leftovers_are_cleaned_up() {
     let dir = tempfile::tempdir().unwrap();
     let (store, model) = filled_store(dir.path());
     let blocks = store.blocks.all();
-    let (first, second) = (blocks[0].dir().to_owned(), blocks[1].dir().to_owned());
+    let first = blocks[0].dir().to_owned();
+    let second = blocks[1].dir().to_owned();
     let floor = store.head.read().expect("the lock is not poisoned").floor();
     drop(store);
     // Leave a half-written block, a half-deleted block, and compacted blocks whose parents still
@@ -366,7 +370,9 @@ fn damaged_blocks(packed: bool) {
     let model = part(&model, &[], i64::MIN, floor - 1);
     drop(store);
     let mut rng = Rng::new(11);
-    let (mut at_start, mut at_query, mut unaffected) = (0, 0, 0);
+    let mut at_start = 0;
+    let mut at_query = 0;
+    let mut unaffected = 0;
     for _ in 0..40 {
         let dir = tempfile::tempdir().unwrap();
         copy(template_dir.path(), dir.path());
@@ -536,7 +542,8 @@ fn queries_miss_nothing_during_cuts_and_compaction() {
     // Use short blocks, so that many operations overlap.
     let limits = Limits { block_range: 20_000, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
-    let (appended, done) = (AtomicI64::new(0), AtomicBool::new(false));
+    let appended = AtomicI64::new(0);
+    let done = AtomicBool::new(false);
     let query_count = std::thread::scope(|scope| {
         scope.spawn(|| {
             let started = Instant::now();
@@ -577,7 +584,8 @@ fn queries_miss_nothing_during_cuts_and_compaction() {
         });
         asking.join().expect("the task does not panic")
     });
-    let (rounds, blocks) = (appended.load(Ordering::Acquire), store.blocks.all().len());
+    let rounds = appended.load(Ordering::Acquire);
+    let blocks = store.blocks.all().len();
     println!("{query_count} questions about {rounds} rounds, {blocks} blocks in the end");
     assert!(query_count > 20 && blocks > 1, "{query_count} questions, {blocks} blocks");
 }

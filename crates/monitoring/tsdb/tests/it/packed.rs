@@ -17,7 +17,8 @@ fn limits() -> Limits {
 
 /// Returns a store whose blocks contain decimals, arbitrary floats and histograms.
 fn filled_store(dir: &Path) -> Store {
-    let (store, mut rng) = (Store::real(dir, limits()), Rng::new(3));
+    let store = Store::real(dir, limits());
+    let mut rng = Rng::new(3);
     for round in 0..500 {
         for n in 0..40 {
             let labels = Labels::new([("__name__", "m"), ("n", &*n.to_string())]);
@@ -55,20 +56,24 @@ fn same_files(a: &Path, b: &Path) {
         let relative_path = |f: &std::path::PathBuf| f.strip_prefix(directory).unwrap().to_owned();
         files(directory).iter().map(|f| (relative_path(f), std::fs::read(f).unwrap())).collect()
     };
-    let (a, b) = (read_files(a), read_files(b));
+    let a = read_files(a);
+    let b = read_files(b);
     assert!(a.len() >= 4 && a == b, "{:?}", a.iter().map(|(name, _)| name).collect::<Vec<_>>());
 }
 
 #[test]
 fn unpacking_restores_the_original_bytes() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let store = filled_store(dir.path());
     // Add a second chunk file, as large blocks have. No series refers to it.
     let first = store.blocks.all()[0].dir().join("chunks");
     std::fs::copy(first.join("000001"), first.join("000002")).unwrap();
     drop(store);
     let store = Store::real(dir.path(), limits());
-    let (before, all, model) = (other.path().join("before"), store.blocks.all(), in_blocks(&store));
+    let before = other.path().join("before");
+    let all = store.blocks.all();
+    let model = in_blocks(&store);
     copy(dir.path(), &before);
     let bytes = store.blocks.bytes();
     assert_eq!(store.pack().expect("the blocks are packed"), 9);
@@ -97,7 +102,8 @@ fn blocks_unpacked_in_place_allow_downgrade() {
     let dir = tempfile::tempdir().unwrap();
     let store = filled_store(dir.path());
     store.pack().expect("the blocks are packed");
-    let (all, model) = (store.blocks.all(), in_blocks(&store));
+    let all = store.blocks.all();
+    let model = in_blocks(&store);
     drop(store);
     all.iter().for_each(|b| drop(unpack(b.dir(), dir.path()).expect("the block is unpacked")));
     let other = tempfile::tempdir().unwrap();
@@ -121,7 +127,9 @@ fn compacted_packed_blocks_stay_packed() {
     let store = filled_store(dir.path());
     let blocks = store.blocks.all();
     store.pack().expect("the blocks are packed");
-    let (model, bytes, end) = (in_blocks(&store), store.blocks.bytes(), store.blocks.end());
+    let model = in_blocks(&store);
+    let bytes = store.blocks.bytes();
+    let end = store.blocks.end();
     // Compaction waits until the whole result is old enough to pack, because it would use more
     // space until then.
     for pack_after in [0, 8 * RANGE] {
@@ -167,14 +175,17 @@ fn blocks_are_packed_when_they_are_old_enough() {
 
 #[test]
 fn crash_during_packing_leaves_one_valid_form() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let store = filled_store(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("the blocks are packed");
-    let (all, model) = (store.blocks.all(), in_blocks(&store));
+    let all = store.blocks.all();
+    let model = in_blocks(&store);
     drop(store);
     // The first block was not renamed yet. The second block's old files were not deleted.
-    let (first, second) = (&all[0], &all[1]);
+    let first = &all[0];
+    let second = &all[1];
     let old = |name: &str| other.path().join(name);
     let plain_dir = dir.path().join(&first.meta().ulid);
     copy(&old(&first.meta().ulid), &plain_dir);
@@ -191,13 +202,17 @@ fn crash_during_packing_leaves_one_valid_form() {
 
 #[test]
 fn plain_files_are_deleted_only_if_packed_is_intact() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let store = filled_store(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("the blocks are packed");
-    let (all, model) = (store.blocks.all(), in_blocks(&store));
+    let all = store.blocks.all();
+    let model = in_blocks(&store);
     drop(store);
-    let (zeros, bit, both) = (&all[0], &all[1], &all[2]);
+    let zeros = &all[0];
+    let bit = &all[1];
+    let both = &all[2];
     for block in [zeros, bit, both] {
         let old = other.path().join(&block.meta().ulid).join("chunks");
         copy(&old, &block.dir().join("chunks"));
@@ -212,7 +227,8 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
     }
     std::fs::write(both.dir().join("chunks/000001"), b"nothing").unwrap();
     let store = Store::real(dir.path(), limits());
-    let (message, now) = (store.events(), store.blocks.all());
+    let message = store.events();
+    let now = store.blocks.all();
     assert_eq!(message.iter().filter(|e| e.contains("using the unpacked copy")).count(), 2);
     let ulids = |all: &[std::sync::Arc<synod_tsdb::Block>]| -> Vec<String> {
         all.iter().map(|b| b.meta().ulid.clone()).collect()
@@ -222,8 +238,10 @@ fn plain_files_are_deleted_only_if_packed_is_intact() {
     assert!(!now[0].dir().join("packed").exists());
     let quarantine_dir = dir.path().join(format!("damaged-{}.packed", both.meta().ulid));
     assert!(quarantine_dir.join("packed").exists() && quarantine_dir.join("chunks").exists());
-    let (from, to) = (both.meta().min_time, both.meta().max_time);
-    let (got, mut wanted) = (in_blocks(&store), model);
+    let from = both.meta().min_time;
+    let to = both.meta().max_time;
+    let got = in_blocks(&store);
+    let mut wanted = model;
     wanted.values_mut().for_each(|samples| samples.retain(|at, _| !(from..to).contains(at)));
     assert!(got == wanted);
 }
@@ -234,7 +252,8 @@ fn unpackable_or_unreadable_block_does_not_block_others() {
     let store = filled_store(dir.path());
     let blocks = store.blocks.all();
     // The first block is not writable, and the fifth is truncated.
-    let (first, fifth) = (blocks[0].dir(), blocks[4].dir());
+    let first = blocks[0].dir();
+    let fifth = blocks[4].dir();
     std::fs::create_dir(first.join("packed")).unwrap();
     let chunks = std::fs::File::options().write(true).open(fifth.join("chunks/000001"));
     chunks.and_then(|file| file.set_len(5_000)).unwrap();
@@ -262,7 +281,8 @@ fn unpackable_or_unreadable_block_does_not_block_others() {
 fn unpackable_block_is_kept_and_reported_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = filled_store(dir.path());
-    let (block, model) = (store.blocks.all()[2].clone(), in_blocks(&store));
+    let block = store.blocks.all()[2].clone();
+    let model = in_blocks(&store);
     let file = block.dir().join("chunks/000001");
     let mut bytes = std::fs::read(&file).unwrap();
     bytes.extend_from_slice(&[0; 100]);
@@ -294,10 +314,12 @@ fn corruption_with_valid_checksums_never_panics() {
     let file = store.blocks.all()[0].dir().join("packed");
     let packed = PackedFile::open(FileReader::open(&file).unwrap()).expect("the stored data opens");
     assert!(packed.for_each_chunk(|_, _, _| Ok(())).is_ok());
-    let (bytes, mut rng) = (std::fs::read(&file).unwrap(), Rng::new(5));
+    let bytes = std::fs::read(&file).unwrap();
+    let mut rng = Rng::new(5);
     let table = u64::from_be_bytes(*bytes[..bytes.len() - 4].last_chunk().unwrap());
     let table = bytes.len() - 12 - table as usize;
-    let (mut whole, mut refused) = (0, 0);
+    let mut whole = 0;
+    let mut refused = 0;
     for _ in 0..2_000 {
         let mut mutant = bytes.clone();
         let part = if rng.below(2) == 0 { 8..table - 4 } else { table..bytes.len() - 4 };

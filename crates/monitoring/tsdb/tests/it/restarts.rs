@@ -64,7 +64,8 @@ fn histogram(n: u64) -> Histogram {
 
 /// Returns a series' floats and histograms by timestamp.
 fn values_by_time(series: &Series) -> BTreeMap<i64, Value> {
-    let (numbers, natives) = (&series.samples, &series.histograms);
+    let numbers = &series.samples;
+    let natives = &series.histograms;
     assert!(numbers.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms), "{}", series.labels);
     assert!(natives.is_sorted_by(|a, b| a.timestamp_ms < b.timestamp_ms), "{}", series.labels);
     let mut values: BTreeMap<i64, Value> =
@@ -119,7 +120,9 @@ impl Incarnation {
         let opened = SeriesLog::open_spilling(disk, options(), &mut head, spill.as_mut());
         let (log, _) = opened.expect("a log that was never damaged");
         let head = RwLock::new(head);
-        let (gather, acknowledged, waiting) = (LogBuffer::default(), Vec::new(), Vec::new());
+        let gather = LogBuffer::default();
+        let acknowledged = Vec::new();
+        let waiting = Vec::new();
         Incarnation { head, blocks, spill, log, gather, acknowledged, waiting, in_blocks }
     }
 
@@ -163,7 +166,10 @@ impl World {
         let incarnation =
             Some(Incarnation::start(dir.path(), MemDisk::default(), limits, &free_bytes, true));
         let interval_ms = [100, 1_000, 5_000][rng.below(3) as usize];
-        let (model, clock, blocks_made, steps_taken) = (Model::new(), BEGIN, 0, Vec::new());
+        let model = Model::new();
+        let clock = BEGIN;
+        let blocks_made = 0;
+        let steps_taken = Vec::new();
         World {
             rng,
             dir,
@@ -188,7 +194,8 @@ impl World {
 
     /// Appends random samples to a few series.
     fn append(&mut self) {
-        let (first, count) = (self.rng.below(SERIES), 1 + self.rng.below(6));
+        let first = self.rng.below(SERIES);
+        let count = 1 + self.rng.below(6);
         let rounds = 1 + self.rng.below(90);
         for _ in 0..rounds {
             self.clock += 1 + self.rng.below(self.interval_ms as u64 * 2) as i64;
@@ -209,7 +216,8 @@ impl World {
     }
 
     fn numbers(&mut self, at: i64, series: Vec<u64>) {
-        let (mut taken, mut late) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut late = Vec::new();
         for n in series {
             let value = match self.rng.below(12) {
                 0 => STALE,
@@ -250,7 +258,8 @@ impl World {
     fn histograms(&mut self, at: i64, series: Vec<u64>) {
         let mut accepted = Vec::new();
         for n in series {
-            let (labels, which) = (labels(n), self.rng.below(300));
+            let labels = labels(n);
+            let which = self.rng.below(300);
             let incarnation = self.incarnation.as_mut().expect("still running");
             let head = incarnation.head.get_mut().expect("the lock is not poisoned");
             let id = head.series(&labels).expect("within the limit");
@@ -313,7 +322,8 @@ impl World {
 
     fn cut(&mut self) {
         self.limit_disk();
-        let (range, now) = (self.limits.block_range, self.clock);
+        let range = self.limits.block_range;
+        let now = self.clock;
         let reports = !self.chance(4);
         let incarnation = self.incarnation();
         let done = loop {
@@ -337,7 +347,8 @@ impl World {
 
     fn compact(&mut self) {
         self.limit_disk();
-        let (limits, now) = (self.limits, self.clock);
+        let limits = self.limits;
+        let now = self.clock;
         let limits = Limits { pack_after: limits.block_range * 2, ..limits };
         let incarnation = self.incarnation();
         while incarnation.blocks.compact(&limits, now).unwrap_or(false) {}

@@ -46,7 +46,8 @@ fn retry_delay(failure: &Failure, retries: u32, was_reached: bool) -> Option<Dur
 
 /// Classifies a response that does not have the wanted content.
 fn status_failure(response: &Response<Incoming>) -> Failure {
-    let (status, retry_after) = (response.status().as_u16(), header(response, RETRY_AFTER));
+    let status = response.status().as_u16();
+    let retry_after = header(response, RETRY_AFTER);
     if !matches!(status, 408 | 429 | 500 | 502..) {
         return Failure::Permanent(describe_status(status));
     }
@@ -288,7 +289,8 @@ impl<'a, 'b> Download<'a, 'b> {
 
     /// Returns at least `length` bytes, or the rest of the blob.
     pub async fn read(&mut self, length: usize) -> Result<Vec<u8>, String> {
-        let (mut chunk, mut retries) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut retries = 0;
         while chunk.len() < length && !self.is_complete() {
             match self.next_bytes().await {
                 Ok(bytes) if bytes.is_empty() => {}
@@ -332,7 +334,8 @@ impl<'a, 'b> Download<'a, 'b> {
             Some(Err(e)) => error_chain(&e),
             None => "the response ended early".into(),
         };
-        let (received, size) = (self.received, self.blob.size);
+        let received = self.received;
+        let size = self.blob.size;
         let reason = format!("a download stopped after {received} of {size} bytes: {reason}");
         Err(Failure::Transient(reason, None))
     }
@@ -344,7 +347,8 @@ mod tests {
 
     #[test]
     fn only_a_plain_http_registry_may_refer_to_plain_http() {
-        let (public, local) = ("https://registry.example/", "http://127.0.0.1:5000/");
+        let public = "https://registry.example/";
+        let local = "http://127.0.0.1:5000/";
         let relative = resolve_location(public, "https://storage.example/a/b?c", "/d");
         assert_eq!(relative.as_deref(), Ok("https://storage.example/d"));
         assert!(resolve_location(local, local, "http://localhost:1/x").is_ok());

@@ -49,7 +49,8 @@ async fn get(mut uri: Uri) -> Result<Response<Incoming>, String> {
 
 /// Writes the file at `url` to `out`, through the environment's proxy. Only loopback may use plain HTTP.
 pub async fn download(url: &str, out: &mut impl Write, max_bytes: usize) -> Result<(), String> {
-    let (mut body, mut count) = (get(parse(url)?).await?.into_body(), 0);
+    let mut body = get(parse(url)?).await?.into_body();
+    let mut count = 0;
     while let Some(frame) = body.frame().await {
         let cut_off =
             |e: hyper::Error| format!("it was cut off after {count} bytes: {}", error_chain(&e));

@@ -48,7 +48,8 @@ fn url(
     path: &str,
     more: &[(&str, &str)],
 ) -> String {
-    let (host, method) = (nodes.serving[0].addresses[0].to_string(), method.parse());
+    let host = nodes.serving[0].addresses[0].to_string();
+    let method = method.parse();
     presign(access, &method.unwrap(), &host, path, more, time::now() / 1_000, 600)
 }
 

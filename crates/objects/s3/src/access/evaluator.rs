@@ -46,11 +46,14 @@ impl<'a> Evaluator<'a> {
         requester: &'a Requester,
         request: AccessRequest<'a>,
     ) -> S3Result<Evaluator<'a>> {
-        let (ctx, bucket, policy) = (&call.ctx, &access.bucket, access.policy()?);
+        let ctx = &call.ctx;
+        let bucket = &access.bucket;
+        let policy = access.policy()?;
         let role = requester
             .check_role(ctx, bucket, !actions::is_read_only(request.action))
             .map_err(|e| e.message);
-        let (mut object, mut upload) = (None, None);
+        let mut object = None;
+        let mut upload = None;
         let needs_tags = policy.statements().any(Statement::needs_tags);
         if !request.key.is_empty() && (role.is_err() || needs_tags) {
             // A put replaces the current version, whichever version its URL names.
@@ -86,7 +89,8 @@ impl<'a> Evaluator<'a> {
     }
 
     fn implied_by_policy_or_acl(&self, implied: &ImpliedAction) -> AccessDecision {
-        let (action, key) = (implied.action, self.request.key);
+        let action = implied.action;
+        let key = self.request.key;
         let has_condition = |entry: &Statement| entry.requires_key(&implied.condition_prefix);
         let statement = self.find_allow(action, key, |_| true);
         match statement.or_else(|| self.find_allow("PutObject", key, has_condition)) {
@@ -106,11 +110,14 @@ impl<'a> Evaluator<'a> {
         key: &str,
         evaluate: impl FnOnce(&PolicyRequest<'_>) -> T,
     ) -> T {
-        let (call, requester, bucket) = (self.call, self.caller.requester, &self.access.bucket);
+        let call = self.call;
+        let requester = self.caller.requester;
+        let bucket = &self.access.bucket;
         let resource = if key.is_empty() { bucket.clone() } else { format!("{bucket}/{key}") };
         let tags = self.object.as_ref().map(|(head, _)| &head.tags);
         let lookup = ConditionKeys { call, requester, version: self.request.version, tags };
-        let (caller, is_root) = (self.caller, requester.is_root(&call.ctx));
+        let caller = self.caller;
+        let is_root = requester.is_root(&call.ctx);
         let lookup = &|key: &str| lookup.get(key);
         evaluate(&PolicyRequest {
             caller,

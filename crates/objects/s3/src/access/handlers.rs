@@ -43,7 +43,8 @@ pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<A
     for action in EXPLAINED_ACTIONS {
         let request = AccessRequest { action, key: &call.key, version: call.version() };
         let decision = access.evaluate(call, &requester, request).await?;
-        let (action, rule) = (format!("s3:{action}"), decision.rule);
+        let action = format!("s3:{action}");
+        let rule = decision.rule;
         decisions.push(ActionDecision { action, allowed: decision.allowed, rule });
     }
     Ok(decisions)

@@ -178,7 +178,8 @@ impl BucketAccess {
         if verdict.allowed {
             return Ok(());
         }
-        let (action, rule) = (implied.action, capitalize(&verdict.rule));
+        let action = implied.action;
+        let rule = capitalize(&verdict.rule);
         Err(S3Error::denied(
             "AccessDenied",
             format!("The request also needs the permission s3:{action}. {rule}."),
@@ -230,7 +231,8 @@ fn capitalize(text: &str) -> String {
 /// Returns the request's policy action, or `None` if only roles apply.
 fn requested_action(call: &S3Request) -> Option<AccessRequest<'_>> {
     let subresource = subresource_of(&call.head.method, &call.query);
-    let (key, version) = (&*call.key, call.version());
+    let key = &*call.key;
+    let version = call.version();
     let action =
         actions::for_request(&call.head.method, subresource, !key.is_empty(), version.is_some())?;
     Some(AccessRequest { action, key, version })

@@ -36,7 +36,9 @@ pub fn wildcard_match_for(pattern: &str, text: &str, user: Option<&str>) -> bool
 }
 
 fn match_tokens(tokens: &[Token], text: &[char]) -> bool {
-    let (mut p, mut t, mut star) = (0, 0, None);
+    let mut p = 0;
+    let mut t = 0;
+    let mut star = None;
     while t < text.len() {
         match tokens.get(p) {
             Some(Token::AnySequence) => {

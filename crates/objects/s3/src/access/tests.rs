@@ -144,7 +144,8 @@ async fn acl_grants_give_access_without_a_role() {
             "<OwnershipControls><Rule><ObjectOwnership>{name}</ObjectOwnership></Rule></OwnershipControls>"
         )
     };
-    let (preferred, enforced) = (controls("BucketOwnerPreferred"), controls("BucketOwnerEnforced"));
+    let preferred = controls("BucketOwnerPreferred");
+    let enforced = controls("BucketOwnerEnforced");
     nodes
         .assert_responses(&[
             ("PUT", "/b?ownershipControls=", &preferred, 200, ""),
@@ -319,7 +320,8 @@ async fn denied_object_is_neither_described_nor_compared() {
     nodes.access = ann;
     let delete =
         |key: &str| format!("<Delete><Object><Key>{key}</Key><ETag>0123</ETag></Object></Delete>");
-    let (hidden, open) = (delete("hidden"), delete("open"));
+    let hidden = delete("hidden");
+    let open = delete("open");
     nodes
         .assert_responses(&[
             ("GET", "/b/open?synod-holders=", "", 200, ""),

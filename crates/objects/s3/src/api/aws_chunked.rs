@@ -160,7 +160,8 @@ impl ChunkedDecoder {
         if self.trailers_signed {
             return Err(malformed("a trailer follows the trailer signature"));
         }
-        let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
+        let name = name.trim().to_ascii_lowercase();
+        let value = value.trim().to_owned();
         if name != TRAILER_SIGNATURE {
             self.trailers.push((name, value));
             let too_many = self.trailers.len() > TRAILERS_MAX;
@@ -193,7 +194,8 @@ mod tests {
 
     /// Decodes the text, fed in pieces of the given size.
     fn decode(text: &str, step: usize) -> S3Result<(Vec<u8>, Trailers)> {
-        let (mut chunks, mut all) = (ChunkedDecoder::new(None), Vec::new());
+        let mut chunks = ChunkedDecoder::new(None);
+        let mut all = Vec::new();
         for piece in text.as_bytes().chunks(step) {
             chunks.feed(piece)?;
             while let Some(data) = chunks.next() {

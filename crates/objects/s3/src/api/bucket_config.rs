@@ -88,7 +88,8 @@ pub async fn update_bucket(
         call.ctx.keys.barrier().await?;
         let (mut bucket, revision) = find_bucket(&call.ctx, &call.bucket).await?;
         update(&mut bucket)?;
-        let (key, mut change) = (keys::bucket(&call.bucket), WriteBatch::default());
+        let key = keys::bucket(&call.bucket);
+        let mut change = WriteBatch::default();
         change.conditions.push(mod_revision_eq(key.clone(), revision));
         change.put(key, &bucket);
         if call.ctx.keys.commit(change).await? {

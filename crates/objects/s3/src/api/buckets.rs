@@ -74,8 +74,10 @@ pub async fn create(
     change.conditions.push(mod_revision_eq(key.clone(), 0));
     let locks = call.header("x-amz-bucket-object-lock-enabled");
     let lock_enabled = locks.is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    let (versions, lock) = (VersioningState::Enabled, ObjectLockConfig { default: None });
-    let (versions, lock) = (lock_enabled.then_some(versions), lock_enabled.then_some(lock));
+    let versions = VersioningState::Enabled;
+    let lock = ObjectLockConfig { default: None };
+    let versions = lock_enabled.then_some(versions);
+    let lock = lock_enabled.then_some(lock);
     change.put(key, &BucketRecord { created: time::now(), location, versioning: versions, lock });
     if rules != access::AccessRules::default() {
         change.put(access::rules_key(&call.bucket), &rules);
@@ -122,7 +124,8 @@ pub async fn location(call: &S3Request) -> S3Result<Response<Body>> {
 /// clients do not show them.
 pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
     require_bucket(&call.ctx, &call.bucket).await?;
-    let (objects, uploads) = (keys::object(&call.bucket, ""), keys::uploads(&call.bucket, ""));
+    let objects = keys::object(&call.bucket, "");
+    let uploads = keys::uploads(&call.bucket, "");
     let versions = keys::versions(&call.bucket, "");
     let has_keys = async |prefix: &Vec<u8>| {
         let found = call.ctx.keys.page(prefix.clone(), keys::prefix_end(prefix), 1).await;
@@ -202,7 +205,8 @@ pub async fn list(call: &S3Request) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let bucket_prefix = keys::bucket("");
     let prefix = call.query.get("prefix").unwrap_or_default();
-    let (mut from, end) = (keys::bucket(prefix), keys::prefix_end(&keys::bucket(prefix)));
+    let mut from = keys::bucket(prefix);
+    let end = keys::prefix_end(&keys::bucket(prefix));
     // The token is the last name returned.
     if let Some(last) = call.query.get("continuation-token").filter(|last| !last.is_empty()) {
         from = from.max(keys::successor(&keys::bucket(last)));

@@ -60,7 +60,9 @@ pub fn parse_source(call: &S3Request) -> S3Result<CopySourceName<'_>> {
 /// Finds the source, if the caller may read it. `with_tags`: the copy gets the source's tags.
 async fn find_source(call: &S3Request, with_tags: bool) -> S3Result<CopySource> {
     let name = parse_source(call)?;
-    let (bucket, key, id) = (&*name.bucket, &*name.key, name.version);
+    let bucket = &*name.bucket;
+    let key = &*name.key;
+    let id = name.version;
     let record = require_bucket(&call.ctx, bucket).await?;
     let action = if id.is_some() { "GetObjectVersion" } else { "GetObject" };
     let access = BucketAccess::load(&call.ctx, bucket).await?;
@@ -108,7 +110,8 @@ async fn copy_range(
     }
     let source_key =
         encryption::unlock(call, source.encryption.as_ref(), SOURCE_CUSTOMER_KEY_PREFIX)?;
-    let (mut md5, mut sum) = (EtagHasher::new(), algorithm.map(ChecksumHasher::new));
+    let mut md5 = EtagHasher::new();
+    let mut sum = algorithm.map(ChecksumHasher::new);
     let mut written = None;
     if from < to {
         let permit = call.ctx.acquire_transfer()?;

@@ -193,8 +193,8 @@ pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Bo
         let message = format!("A preflight request needs the header {name}.");
         header_text(&head.headers, name).ok_or_else(|| S3Error::bad_request("BadRequest", message))
     };
-    let (origin, method) =
-        (require_header(ORIGIN)?, require_header(ACCESS_CONTROL_REQUEST_METHOD)?);
+    let origin = require_header(ORIGIN)?;
+    let method = require_header(ACCESS_CONTROL_REQUEST_METHOD)?;
     let requested = header_text(&head.headers, ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or_default();
     let headers = requested.split(',').map(|name| name.trim().to_ascii_lowercase());
     let headers: Vec<String> = headers.filter(|name| !name.is_empty()).collect();

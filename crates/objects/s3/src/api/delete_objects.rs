@@ -62,7 +62,8 @@ pub async fn handle(
     let bypass = object_lock::bypasses_governance(call)?;
     let quiet = request.get("Quiet") == Some("true");
     let mut results = Vec::with_capacity(names.len());
-    let (mut permitted, mut denied) = (Vec::with_capacity(names.len()), Vec::new());
+    let mut permitted = Vec::with_capacity(names.len());
+    let mut denied = Vec::new();
     let mut pins = Vec::new();
     for (index, name) in names.iter().enumerate() {
         match authorize_entry(call, &access, &entries[index], bypass).await {
@@ -122,7 +123,8 @@ async fn authorize_entry(
 /// Groups entries into transactions. A transaction can write each key once, so versions of one key
 /// go into successive groups, in order.
 fn plan_batches(names: &[ObjectRef<'_>]) -> Vec<Vec<usize>> {
-    let (mut seen, mut rounds) = (BTreeMap::new(), Vec::<Vec<usize>>::new());
+    let mut seen = BTreeMap::new();
+    let mut rounds = Vec::<Vec<usize>>::new();
     for (index, (key, _)) in names.iter().enumerate() {
         let round: &mut usize = seen.entry(*key).or_default();
         if *round == rounds.len() {
@@ -147,7 +149,8 @@ async fn delete_batch(
     if entries.iter().any(|entry| entry.1.applies_to_writes()) {
         ctx.keys.barrier().await?;
     }
-    let (mut change, mut results) = (WriteBatch::default(), Vec::new());
+    let mut change = WriteBatch::default();
+    let mut results = Vec::new();
     for DeleteEntry(name, conditions) in entries {
         let key = (bucket, name.0);
         match prepare(ctx, key, entry_write(name, bypass), conditions, &mut change).await {

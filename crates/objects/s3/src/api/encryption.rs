@@ -118,7 +118,8 @@ pub fn reject_on_read(call: &S3Request) -> S3Result<()> {
 /// Creates the key of a new object or upload, if the request or the bucket asks for encryption.
 /// Call it after a read barrier.
 pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {
-    let (headers, customer) = (&call.head.headers, customer_key(call, CUSTOMER_KEY_PREFIX)?);
+    let headers = &call.head.headers;
+    let customer = customer_key(call, CUSTOMER_KEY_PREFIX)?;
     let is_managed = match headers.get(HEADER).map(http::HeaderValue::as_bytes) {
         None => false,
         Some(_) if customer.is_some() => {

@@ -32,7 +32,8 @@ fn holds_secret(path: &Path) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_hold_no_plaintext_and_every_range_reads_back() {
     let nodes = TestCluster::start().await;
-    let (data, own_key) = (SECRET.repeat(7_000), key_headers(CUSTOMER_KEY_PREFIX, 1));
+    let data = SECRET.repeat(7_000);
+    let own_key = key_headers(CUSTOMER_KEY_PREFIX, 1);
     let customer_headers = as_str_pairs(&own_key);
     for (put, get) in [(MANAGED, &[][..]), (&customer_headers[..], &customer_headers[..])] {
         let (status, head, _) = nodes.request_text("PUT", "/b/x", put, &data).await;
@@ -53,8 +54,8 @@ async fn files_hold_no_plaintext_and_every_range_reads_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clients_key_is_needed_to_read_and_to_copy() {
     let nodes = TestCluster::start().await;
-    let (own_key, other) =
-        (key_headers(CUSTOMER_KEY_PREFIX, 1), key_headers(CUSTOMER_KEY_PREFIX, 2));
+    let own_key = key_headers(CUSTOMER_KEY_PREFIX, 1);
+    let other = key_headers(CUSTOMER_KEY_PREFIX, 2);
     assert_eq!(nodes.request_text("PUT", "/b/x", &as_str_pairs(&own_key), SECRET).await.0, 200);
     for headers in [&[][..], &as_str_pairs(&other), &as_str_pairs(&own_key)[..2]] {
         assert_eq!(nodes.request_text("GET", "/b/x", headers, "").await.0, 400, "{headers:?}");
@@ -90,8 +91,8 @@ async fn a_buckets_default_covers_multipart_uploads() {
     );
 
     let created = nodes.request_text("POST", "/b/x?uploads=", &[], "").await.2;
-    let (id, parts) =
-        (element_text(&created, "UploadId"), [SECRET.repeat(190_000), "last".to_owned()]);
+    let id = element_text(&created, "UploadId");
+    let parts = [SECRET.repeat(190_000), "last".to_owned()];
     let mut list = String::new();
     for (number, part) in (1..).zip(&parts) {
         let path = format!("/b/x?partNumber={number}&uploadId={id}");
@@ -99,10 +100,8 @@ async fn a_buckets_default_covers_multipart_uploads() {
         let etag = head["etag"].to_str().unwrap();
         list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
-    let (upload, list) = (
-        format!("/b/x?uploadId={id}"),
-        format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"),
-    );
+    let upload = format!("/b/x?uploadId={id}");
+    let list = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
     nodes
         .assert_responses(&[
             ("GET", &upload, "", 200, "<Size>4</Size>"),

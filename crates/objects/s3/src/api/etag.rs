@@ -117,7 +117,8 @@ fn run_hasher(jobs: &Receiver<HashJob>) {
             }
         }
         active.extend(jobs.try_iter().take(LANES - active.len()));
-        let (mut next, mut blocks) = (Vec::new(), Vec::new());
+        let mut next = Vec::new();
+        let mut blocks = Vec::new();
         for mut job in active.drain(..) {
             match job.next_blocks() {
                 Some(batch) => {
@@ -158,7 +159,8 @@ mod tests {
             synod_task::spawn(async move {
                 let byte = |i: usize| (i * (number + 3) / 7) as u8;
                 let data: Vec<u8> = (0..number * 170_001).map(byte).collect();
-                let (mut sum, mut left) = (EtagHasher::new(), Bytes::from(data.clone()));
+                let mut sum = EtagHasher::new();
+                let mut left = Bytes::from(data.clone());
                 // Pieces of all lengths, some shorter than a block.
                 for length in (1..).map(|n| n * n * 37 % 60_000 + 1) {
                     if left.is_empty() {

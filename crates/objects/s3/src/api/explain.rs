@@ -20,13 +20,16 @@ const PIECES_MAX: usize = 100;
 pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
     require_bucket(&call.ctx, &call.bucket).await?;
     let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
-    let (head, revision) = (found.head, found.revision);
-    let (count, modified) = (head.pieces.len(), time::iso(head.modified));
+    let head = found.head;
+    let revision = found.revision;
+    let count = head.pieces.len();
+    let modified = time::iso(head.modified);
     let mut pieces = Vec::new();
     for (blob, size) in head.pieces.into_iter().take(PIECES_MAX) {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;
         let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
-        let (mut replicas, mut states) = (Vec::new(), Vec::new());
+        let mut replicas = Vec::new();
+        let mut states = Vec::new();
         let data_shards = record.as_ref().map_or(1, |record| record.data_shards);
         let noun = if data_shards > 1 { "parts" } else { "copies" };
         let nodes = record.map(|record| record.nodes).unwrap_or_default();

@@ -437,7 +437,8 @@ pub async fn set_expiration_header(
     let expirations =
         expirations.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
     if let Some((end, rule)) = expirations.min_by_key(|(end, _)| *end) {
-        let (date, id) = (time::http(end), encode(&rule.id));
+        let date = time::http(end);
+        let id = encode(&rule.id);
         set_header(
             headers,
             "x-amz-expiration",

@@ -65,7 +65,8 @@ impl ListScan {
         snapshot: &dyn Snapshot,
         mut from: Vec<u8>,
     ) -> Result<ListPage<T>, KeyspaceError> {
-        let (end, limit) = (prefix_end(&self.key_for(&self.prefix)), self.limit);
+        let end = prefix_end(&self.key_for(&self.prefix));
+        let limit = self.limit;
         let mut page = ListPage { entries: Vec::new(), truncated: false };
         let mut batch_size = initial_batch_size(&self.delimiter);
         'pages: while from < end && limit > 0 {
@@ -134,7 +135,9 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
     };
     let url_encode = wants_url_encoding(call)?;
     let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
-    let (prefix, delimiter, token) = (get("prefix"), get("delimiter"), get("continuation-token"));
+    let prefix = get("prefix");
+    let delimiter = get("delimiter");
+    let token = get("continuation-token");
     let limit = call.query.number("max-keys", PAGE_MAX)?;
     let start = match (is_v2, token) {
         (false, _) => get("marker").to_owned(),
@@ -147,7 +150,8 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
         }
     };
     require_bucket(&call.ctx, &call.bucket).await?;
-    let (root, prefix_of) = (keys::object(&call.bucket, ""), prefix.to_owned());
+    let root = keys::object(&call.bucket, "");
+    let prefix_of = prefix.to_owned();
     let scan = ListScan { root, prefix: prefix_of, delimiter: delimiter.to_owned(), limit };
     let from = scan.start_key(&start);
     let read = move |snapshot: &dyn Snapshot| scan.page::<Box<ObjectMeta>>(snapshot, from);

@@ -83,10 +83,11 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let started = time::now();
     let headers = &call.head.headers;
-    let (tags, locked) =
-        (tagging::from_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
+    let tags = tagging::from_headers(headers)?;
+    let locked = object_lock::from_headers(headers, &bucket)?;
     let (owner, acl) = access::new_object_acl(call).await?;
-    let (headers, owner_number) = (stored_headers(headers)?, call.requester.number());
+    let headers = stored_headers(headers)?;
+    let owner_number = call.requester.number();
     let encryption = encryption::for_new_object(call).await?.map(|key| key.record);
     let upload = UploadRecord {
         started,
@@ -221,7 +222,8 @@ pub async fn record_part(
 /// Returns all uploaded parts by number.
 pub async fn all_parts(ctx: &StoreContext, id: &str) -> S3Result<BTreeMap<u32, PartRecord>> {
     let prefix = keys::parts(id);
-    let (mut from, end) = (prefix.clone(), keys::prefix_end(&prefix));
+    let mut from = prefix.clone();
+    let end = keys::prefix_end(&prefix);
     let mut parts = BTreeMap::new();
     loop {
         let page = ctx.keys.page(from, end.clone(), PAGE_SIZE).await?;
@@ -506,7 +508,8 @@ pub async fn list_uploads(call: &S3Request) -> S3Result<Response<Body>> {
     let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
     require_bucket(&call.ctx, &call.bucket).await?;
     let limit = call.query.number("max-uploads", PAGE_SIZE)?;
-    let (prefix, delimiter) = (get("prefix").to_owned(), get("delimiter").to_owned());
+    let prefix = get("prefix").to_owned();
+    let delimiter = get("delimiter").to_owned();
     let scan = ListScan { root: keys::uploads(&call.bucket, ""), prefix, delimiter, limit };
     let from = match (get("key-marker"), get("upload-id-marker")) {
         (key, id) if !key.is_empty() && !id.is_empty() => {
@@ -594,7 +597,8 @@ mod tests {
             let created =
                 nodes.request_text("POST", "/b/x?uploads=", algorithm.as_slice(), "").await;
             let id = element_text(&created.2, "UploadId");
-            let (first, second) = ("x".repeat(5 << 20), "end");
+            let first = "x".repeat(5 << 20);
+            let second = "end";
             let mut list = String::new();
             for (number, data) in [(1, &*first), (2, second)] {
                 let path = format!("/b/x?partNumber={number}&uploadId={id}");
@@ -614,8 +618,8 @@ mod tests {
             let error = |code: &str| (400, code.to_owned());
             let size = (first.len() + second.len()).to_string();
             assert_eq!(complete("x-amz-mp-object-size", "7").await, error("InvalidRequest"));
-            let (kind, full_object) =
-                (ChecksumAlgorithm::Crc64Nvme, [first.as_bytes(), second.as_bytes()].concat());
+            let kind = ChecksumAlgorithm::Crc64Nvme;
+            let full_object = [first.as_bytes(), second.as_bytes()].concat();
             let wrong_checksum = encode(&kind.compute(b"other"));
             let sha = ChecksumAlgorithm::Sha256;
             let unknown = complete(&sha.header(), &encode(&sha.compute(&full_object))).await;

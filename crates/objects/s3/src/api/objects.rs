@@ -56,7 +56,8 @@ pub fn reject_unsupported(headers: &HeaderMap) -> S3Result<()> {
 
 /// Extracts the headers to store with an object.
 pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>> {
-    let (mut stored, mut metadata) = (BTreeMap::new(), 0);
+    let mut stored = BTreeMap::new();
+    let mut metadata = 0;
     for (name, value) in headers {
         let is_metadata = name.as_str().starts_with(METADATA_PREFIX);
         let is_encoding = name == CONTENT_ENCODING;
@@ -102,7 +103,8 @@ pub async fn store_body(
                 format!("The object exceeds {MAX_PUT_BYTES} bytes: use a multipart upload.");
             return Err(S3Error::bad_request("EntityTooLarge", message));
         }
-        let (name, size) = ((&*call.bucket, &*call.key), payload.remaining());
+        let name = (&*call.bucket, &*call.key);
+        let size = payload.remaining();
         let begin_blob = || BlobWriter::begin(&call.ctx, name, size, key);
         // Without a known length, wait for data before creating a blob: a form's file may be empty.
         let mut writer = match payload.remaining() {

@@ -86,7 +86,8 @@ impl Payload {
             DeclaredChecksum::InHeader(kind, _) | DeclaredChecksum::InTrailer(kind) => Some(kind),
         };
         let kinds = claimed.into_iter().chain(requested.filter(|kind| Some(*kind) != claimed));
-        let (mut framing, mut sha256) = (Framing::Plain, None);
+        let mut framing = Framing::Plain;
+        let mut sha256 = None;
         match verified.mode {
             PayloadMode::Unsigned => {}
             PayloadMode::Hashed(sum) => sha256 = Some((digest::Context::new(&SHA256), sum)),
@@ -95,7 +96,8 @@ impl Payload {
             }
         }
         let expects_continue = headers.contains_key(EXPECT);
-        let (md5, hashers) = (EtagHasher::new(), kinds.map(ChecksumHasher::new).collect());
+        let md5 = EtagHasher::new();
+        let hashers = kinds.map(ChecksumHasher::new).collect();
         let ended = false;
         Ok(Payload {
             body,

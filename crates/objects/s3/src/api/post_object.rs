@@ -79,7 +79,8 @@ struct FormFields {
 /// Parses the fields and returns them with the file's offset, or `None` if more input is needed.
 fn parse_fields(form: &[u8], boundary: &[u8]) -> S3Result<Option<(FormFields, usize)>> {
     // Each part starts after the boundary line.
-    let (boundary, blank) = (Finder::new(boundary), Finder::new(b"\r\n\r\n"));
+    let boundary = Finder::new(boundary);
+    let blank = Finder::new(b"\r\n\r\n");
     // The first boundary has no leading CRLF.
     let first = &boundary.needle()[2..];
     let mut offset = match form.len() < first.len() {
@@ -131,7 +132,8 @@ pub struct FormFileDecoder {
 impl FormFileDecoder {
     fn new(boundary: &[u8]) -> FormFileDecoder {
         let boundary = Finder::new(boundary).into_owned();
-        let (buffer, decoded) = (BytesMut::new(), VecDeque::new());
+        let buffer = BytesMut::new();
+        let decoded = VecDeque::new();
         FormFileDecoder { boundary, buffer, decoded, ended: false, trailing_bytes: 0 }
     }
 
@@ -331,7 +333,8 @@ fn success_response(
     let next = next.filter(|url| url.starts_with("http://") || url.starts_with("https://"));
     if let Some(url) = next {
         let separator = if url.contains('?') { '&' } else { '?' };
-        let (bucket, key) = (encode(&call.bucket), encode(&call.key));
+        let bucket = encode(&call.bucket);
+        let key = encode(&call.key);
         let url = format!("{url}{separator}bucket={bucket}&key={key}&etag=%22{etag}%22");
         if let Ok(url) = HeaderValue::from_str(&url) {
             let mut response = Response::new(Body::empty());

@@ -37,7 +37,8 @@ fn form_is_parsed_at_any_chunk_boundary() {
         );
     }
     for step in 1..40 {
-        let (mut decoder, mut data) = (FormFileDecoder::new(MARK), Vec::new());
+        let mut decoder = FormFileDecoder::new(MARK);
+        let mut data = Vec::new();
         for piece in form[length..].chunks(step) {
             decoder.feed(piece).unwrap();
             while let Some(some) = decoder.next() {

@@ -171,7 +171,8 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
         Err(refused) => {
             audit_context.log_denial(&refused);
             if refused.status.is_server_error() && refused.status != StatusCode::NOT_IMPLEMENTED {
-                let (code, error) = (refused.code, &refused.message);
+                let code = refused.code;
+                let error = &refused.message;
                 tracing::warn!(path, code, error, "S3 request failed");
             }
             if is_registry {

@@ -34,7 +34,8 @@ fn validate(pairs: Vec<(String, String)>, limit: usize) -> S3Result<Tags> {
     let allowed = |c: char| c.is_alphanumeric() || c.is_whitespace() || "+-=._:/@".contains(c);
     let mut tags = Tags::new();
     for (name, value) in pairs {
-        let (length, value_length) = (name.chars().count(), value.chars().count());
+        let length = name.chars().count();
+        let value_length = value.chars().count();
         if length == 0 || length > NAME_MAX || value_length > VALUE_MAX {
             return Err(invalid(format!(
                 "The tag {name:?} has a {length}-character name and a {value_length}-character value; names must have 1 to \
@@ -194,7 +195,8 @@ mod tests {
         let names: Vec<String> = (0..51).map(|n| n.to_string()).collect();
         let make_tags =
             |count| document(&names[..count].iter().map(|n| (&**n, "")).collect::<Vec<_>>());
-        let (long, longer) = ("n".repeat(128), "n".repeat(129));
+        let long = "n".repeat(128);
+        let longer = "n".repeat(129);
         let value = "v".repeat(257);
         nodes
             .assert_responses(&[

@@ -68,7 +68,8 @@ enum Item {
 /// Returns a cursor positioned after the request's markers.
 async fn start_cursor(call: &S3Request, prefix: &str, delimiter: &str) -> S3Result<VersionCursor> {
     let get = |name: &str| call.query.get(name).unwrap_or_default();
-    let (key, id) = (get("key-marker"), get("version-id-marker"));
+    let key = get("key-marker");
+    let id = get("version-id-marker");
     let mut cursor = VersionCursor::new(&call.bucket, prefix);
     // Skip everything under a common prefix.
     if let Some(common) = common_prefix(key, prefix, delimiter) {
@@ -133,7 +134,8 @@ pub async fn list_versions(call: &S3Request) -> S3Result<Response<Body>> {
     let get = |name: &str| call.query.get(name).unwrap_or_default();
     let url_encode = wants_url_encoding(call)?;
     let encode_key = |text: &str| if url_encode { encode_path(text) } else { text.to_owned() };
-    let (prefix, delimiter) = (get("prefix"), get("delimiter"));
+    let prefix = get("prefix");
+    let delimiter = get("delimiter");
     let limit = call.query.number("max-keys", PAGE_MAX)?;
     require_bucket(&call.ctx, &call.bucket).await?;
     let cursor = start_cursor(call, prefix, delimiter).await?;

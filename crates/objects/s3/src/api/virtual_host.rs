@@ -29,7 +29,8 @@ pub fn rewrite_to_path_style(request: &mut Request, domain: &str) {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     let host = request.uri().authority().map(http::uri::Authority::as_str).or(host);
     let Some(bucket) = host.and_then(|host| bucket_from_host(host, domain)) else { return };
-    let (path, query) = (request.uri().path().to_owned(), request.uri().query());
+    let path = request.uri().path().to_owned();
+    let query = request.uri().query();
     let query = query.map_or(String::new(), |query| format!("?{query}"));
     let rewritten =
         PathAndQuery::try_from(format!("/{}{path}{query}", bucket.to_ascii_lowercase()));

@@ -51,7 +51,8 @@ impl AuditContext {
         }
         let user = self.access_key.get().cloned().or_else(|| self.basic_user());
         let user = user.and_then(|key| identity::user_of_key(&key));
-        let (address, method) = (self.address, self.operation());
+        let address = self.address;
+        let method = self.operation();
         Entry { user: user.as_deref(), address, method: &method, key: Some(key), code: error.code }
             .log_refusal(Some(&error.message));
     }

@@ -233,8 +233,8 @@ impl Requester {
             bucket,
             if is_write { KeyPermission::Write } else { KeyPermission::Read },
         );
-        let (right, keys) =
-            (if is_write { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
+        let right = if is_write { "WRITE" } else { "READ" };
+        let keys = keys::bucket_grant_prefix(bucket);
         if allowed {
             return Ok(format!(
                 "a role of {user:?} has {right} permission on the key prefix {keys}"
@@ -269,7 +269,8 @@ impl Requester {
             Requester::Cluster => ctx,
             Requester::User(..) | Requester::Anonymous => {
                 let shared_ctx = ctx.clone();
-                let (requester, bucket) = (self.clone(), bucket.to_owned());
+                let requester = self.clone();
+                let bucket = bucket.to_owned();
                 let keyspace = AuthorizedKeyspace { ctx, requester, bucket, rules_revision, pins };
                 Arc::new(shared_ctx.with_keys(Arc::new(keyspace)))
             }

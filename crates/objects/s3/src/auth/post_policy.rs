@@ -65,7 +65,8 @@ impl PostPolicy {
         let kind = kind.as_str()?.to_ascii_lowercase();
         if kind == "content-length-range" {
             let number = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
-            let (min, max) = (number(name)?, number(value)?);
+            let min = number(name)?;
+            let max = number(value)?;
             // Multiple ranges intersect.
             self.size_range = (self.size_range.0.max(min), self.size_range.1.min(max));
             return (min <= max).then_some(());

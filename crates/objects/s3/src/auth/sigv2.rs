@@ -169,7 +169,8 @@ fn string_to_sign(head: &Parts, path: &str, signed: &[&(String, String)], date: 
     names.sort_unstable();
     let headers: String =
         names.into_iter().map(|name| format!("{name}:{}\n", text(name).trim())).collect();
-    let (md5, kind) = (text("content-md5"), text(CONTENT_TYPE.as_str()));
+    let md5 = text("content-md5");
+    let kind = text(CONTENT_TYPE.as_str());
     format!("{}\n{md5}\n{kind}\n{date}\n{headers}{resource}", head.method)
 }
 
@@ -222,7 +223,8 @@ mod tests {
             let query = Query::parse(head.uri.query().unwrap_or_default()).unwrap();
             verify_header(&head, &query, &key_pair, now).err().map_or("", |error| error.code)
         };
-        let (date, now) = ("Tue, 27 Mar 2007 19:36:42 +0000", 1_175_024_202);
+        let date = "Tue, 27 Mar 2007 19:36:42 +0000";
+        let now = 1_175_024_202;
         let get = "bWq2s1WEIj+Ydj0vQ697zp+IXMU=";
         assert_eq!(verified("/johnsmith/photos/puppy.jpg", date, get, now), "");
         assert_eq!(
@@ -233,7 +235,8 @@ mod tests {
             verified("/johnsmith/photos/puppy.jpg", date, get, now + 1_000),
             "RequestTimeTooSkewed"
         );
-        let (date, list) = ("Tue, 27 Mar 2007 19:42:41 +0000", "htDYFYduRNen8P9ZfE/s9SuKy0U=");
+        let date = "Tue, 27 Mar 2007 19:42:41 +0000";
+        let list = "htDYFYduRNen8P9ZfE/s9SuKy0U=";
         let path = "/johnsmith/?prefix=photos&max-keys=50&marker=puppy";
         assert_eq!(verified(path, date, list, now), "");
         assert_eq!(verified(&path.replace("/?", "?"), date, list, now), "");

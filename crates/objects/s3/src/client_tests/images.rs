@@ -69,7 +69,8 @@ async fn mock_registry() -> String {
             (403, String::new(), String::new())
         }
     });
-    let (storage, tokens) = (storage.await, tokens.await);
+    let storage = storage.await;
+    let tokens = tokens.await;
     let entries = [("layer", "amd64"), ("other", "s390x")].map(|(layer, architecture)| {
         let mut entry = descriptor(&manifest(layer));
         entry["platform"] = json!({ "os": "linux", "architecture": architecture });
@@ -140,7 +141,8 @@ async fn copy(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_is_copied_once_with_a_token_and_redirects() {
-    let (nodes, host) = (TestCluster::start().await, mock_registry().await);
+    let nodes = TestCluster::start().await;
+    let host = mock_registry().await;
     // The key pair `key:secret`.
     let login = [("authorization", "Basic a2V5OnNlY3JldA==")];
     let forged = digest_of(b"forged");
@@ -182,7 +184,8 @@ async fn flaky_registry(layer: String, has_ranges: bool) -> String {
         }
         let range = head.split_once("range: bytes=").and_then(|(_, rest)| rest.split_once('-'));
         let start: usize = range.map_or(0, |(start, _)| start.parse().unwrap());
-        let (size, end) = (layer.len(), layer.len().min(start + layer.len() / 4));
+        let size = layer.len();
+        let end = layer.len().min(start + layer.len() / 4);
         let breaks = if end < size { BREAKS } else { "" };
         if has_ranges && start > 0 {
             let headers = format!("content-range: bytes {start}-{}/{size}\r\n{breaks}", size - 1);

@@ -92,7 +92,8 @@ async fn objects_are_written_listed_read_and_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_errors_explain_the_cause() {
     let nodes = TestCluster::start().await;
-    let (good, bad) = (buckets(&nodes, "secret"), buckets(&nodes, "other"));
+    let good = buckets(&nodes, "secret");
+    let bad = buckets(&nodes, "other");
     let work = move || {
         let url = parse_url("s3://b/x");
         good.put(&url, b"one".to_vec()).expect("the object is written");
@@ -123,7 +124,8 @@ async fn client_discovers_nodes_and_object_holders() {
     let nodes = TestCluster::start().await;
     let (buckets, stranger) = (buckets(&nodes, "secret"), buckets(&nodes, "wrong"));
     let work = move || {
-        let (object, missing) = (parse_url("s3://b/x"), parse_url("s3://b/missing"));
+        let object = parse_url("s3://b/x");
+        let missing = parse_url("s3://b/missing");
         buckets.put(&object, vec![7; 100_000]).expect("the object is written");
         let urls = buckets.nodes(&missing).unwrap();
         let holders = buckets.holders(&[object.clone(), missing]);

@@ -187,7 +187,8 @@ impl FrameEncoder {
     }
 
     fn seal(&self, mut frame: FrameBuffer) -> Bytes {
-        let (index, length) = ((self.size - 1) / FRAME_DATA_BYTES as u64, frame.len());
+        let index = (self.size - 1) / FRAME_DATA_BYTES as u64;
+        let length = frame.len();
         let sum = frame_checksum(self.blob, index, &frame);
         frame.resize(length + CHECKSUM_BYTES);
         frame[length..].copy_from_slice(&sum);
@@ -256,8 +257,8 @@ impl BlobVerifier {
 
     fn verify_frames(&mut self, mut data: &[u8]) -> Result<(), String> {
         while !data.is_empty() {
-            let (index, within) =
-                (self.frame_bytes / FRAME_BYTES as u64, self.frame_bytes as usize % FRAME_BYTES);
+            let index = self.frame_bytes / FRAME_BYTES as u64;
+            let within = self.frame_bytes as usize % FRAME_BYTES;
             if within == 0 {
                 self.crc.reset();
                 self.crc.update(&self.blob.0);
@@ -304,7 +305,8 @@ pub mod tests {
     pub fn image(blob: BlobId, size: usize) -> (Vec<u8>, Vec<u8>) {
         let data: Vec<u8> = (0..size).map(|n| (n * 7 + n / 251) as u8).collect();
         let label = BlobLabel::new(blob, "b", "k");
-        let (mut out, mut encoder) = (encode_header(&label).to_vec(), FrameEncoder::new(blob));
+        let mut out = encode_header(&label).to_vec();
+        let mut encoder = FrameEncoder::new(blob);
         for piece in data.chunks(50_000) {
             let mut piece = Bytes::copy_from_slice(piece);
             while !piece.is_empty() {

@@ -65,8 +65,8 @@ impl BlobStore {
     /// Opens or creates the store, and removes unfinished files.
     pub fn open(dir: &Path) -> io::Result<BlobStore> {
         let usage = Arc::new(DirUsage(std::array::from_fn(|_| Mutex::new(None))));
-        let (sync_lock, large_blocks) =
-            (Arc::default(), Arc::new(Semaphore::new(MAX_LARGE_BLOCKS)));
+        let sync_lock = Arc::default();
+        let large_blocks = Arc::new(Semaphore::new(MAX_LARGE_BLOCKS));
         let store = BlobStore { dir: Arc::new(dir.to_owned()), usage, sync_lock, large_blocks };
         match std::fs::remove_dir_all(store.temp_dir()) {
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
@@ -136,7 +136,8 @@ impl BlobStore {
         let unique = u64::from_le_bytes(random());
         let path = self.temp_dir().join(format!("{blob}-{unique:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
-        let (store, block) = (self.clone(), WriteBuffer::new());
+        let store = self.clone();
+        let block = WriteBuffer::new();
         Ok(BlobFileWriter {
             store,
             blob,
@@ -159,7 +160,8 @@ impl BlobStore {
         let path = self.path(blob);
         let file = File::open(&path)?;
         let (label, head) = read_label(&path, &file, blob)?;
-        let (length, mut footer) = (file.metadata()?.len(), [0; FOOTER_BYTES]);
+        let length = file.metadata()?.len();
+        let mut footer = [0; FOOTER_BYTES];
         let footer_offset = length.saturating_sub(FOOTER_BYTES as u64);
         file.read_exact_at(&mut footer, footer_offset).map_err(|e| map_truncated(&path, e))?;
         let size =

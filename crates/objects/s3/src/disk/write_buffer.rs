@@ -70,8 +70,10 @@ mod tests {
 
     #[test]
     fn full_blocks_are_aligned_and_large_blocks_limited() {
-        let (large, data) = (Arc::new(Semaphore::new(1)), vec![7; LARGE_BLOCK_BYTES + 5]);
-        let (mut first, mut second) = (WriteBuffer::new(), WriteBuffer::new());
+        let large = Arc::new(Semaphore::new(1));
+        let data = vec![7; LARGE_BLOCK_BYTES + 5];
+        let mut first = WriteBuffer::new();
+        let mut second = WriteBuffer::new();
         assert!(first.append(b"head", &large).is_empty());
         assert_eq!(first.append(&data, &large).len(), 9);
         assert_eq!(second.append(&data, &large).len(), data.len() - SMALL_BLOCK_BYTES);

@@ -30,8 +30,10 @@ pub struct VersionCursor {
 impl VersionCursor {
     /// Creates a cursor over all keys with this prefix.
     pub fn new(bucket: &str, prefix: &str) -> VersionCursor {
-        let (objects, others) = (keys::object(bucket, prefix), keys::versions(bucket, prefix));
-        let (objects_end, others_end) = (prefix_end(&objects), prefix_end(&others));
+        let objects = keys::object(bucket, prefix);
+        let others = keys::versions(bucket, prefix);
+        let objects_end = prefix_end(&objects);
+        let others_end = prefix_end(&others);
         VersionCursor {
             bucket: bucket.to_owned(),
             objects: (objects, objects_end),
@@ -90,7 +92,8 @@ impl VersionCursor {
             (keys::object(&self.bucket, "").len(), keys::versions(&self.bucket, "").len());
         let key_of =
             |key: &[u8], prefix_lens| String::from_utf8_lossy(&key[prefix_lens..]).into_owned();
-        let (mut object, mut other) = (objects.iter().peekable(), noncurrent.iter().peekable());
+        let mut object = objects.iter().peekable();
+        let mut other = noncurrent.iter().peekable();
         let mut entries = Vec::new();
         while entries.len() < limit {
             // Stop when either page runs out: its next page may sort before the other's remaining
@@ -116,7 +119,8 @@ impl VersionCursor {
             let head: ObjectMeta = keys::decode(pair)?;
             // Versions written from now on are newer, so the cursor skips them.
             self.skip_version(&key, &head.position());
-            let (record_key, revision) = (pair.key.to_vec(), pair.revision);
+            let record_key = pair.key.to_vec();
+            let revision = pair.revision;
             entries.push(VersionEntry { key, head, record_key, revision, is_latest });
         }
         Ok(entries)

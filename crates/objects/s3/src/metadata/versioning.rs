@@ -176,7 +176,8 @@ pub async fn update_version(
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     for _ in 0..MAX_ATTEMPTS {
         let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
-        let (mut head, mut change) = (found.head, WriteBatch::default());
+        let mut head = found.head;
+        let mut change = WriteBatch::default();
         update(&mut head)?;
         change.conditions.push(mod_revision_eq(found.key.clone(), found.revision));
         change.put(found.key, &head);

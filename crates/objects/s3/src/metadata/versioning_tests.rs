@@ -27,7 +27,8 @@ fn keep(keys: &MemoryKeyspace, versions: Option<VersioningState>) {
 }
 
 async fn list_versions(hub: &StoreContext, page: usize) -> Vec<VersionEntry> {
-    let (mut walk, mut all) = (VersionCursor::new("b", ""), Vec::new());
+    let mut walk = VersionCursor::new("b", "");
+    let mut all = Vec::new();
     loop {
         let some = walk.next_page(hub, page).await.unwrap();
         if some.is_empty() {
@@ -70,10 +71,12 @@ type Known = (String, String, bool);
 async fn random_operations_match_a_naive_versioning_model() {
     let dir = tempfile::tempdir().unwrap();
     for seed in 0..40 {
-        let (mut rng, keys) = (Rng::new(seed), Arc::new(MemoryKeyspace::default()));
+        let mut rng = Rng::new(seed);
+        let keys = Arc::new(MemoryKeyspace::default());
         let hub = hub(&keys, dir.path());
         keep(&keys, None);
-        let (mut on, mut written) = (None, Vec::new());
+        let mut on = None;
+        let mut written = Vec::new();
         // Versions are newest first. One key is a prefix of the other.
         let mut model: [(&str, Vec<Known>); 2] = [("k", vec![]), ("k\u{1}", vec![])];
         for step in 0..60 {
@@ -115,7 +118,8 @@ async fn random_operations_match_a_naive_versioning_model() {
             }
             let found = list_versions(&hub, 1 + rng.below(5) as usize).await;
             let summarize = |entry: &VersionEntry| {
-                let (id, content) = (entry.head.version().to_owned(), entry.head.etag.clone());
+                let id = entry.head.version().to_owned();
+                let content = entry.head.etag.clone();
                 (entry.key.clone(), entry.is_latest, (id, content, entry.head.is_delete_marker))
             };
             let expected: Vec<_> = model
@@ -152,13 +156,15 @@ async fn random_operations_match_a_naive_versioning_model() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_lose_no_versions() {
-    let (dir, keys) = (tempfile::tempdir().unwrap(), Arc::new(MemoryKeyspace::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let keys = Arc::new(MemoryKeyspace::default());
     let hub = hub(&keys, dir.path());
     keep(&keys, Some(VersioningState::Enabled));
     let tasks = (0..6_u64).map(|seed| {
         let hub = hub.clone();
         synod_task::spawn(async move {
-            let (mut rng, mut own_versions) = (Rng::new(seed), Vec::new());
+            let mut rng = Rng::new(seed);
+            let mut own_versions = Vec::new();
             for step in 0..200 {
                 let head = ObjectMeta { etag: format!("{seed}-{step}"), ..ObjectMeta::default() };
                 match rng.below(3) {
@@ -248,7 +254,8 @@ async fn api_exposes_versions_and_delete_markers() {
     assert!(status == 400 && reply.contains("InvalidRequest"), "{reply}");
 
     // Pages of one version each, in order.
-    let (mut found, mut from) = (Vec::new(), String::new());
+    let mut found = Vec::new();
+    let mut from = String::new();
     loop {
         let path = format!("/b?max-keys=1&versions={from}");
         let (_, _, reply) = nodes.request_text("GET", &path, &[], "").await;

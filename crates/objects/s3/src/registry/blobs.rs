@@ -85,7 +85,8 @@ async fn readability(ctx: &StoreContext, key: &str) -> S3Result<Option<Readabili
 
 /// Removes an object of the registry.
 pub async fn remove(ctx: &StoreContext, key: &str) -> S3Result<()> {
-    let (unconditional, nothing) = (Preconditions::default(), WriteBatch::default());
+    let unconditional = Preconditions::default();
+    let nothing = WriteBatch::default();
     commit_write(ctx, (BUCKET, key), ObjectWrite::Delete, &unconditional, &nothing).await.map(drop)
 }
 

@@ -70,7 +70,8 @@ pub(super) fn for_each_pair(
     prefix: &[u8],
     mut visit: impl FnMut(String, &keys::KvPair) -> Result<(), KeyspaceError>,
 ) -> Result<(), KeyspaceError> {
-    let (mut from, end) = (prefix.to_vec(), keys::prefix_end(prefix));
+    let mut from = prefix.to_vec();
+    let end = keys::prefix_end(prefix);
     loop {
         let pairs = snapshot.page(&from, &end, PAGE_SIZE)?;
         let Some(last) = pairs.last() else { return Ok(()) };
@@ -143,7 +144,8 @@ async fn collect_garbage(
     now: u64,
 ) -> S3Result<u64> {
     ctx.keys.barrier().await?;
-    let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
+    let jobs = jobs.to_owned();
+    let before = now.saturating_sub(DAY_MS);
     let scan = ctx.keys.read(move |snapshot| scan_registry(snapshot, &jobs, before)).await?;
     if scan.candidates.is_empty() {
         return Ok(0);

@@ -24,7 +24,8 @@ async fn after(docker: &Docker, hours: u64) -> u64 {
     {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());
+    let now = time::now() + hours * 3_600_000;
+    let mut known = ReferenceCache::new();
     inventory::expire(&hub, now).await.unwrap();
     collect_garbage(&hub, "jobs/", &mut known, now).await.unwrap()
 }
@@ -34,10 +35,8 @@ async fn unreferenced_blobs_are_collected_after_a_day() {
     let docker = Docker::start().await;
     let mut texts = Vec::new();
     for name in ["a", "b", "c"] {
-        let (config, layer) = (
-            docker.push(name, &format!("{{{name}")).await,
-            docker.push("x", &format!("layer {name}")).await,
-        );
+        let config = docker.push(name, &format!("{{{name}")).await;
+        let layer = docker.push("x", &format!("layer {name}")).await;
         let text = manifest(&config, &[layer]);
         let put =
             docker.request("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;

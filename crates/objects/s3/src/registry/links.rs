@@ -61,7 +61,8 @@ pub fn parse_key(key: &str) -> Option<(Digest, Option<Digest>)> {
 async fn write_link(ctx: &StoreContext, key: &str) -> S3Result<()> {
     let etag = hex(&synod_s3_md5::md5(b""));
     let head = ObjectMeta { etag, modified: time::now(), ..ObjectMeta::default() };
-    let (unconditional, nothing) = (Preconditions::default(), WriteBatch::default());
+    let unconditional = Preconditions::default();
+    let nothing = WriteBatch::default();
     commit_write(ctx, (BUCKET, key), ObjectWrite::Put(&head), &unconditional, &nothing)
         .await
         .map(drop)
@@ -138,8 +139,8 @@ pub async fn serves_manifest(call: &S3Request, name: &str, digest: &Digest) -> S
 /// Serves the index of a repository's manifests that have this subject.
 pub async fn referrers(call: &S3Request, name: &str, subject: &Digest) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
-    let (wanted, last) =
-        (call.query.get("artifactType"), call.query.get("last").unwrap_or_default());
+    let wanted = call.query.get("artifactType");
+    let last = call.query.get("last").unwrap_or_default();
     let mut digests = lists::children(&call.ctx, referrers_prefix(name, subject)).await?;
     digests.retain(|hex| hex.as_str() > last);
     let mut manifests = Vec::new();
@@ -159,7 +160,8 @@ pub async fn referrers(call: &S3Request, name: &str, subject: &Digest) -> S3Resu
     if digests.len() > PAGE_MAX {
         let filter =
             wanted.map(|kind| format!("&artifactType={}", crate::api::query::encode(kind)));
-        let (path, last) = (call.head.uri.path(), &digests[PAGE_MAX - 1]);
+        let path = call.head.uri.path();
+        let last = &digests[PAGE_MAX - 1];
         let next = format!("<{path}?last={last}{}>; rel=\"next\"", filter.unwrap_or_default());
         set(headers, "link", &next);
     }

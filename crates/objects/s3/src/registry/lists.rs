@@ -42,8 +42,10 @@ fn paginate(
 pub async fn catalog(call: &S3Request) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let read = |snapshot: &dyn Snapshot| {
-        let (prefix, mut names) = (keys::object(BUCKET, "tags/"), BTreeSet::new());
-        let (mut from, end) = (prefix.clone(), keys::prefix_end(&prefix));
+        let prefix = keys::object(BUCKET, "tags/");
+        let mut names = BTreeSet::new();
+        let mut from = prefix.clone();
+        let end = keys::prefix_end(&prefix);
         loop {
             let pairs = snapshot.page(&from, &end, PAGE_MAX)?;
             let Some(last) = pairs.last() else { return Ok(names) };
@@ -66,10 +68,12 @@ pub async fn all_tags(ctx: &StoreContext, name: &str) -> S3Result<Vec<String>> {
 /// Returns the names of the objects directly below a prefix.
 pub async fn children(ctx: &StoreContext, prefix: String) -> S3Result<Vec<String>> {
     // Keys with a further slash belong to nested repositories.
-    let (root, delimiter) = (keys::object(BUCKET, ""), "/".to_owned());
+    let root = keys::object(BUCKET, "");
+    let delimiter = "/".to_owned();
     let scan = ListScan { root, prefix: prefix.clone(), delimiter, limit: PAGE_MAX };
     let read = move |snapshot: &dyn Snapshot| {
-        let (mut tags, mut last) = (Vec::new(), String::new());
+        let mut tags = Vec::new();
+        let mut last = String::new();
         loop {
             let batch = scan.page::<IgnoredAny>(snapshot, scan.start_key(&last))?;
             for entry in batch.entries {

@@ -136,7 +136,8 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
 
 async fn dispatch(call: S3Request, route: Route, body: Incoming) -> S3Result<Response<Body>> {
     let method = call.head.method.clone();
-    let (with_body, asks_owner) = (method != Method::HEAD, call.query.has(OWN_PARAM));
+    let with_body = method != Method::HEAD;
+    let asks_owner = call.query.has(OWN_PARAM);
     match (method.as_str(), route) {
         ("GET" | "HEAD", Route::Base) => Ok(json_response(&json!({}))),
         ("GET", Route::Catalog) => lists::catalog(&call).await,

@@ -48,8 +48,8 @@ fn remove_links(docker: &Docker) {
     for prefix in [links::MANIFESTS, links::UPLOADED] {
         change.deletes.push(prefix_range(&keys::object(BUCKET, prefix)));
     }
-    let (snapshot, blobs) =
-        (keys::Keyspace::snapshot(&*docker.0.keys), keys::object(BUCKET, "blobs/"));
+    let snapshot = keys::Keyspace::snapshot(&*docker.0.keys);
+    let blobs = keys::object(BUCKET, "blobs/");
     for pair in Snapshot::page(&*snapshot, &blobs, &keys::prefix_end(&blobs), 100).unwrap() {
         let mut head: ObjectMeta = keys::decode(&pair).unwrap();
         head.headers.retain(|name, _| name == "content-type");
@@ -105,7 +105,8 @@ async fn a_digest_gives_no_access_to_another_repository() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn images_without_links_belong_to_the_repositories_that_tag_them() {
     let mut docker = Docker::start().await;
-    let (foreign, base) = (push_image(&docker, "blog").await, push_image(&docker, "base").await);
+    let foreign = push_image(&docker, "blog").await;
+    let base = push_image(&docker, "base").await;
     assert_eq!(put_index(&docker, "multi", &base.digest).await, 201);
     remove_links(&docker);
     // The cluster's key pair is served by every repository, unless it asks for proof.

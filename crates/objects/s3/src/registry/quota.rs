@@ -70,7 +70,8 @@ pub(crate) async fn measure(
                 Ok(())
             })?;
         }
-        let (mut used, mut added) = (unfinished_bytes(snapshot, &application)?, 0);
+        let mut used = unfinished_bytes(snapshot, &application)?;
+        let mut added = 0;
         for digest in &linked {
             used += blob_bytes(snapshot, digest)?.unwrap_or(0);
         }

@@ -98,7 +98,8 @@ pub fn manifest(config: &Digest, layers: &[Digest]) -> String {
 async fn image_is_pushed_and_pulled() {
     let docker = Docker::start().await;
     assert_eq!(docker.request("GET", "/v2/", "", "").await.0, 200);
-    let (layer, config) = (docker.push("team/shop", "the layer").await, digest("{}"));
+    let layer = docker.push("team/shop", "the layer").await;
+    let config = digest("{}");
     let text = manifest(&config, std::slice::from_ref(&layer));
     let tagged = "/v2/team/shop/manifests/1.8";
     let premature = docker.code("PUT", tagged, MEDIA_TYPES[0], &text).await;
@@ -223,7 +224,8 @@ async fn push_and_pull_require_bucket_permissions() {
     let read = Rights { number: 5, read: true, write: false };
     docker.0.keys.allow("ann", super::BUCKET, Some(read));
     docker.0.keys.allow("bob", "other", Some(read));
-    let (mut ways, blob) = (Vec::new(), format!("/v2/shop/blobs/{layer}"));
+    let mut ways = Vec::new();
+    let blob = format!("/v2/shop/blobs/{layer}");
     for user in ["ann", "bob"] {
         let (_, _, pair) =
             docker.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;

@@ -283,7 +283,8 @@ pub async fn finish(
     push.append(body).await?;
     // Make the last part's records visible locally.
     push.call.ctx.keys.barrier().await?;
-    let (ctx, digest) = (push.call.ctx.clone(), push.digest().await?);
+    let ctx = push.call.ctx.clone();
+    let digest = push.digest().await?;
     if digest.as_str() != claimed {
         abort_upload(&ctx, (BUCKET, &push.call.key), id).await?;
         let message = format!("The uploaded data has the digest {digest}, not {claimed:?}.");
@@ -291,7 +292,9 @@ pub async fn finish(
     }
     let created =
         location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest));
-    let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
+    let parts = push.parts();
+    let key = blob_key(&digest);
+    let upload = upload_key(name);
     let existing = find_object(&ctx, BUCKET, &key).await?.map(|(old, _)| old);
     // Discard a duplicate upload only if the stored data is verified to be readable.
     if let Some(existing) = &existing

@@ -75,8 +75,8 @@ struct BucketScan {
 impl BucketScan {
     fn new(bucket: String, rules: Vec<LifecycleRule>) -> BucketScan {
         let prefix = common_prefix(&rules).to_owned();
-        let (versions, uploads) =
-            (VersionCursor::new(&bucket, &prefix), keys::uploads(&bucket, &prefix));
+        let versions = VersionCursor::new(&bucket, &prefix);
+        let uploads = keys::uploads(&bucket, &prefix);
         BucketScan {
             bucket,
             rules,
@@ -89,7 +89,9 @@ impl BucketScan {
 
     /// Returns the write that expires a version, if it is due.
     fn expiry_write<'a>(&mut self, entry: &'a VersionEntry, now: u64) -> Option<ObjectWrite<'a>> {
-        let (key, head, replaced) = (&entry.key, &entry.head, self.previous_modified);
+        let key = &entry.key;
+        let head = &entry.head;
+        let replaced = self.previous_modified;
         self.previous_modified = head.modified;
         let remove = |version| Some(ObjectWrite::DeleteVersion { version, bypass: false });
         if entry.is_latest {
@@ -195,7 +197,8 @@ async fn expire_version(
         };
         change.conditions.push(key_exists(newest.key));
     }
-    let (name, unconditional) = ((bucket, &*entry.key), Preconditions::default());
+    let name = (bucket, &*entry.key);
+    let unconditional = Preconditions::default();
     match prepare(ctx, name, write, &unconditional, &mut change).await {
         Ok(_) => Ok(!change.is_empty() && ctx.keys.commit(change).await?),
         // The version is locked, or the bucket was deleted.

@@ -18,7 +18,8 @@ async fn after(nodes: &TestCluster, days: u64) -> u64 {
     let dir = tempfile::tempdir().unwrap();
     let store = BlobStore::open(dir.path()).unwrap();
     let (hub, _damaged) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
-    let (mut round, now) = (LifecycleScan::default(), time::now() + days * DAY_MS);
+    let mut round = LifecycleScan::default();
+    let now = time::now() + days * DAY_MS;
     while round.step(&hub, now).await.unwrap() {}
     round.removed
 }

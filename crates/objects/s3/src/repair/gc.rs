@@ -136,7 +136,8 @@ impl StoreContext {
     /// running backup may need it.
     pub async fn empty_trash(&self, before: u64) -> Result<(), KeyspaceError> {
         let before = self.limit_by_holds(before).await?;
-        let (from, end) = (keys::trash_prefix(), keys::trash(before, BlobId([0; 16])));
+        let from = keys::trash_prefix();
+        let end = keys::trash(before, BlobId([0; 16]));
         // Notify all nodes, since former holders may still have a file.
         let nodes: Vec<String> = self.peers.nodes().await?.into_iter().map(|node| node.0).collect();
         for entries in self.keys.page(from, end, PAGE_SIZE).await?.chunks(DELETE_BATCH_SIZE) {
@@ -157,7 +158,9 @@ impl StoreContext {
     /// counts quarantined ones. Returns whether every file was resolved.
     pub async fn reconcile_files(&self) -> Result<bool, KeyspaceError> {
         self.keys.barrier().await?;
-        let (mut totals, mut adopted, mut decided) = (QuarantineTotals::default(), 0_u64, true);
+        let mut totals = QuarantineTotals::default();
+        let mut adopted = 0_u64;
+        let mut decided = true;
         // On workers, a single scan avoids one RPC per file.
         let held_blobs =
             if self.is_worker() { self.held_blobs(&self.name).await? } else { BTreeSet::new() };

@@ -89,7 +89,8 @@ async fn restore_cluster(
 async fn file_without_a_record_is_kept_regardless_of_age() {
     let nodes = TestCluster::start().await;
     let hub = hub(&nodes, "d");
-    let (old, uploading) = (BlobId::new(1_000), BlobId::new(time::now()));
+    let old = BlobId::new(1_000);
+    let uploading = BlobId::new(time::now());
     for blob in [old, uploading] {
         let image = crate::disk::format::tests::image(blob, 10).0;
         let writing = hub.store.create(blob).unwrap().write(&[image.into()]).await;
@@ -105,7 +106,8 @@ async fn file_without_a_record_is_kept_regardless_of_age() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_node_applies_deletion_tombstones() {
     let nodes = TestCluster::start().await;
-    let (blob, away) = (put_everywhere(&nodes, "/b/x", b"data").await, hub(&nodes, "d"));
+    let blob = put_everywhere(&nodes, "/b/x", b"data").await;
+    let away = hub(&nodes, "d");
     give_old_copy(&nodes, &away, blob);
     nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
     let leader = hub(&nodes, "e");
@@ -119,7 +121,8 @@ async fn returning_node_applies_deletion_tombstones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stray_replica_is_removed_only_after_all_holders_verify() {
     let nodes = TestCluster::start().await;
-    let (blob, stray) = (put_everywhere(&nodes, "/b/x", &[7; 1_000]).await, hub(&nodes, "d"));
+    let blob = put_everywhere(&nodes, "/b/x", &[7; 1_000]).await;
+    let stray = hub(&nodes, "d");
     give_old_copy(&nodes, &stray, blob);
     assert_eq!(stray.resolve_stray(blob).await, Ok(StrayOutcome::Removed));
 

@@ -39,7 +39,8 @@ fn find_suspects(
     (from, to): (&[u8], &[u8]),
 ) -> Result<(Vec<Suspect>, Option<Vec<u8>>), KeyspaceError> {
     let page = snapshot.page(from, to, PAGE_SIZE)?;
-    let (last, mut found) = (page.last().map(|pair| pair.key.to_vec()), Vec::new());
+    let last = page.last().map(|pair| pair.key.to_vec());
+    let mut found = Vec::new();
     for pair in page {
         let blobs = match kind {
             "part" => keys::decode::<PartRecord>(&pair)
@@ -73,7 +74,8 @@ impl StoreContext {
             let prefix = format!("{}{kind}/", keys::ROOT).into_bytes();
             let mut next = Some(prefix.clone());
             while let Some(from) = next {
-                let (repair, to) = (self.repair.clone(), keys::prefix_end(&prefix));
+                let repair = self.repair.clone();
+                let to = keys::prefix_end(&prefix);
                 let read = move |snapshot: &dyn Snapshot| {
                     find_suspects(snapshot, &repair, kind, (&from, &to))
                 };
@@ -88,7 +90,8 @@ impl StoreContext {
             }
         }
         if self.repair.set_audit(audit.clone()).unreadable < audit.unreadable {
-            let (count, key) = (audit.unreadable, audit.names.join(", "));
+            let count = audit.unreadable;
+            let key = audit.names.join(", ");
             tracing::error!(count, ?key, "the data of these objects is lost");
         }
         Ok(audit)
@@ -102,7 +105,8 @@ impl StoreContext {
         name: Option<&str>,
         audit: &mut IntegrityAudit,
     ) -> Result<(), KeyspaceError> {
-        let (mut lost, mut unrecorded) = (false, false);
+        let mut lost = false;
+        let mut unrecorded = false;
         for (blob, size) in suspect.pieces.iter().copied() {
             if self.blob_record(blob).await?.is_some() {
                 lost |= self.readability(blob, ProbeDepth::Header).await? == Readability::Lost;

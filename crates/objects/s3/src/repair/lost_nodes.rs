@@ -49,7 +49,8 @@ pub async fn probe_unreachable(ctx: &StoreContext) {
 /// Checks for lost and removed nodes periodically until dropped. A node that is unreachable for
 /// `lost_after` is marked lost, and others rebuild its data.
 pub async fn watch(ctx: Arc<StoreContext>, lost_after: Duration) {
-    let (mut unreachable, mut removed) = (ConditionTimers::default(), ConditionTimers::default());
+    let mut unreachable = ConditionTimers::default();
+    let mut removed = ConditionTimers::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL.min(lost_after / 2)).await;
         if let Err(e) = check_nodes(&ctx, lost_after, &mut unreachable, &mut removed).await {
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn timer_resets_when_the_condition_clears() {
-        let (mut since, none) = (ConditionTimers::default(), Duration::ZERO);
+        let mut since = ConditionTimers::default();
+        let none = Duration::ZERO;
         assert!(since.has_held_for("a", true, none));
         assert!(!since.has_held_for("a", true, Duration::from_secs(60)));
         assert!(!since.has_held_for("a", false, none) && since.0.is_empty());

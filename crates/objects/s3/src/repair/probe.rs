@@ -122,7 +122,8 @@ impl StoreContext {
 
     /// Returns the blobs whose records list a node.
     pub async fn held_blobs(&self, node: &str) -> Result<BTreeSet<BlobId>, KeyspaceError> {
-        let (mut from, end) = (keys::blobs(), keys::prefix_end(&keys::blobs()));
+        let mut from = keys::blobs();
+        let end = keys::prefix_end(&keys::blobs());
         let mut blob_ids = BTreeSet::new();
         loop {
             let page = self.keys.page(from, end.clone(), PAGE_SIZE).await?;

@@ -102,7 +102,8 @@ pub fn first_label(files: &[FileReport]) -> Option<&BlobLabel> {
 }
 
 async fn discard(ctx: &StoreContext, blobs: &[BlobId]) -> S3Result<u64> {
-    let (mut count, mut failures) = (0, Vec::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
     for (node, _) in ctx.peers.nodes().await? {
         let discarded = if node == ctx.name {
             ctx.discard_quarantined(blobs).await.map_err(|e| format!("{e:?}"))

@@ -52,7 +52,8 @@ async fn locate(
     nodes: &[String],
     blob: BlobId,
 ) -> S3Result<(BlobRecord, BlobLabel)> {
-    let (mut files, mut silent) = (Vec::new(), String::new());
+    let mut files = Vec::new();
+    let mut silent = String::new();
     for node in nodes {
         // Unlike background work, an operator's request also tries nodes that failed recently.
         let report = if *node == ctx.name {
@@ -202,9 +203,11 @@ async fn verify(
     records: &BTreeMap<BlobId, BlobRecord>,
     is_registry: bool,
 ) -> S3Result<VerifiedContent> {
-    let (mut md5, mut sha256) =
-        (EtagHasher::new(), is_registry.then(|| ChecksumHasher::new(ChecksumAlgorithm::Sha256)));
-    let (pieces, range, mut text) = (head.pieces.clone(), (0, head.size), Vec::new());
+    let mut md5 = EtagHasher::new();
+    let mut sha256 = is_registry.then(|| ChecksumHasher::new(ChecksumAlgorithm::Sha256));
+    let pieces = head.pieces.clone();
+    let range = (0, head.size);
+    let mut text = Vec::new();
     let mut data =
         reader::read_range_with(ctx, pieces, records.clone(), range, ctx.acquire_transfer()?);
     while let Some(piece) = data.next().await {

@@ -56,8 +56,10 @@ const LOST_AFTER: Duration = Duration::from_secs(600);
 pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
     let scrubbed_until = time::now() / HOUR_MS - 1;
     let mut repairer = Repairer::new(ctx, REPAIR_BYTES_PER_SEC, scrubbed_until);
-    let (mut next_round, mut known) = (Instant::now(), Vec::new());
-    let (mut last_round, mut next_audit) = (Instant::now(), Instant::now());
+    let mut next_round = Instant::now();
+    let mut known = Vec::new();
+    let mut last_round = Instant::now();
+    let mut next_audit = Instant::now();
     let store = repairer.ctx.store.clone();
     synod_task::spawn(run_blocking(move || store.scan_usage()));
     loop {
@@ -243,9 +245,13 @@ impl Repairer {
         let audit = self.ctx.audit_integrity().await?;
         let mut decided = self.ctx.reconcile_files().await?;
         self.ctx.keys.barrier().await?;
-        let (end, started) = (keys::prefix_end(&keys::blobs()), Instant::now());
-        let (mut from, mut last_log) = (keys::blobs(), Instant::now());
-        let (mut copies, mut bytes, mut failed) = (0_u64, 0, 0_u64);
+        let end = keys::prefix_end(&keys::blobs());
+        let started = Instant::now();
+        let mut from = keys::blobs();
+        let mut last_log = Instant::now();
+        let mut copies = 0_u64;
+        let mut bytes = 0;
+        let mut failed = 0_u64;
         // Rounds are more than an hour apart, so cover every hour since the last one.
         let hours = (self.scrubbed_until + 1, time::now() / HOUR_MS);
         let is_scrubbing = self.ctx.repair.scrub().is_running();
@@ -434,8 +440,8 @@ impl Repairer {
             1 => record.size,
             data => shard_size(record.size, data, own_shard),
         };
-        let (store, shard) =
-            (self.ctx.store.clone(), (record.data_shards > 1).then_some(own_shard));
+        let store = self.ctx.store.clone();
+        let shard = (record.data_shards > 1).then_some(own_shard);
         let found = run_blocking(move || {
             if deep {
                 store.verify(blob, shard)

@@ -52,8 +52,8 @@ async fn corrupt_and_missing_replicas_are_repaired() {
     let original = std::fs::read(&copies(&nodes.node_dir("a"))[0]).unwrap();
 
     // One replica is corrupt in the middle, and one is missing.
-    let (damaged, gone) =
-        (copies(&nodes.node_dir("a"))[0].clone(), copies(&nodes.node_dir("b"))[0].clone());
+    let damaged = copies(&nodes.node_dir("a"))[0].clone();
+    let gone = copies(&nodes.node_dir("b"))[0].clone();
     let mut corrupt = original.clone();
     corrupt[700_000] ^= 1;
     std::fs::write(&damaged, &corrupt).unwrap();
@@ -321,7 +321,8 @@ fn every_replica_is_scrubbed_once_a_month() {
     for low in [0_u16, 7, 719, 720, u16::MAX] {
         let mut id = [0; 16];
         id[14..].copy_from_slice(&low.to_be_bytes());
-        let (mut until, mut turns) = (1_000, 0);
+        let mut until = 1_000;
+        let mut turns = 0;
         while until < 1_000 + SCRUB_PERIOD_HOURS {
             let now = (until + 2).min(1_000 + SCRUB_PERIOD_HOURS);
             turns += u32::from(is_scrub_due(BlobId(id), (until + 1, now)));

@@ -82,8 +82,8 @@ impl StoreContext {
             head.map_or(true, |head| head.pieces.iter().any(|(piece, _)| *piece == blob))
         };
         let read = move |snapshot: &dyn Snapshot| {
-            let (object, versions) =
-                (keys::object(&bucket, &key), keys::version(&bucket, &key, ""));
+            let object = keys::object(&bucket, &key);
+            let versions = keys::version(&bucket, &key, "");
             let uploads = keys::upload(&bucket, &key, "");
             let object = snapshot.page(&object, &keys::successor(&object), 1)?;
             if object.iter().any(references_blob)
@@ -91,7 +91,8 @@ impl StoreContext {
             {
                 return Ok(true);
             }
-            let (mut from, end) = (versions.clone(), keys::prefix_end(&versions));
+            let mut from = versions.clone();
+            let end = keys::prefix_end(&versions);
             loop {
                 let batch = snapshot.page(&from, &end, VERSION_PAGE_SIZE)?;
                 let Some(last) = batch.last() else { return Ok(false) };

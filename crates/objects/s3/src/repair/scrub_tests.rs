@@ -12,7 +12,8 @@ use synod_base::Rng;
 
 /// Runs a scrub to completion.
 async fn run_scrub(nodes: &TestCluster) -> Vec<NodeStatus> {
-    let (mut method, begun) = ("POST", Instant::now());
+    let mut method = "POST";
+    let begun = Instant::now();
     loop {
         let (status, _, reply) = nodes.request_text(method, "/?synod-scrub=", &[], "").await;
         assert_eq!(status, 200, "{reply}");
@@ -33,7 +34,8 @@ async fn run_scrub(nodes: &TestCluster) -> Vec<NodeStatus> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrub_repairs_all_recoverable_damage() {
     for names in [&["a", "b", "c"][..], &["a", "b", "c", "d", "e", "f", "g"]] {
-        let (nodes, mut rng) = (TestCluster::named(names).await, Rng::new(names.len() as u64));
+        let nodes = TestCluster::named(names).await;
+        let mut rng = Rng::new(names.len() as u64);
         let sizes = [1, 5_000, 70_000, 1 << 20, 3_000_000];
         for (number, size) in sizes.into_iter().enumerate() {
             let data: Vec<u8> = (0..size).map(|i: usize| (i * 31 + number) as u8).collect();

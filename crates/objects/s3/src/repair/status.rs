@@ -103,7 +103,8 @@ impl RepairState {
     /// Returns up to `limit` failed repairs following `after`, wrapping around.
     pub fn failed_after(&self, after: BlobId, limit: usize) -> Vec<BlobId> {
         let lost = self.lost();
-        let (first, next) = (lost.range(..=after), lost.range((Excluded(after), Unbounded)));
+        let first = lost.range(..=after);
+        let next = lost.range((Excluded(after), Unbounded));
         next.chain(first).take(limit).map(|(blob, _)| *blob).collect()
     }
 
@@ -144,7 +145,8 @@ impl StoreContext {
     /// Returns this node's status.
     pub fn status(&self) -> StorageStatus {
         let (files, bytes) = self.store.usage();
-        let (load, work) = (|count: &AtomicU64| count.load(Relaxed), &self.repair);
+        let load = |count: &AtomicU64| count.load(Relaxed);
+        let work = &self.repair;
         let (quarantine, audit) = (*lock(&work.quarantine), lock(&work.audit).clone());
         // Until the files are counted, any of them may be an image's.
         let quarantine =

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn only_intact_holders_outside_the_zone_keep_an_object_readable() {
-        let (store, mut change) = (MemoryKeyspace::default(), WriteBatch::default());
+        let store = MemoryKeyspace::default();
+        let mut change = WriteBatch::default();
         let objects = [
             ("spread", 1, "a1 b1 c1"),
             ("crowded", 2, "a1 a2 a3 b1"),
@@ -124,8 +125,8 @@ mod tests {
             ("queued", 1, "c1 a1"),
         ];
         for ((name, data, holders), number) in objects.into_iter().zip(0..) {
-            let (blob, nodes) =
-                (BlobId([number; 16]), holders.split(' ').map(String::from).collect());
+            let blob = BlobId([number; 16]);
+            let nodes = holders.split(' ').map(String::from).collect();
             change.put(
                 keys::blob(blob),
                 &BlobRecord { size: 1, nodes, data_shards: data, object: None },

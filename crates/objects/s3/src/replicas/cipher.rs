@@ -103,16 +103,20 @@ struct Chunk {
 
 /// Lists the chunks that hold the object's bytes `from..to`.
 fn chunks(pieces: Vec<(BlobId, u64)>, from: u64, to: u64) -> impl Iterator<Item = Chunk> + Clone {
-    let (mut next_data, mut next_stored) = (0, 0);
+    let mut next_data = 0;
+    let mut next_stored = 0;
     pieces.into_iter().flat_map(move |(blob, size)| {
-        let (data_start, stored_start) = (next_data, next_stored);
+        let data_start = next_data;
+        let stored_start = next_stored;
         next_data += data_size(size, true);
         next_stored += size;
         let to_offset = |byte: u64| byte.clamp(data_start, next_data) - data_start;
-        let (first, last) = (to_offset(from), to_offset(to));
+        let first = to_offset(from);
+        let last = to_offset(to);
         let end = if first < last { last.div_ceil(CHUNK_BYTES) } else { 0 };
         (first / CHUNK_BYTES..end).map(move |number| {
-            let (data, stored) = (number * CHUNK_BYTES, number * STORED_CHUNK_BYTES);
+            let data = number * CHUNK_BYTES;
+            let stored = number * STORED_CHUNK_BYTES;
             Chunk {
                 blob,
                 number,

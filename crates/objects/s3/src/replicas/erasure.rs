@@ -17,7 +17,8 @@ pub type Stripe = Vec<Option<Bytes>>;
 /// Returns the data length of one shard of a `size`-byte blob.
 pub fn shard_size(size: u64, data_shards: usize, shard: usize) -> u64 {
     // A parity frame is as long as its stripe's first frame, which is the longest.
-    let (total_frames, stripe_width) = (frames(size), data_shards as u64);
+    let total_frames = frames(size);
+    let stripe_width = data_shards as u64;
     let shard = if shard < data_shards { shard as u64 } else { 0 };
     let shard_frames = (total_frames + stripe_width - 1).saturating_sub(shard) / stripe_width;
     let has_last = total_frames > 0 && (total_frames - 1) % stripe_width == shard;
@@ -57,7 +58,8 @@ impl StripeEncoder {
 
     /// Consumes up to one frame of `data`, and returns any completed frames.
     pub fn feed(&mut self, data: &mut Bytes) -> Result<Vec<ShardChunk>, String> {
-        let (shard, before) = (self.stripe.len(), data.len());
+        let shard = self.stripe.len();
+        let before = data.len();
         let frame = self.shards[shard].feed(data);
         self.size += (before - data.len()) as u64;
         match frame {
@@ -101,7 +103,8 @@ impl StripeEncoder {
 
     /// Returns the remaining frames and the footers.
     pub fn finish(mut self) -> Result<Vec<ShardChunk>, String> {
-        let (mut pieces, shard) = (Vec::new(), self.stripe.len());
+        let mut pieces = Vec::new();
+        let shard = self.stripe.len();
         if self.codec.is_some() {
             if let Some(rest) = self.shards[shard].flush() {
                 pieces = self.add(rest)?;

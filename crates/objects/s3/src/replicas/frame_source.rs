@@ -74,7 +74,8 @@ impl FrameSource {
         let frame = match &mut self.origin {
             Origin::Local(reader, read) => {
                 if read.is_empty() {
-                    let (from, count) = (self.next, READ_FRAMES.min(self.end_frame - self.next));
+                    let from = self.next;
+                    let count = READ_FRAMES.min(self.end_frame - self.next);
                     let batch = reader.read_frames(from, count).await;
                     if batch.as_ref().is_err_and(is_lost) {
                         ctx.report_corrupt(self.blob);

@@ -408,7 +408,8 @@ mod tests {
     fn peer_authentication_requires_the_secret() {
         let (secret, other) =
             (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
-        let (now, path) = (time::now() / 1_000, "/_synod/blob/1");
+        let now = time::now() / 1_000;
+        let path = "/_synod/blob/1";
         let proof = sign_request(&secret, &Method::GET, path, now);
         assert!(verify_proof(&secret, &Method::GET, path, &proof));
         assert!(!verify_proof(&secret, &Method::PUT, path, &proof));

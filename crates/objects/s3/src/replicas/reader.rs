@@ -41,8 +41,8 @@ pub fn read_range_with(
         let _permit = permit;
         let mut start = 0;
         for (blob, size) in pieces {
-            let (first, last) =
-                (from.max(start) - start, to.min(start + size).saturating_sub(start));
+            let first = from.max(start) - start;
+            let last = to.min(start + size).saturating_sub(start);
             start += size;
             if first < last {
                 let next = first / FRAME_DATA_BYTES as u64;
@@ -146,7 +146,8 @@ impl BlobRead<'_> {
 
     async fn read_shards(&mut self, record: &BlobRecord) -> Result<(), ReadError> {
         let data_shards = record.data_shards as u64;
-        let (from, to) = (self.next / data_shards, self.end_frame().div_ceil(data_shards));
+        let from = self.next / data_shards;
+        let to = self.end_frame().div_ceil(data_shards);
         let mut shards = ShardReader::new(self.ctx, self.blob, record, (from, to), None);
         for number in from..to {
             let stripe = shards.next(false).await?;

@@ -45,7 +45,8 @@ impl<'a> ShardReader<'a> {
         // Prefer data shards, which need no decoding.
         shard_order
             .sort_by_key(|shard| (!candidates[*shard].reachable, *shard >= scheme.data, *shard));
-        let (open, errors) = (BTreeMap::new(), Vec::new());
+        let open = BTreeMap::new();
+        let errors = Vec::new();
         ShardReader {
             ctx,
             blob,
@@ -62,7 +63,9 @@ impl<'a> ShardReader<'a> {
     /// Returns the next stripe's data frames, and its parity frames if `with_parity` is set.
     pub async fn next(&mut self, with_parity: bool) -> Result<Stripe, ReadError> {
         let mut stripe: Stripe = vec![None; self.scheme.total_shards()];
-        let (size, data, number) = (self.record.size, self.scheme.data, self.next);
+        let size = self.record.size;
+        let data = self.scheme.data;
+        let number = self.next;
         let length = move |shard: usize| frame_length(size, data, shard, number);
         // In the last stripe, some shards have no frame to read.
         let empty = (0..self.scheme.data).filter(|shard| length(*shard) == 0).count();
@@ -97,8 +100,9 @@ impl<'a> ShardReader<'a> {
 
     async fn open_next_shard(&mut self) -> Result<(), ReadError> {
         let Some(shard) = self.untried.pop_front() else {
-            let (needed, all, error) =
-                (self.scheme.data, self.scheme.total_shards(), self.errors.join("; "));
+            let needed = self.scheme.data;
+            let all = self.scheme.total_shards();
+            let error = self.errors.join("; ");
             let text =
                 format!("{needed} of {all} shards are needed, but too few can be read: {error}.");
             return Err(ReadError::Failed(text));
@@ -145,7 +149,8 @@ pub async fn rebuild_shard(
             break;
         }
     }
-    let (mut encoder, mut pieces) = (FrameEncoder::new(blob), vec![encode_header(&label)]);
+    let mut encoder = FrameEncoder::new(blob);
+    let mut pieces = vec![encode_header(&label)];
     for _ in 0..stripes {
         limiter.throttle(record.data_shards * FRAME_DATA_BYTES).await;
         let mut stripe = shards.next(true).await.map_err(|stop| match stop {

@@ -69,7 +69,9 @@ impl WrittenBlob {
                 format!("The upload took more than {hours} hours: use a multipart upload.");
             return Err(S3Error::bad_request("RequestTimeout", message));
         }
-        let (size, nodes, data) = (self.size, self.nodes.clone(), self.data_shards);
+        let size = self.size;
+        let nodes = self.nodes.clone();
+        let data = self.data_shards;
         let record = BlobRecord { size, nodes, data_shards: data, object: None };
         change.put(keys::blob(self.blob), &record);
         for node in &self.missing {
@@ -127,12 +129,14 @@ impl BlobWriter {
         } else {
             nodes.clone()
         };
-        let (mut active, mut tasks) = (Vec::new(), JoinSet::new());
+        let mut active = Vec::new();
+        let mut tasks = JoinSet::new();
         for (shard, node) in
             nodes.iter().enumerate().filter(|(_, node)| target_nodes.contains(node))
         {
             let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
-            let (ctx, name) = (ctx.clone(), node.clone());
+            let ctx = ctx.clone();
+            let name = node.clone();
             tasks.spawn(synod_task::boxed(async move {
                 let result = if name == ctx.name {
                     write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string())
@@ -144,7 +148,8 @@ impl BlobWriter {
             active.push((shard, node.clone(), sender));
         }
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
-        let (ctx, failed) = (ctx.clone(), Vec::new());
+        let ctx = ctx.clone();
+        let failed = Vec::new();
         let mut writer = BlobWriter {
             ctx,
             blob,
@@ -226,7 +231,8 @@ impl BlobWriter {
     }
 
     fn quorum_error(&self) -> S3Error {
-        let (quorum, reason) = (self.scheme.write_quorum(), self.errors.join("; "));
+        let quorum = self.scheme.write_quorum();
+        let reason = self.errors.join("; ");
         tracing::warn!(
             error = reason,
             count = quorum,

@@ -127,7 +127,8 @@ pub async fn handle(ctx: &StoreContext, user: &str, request: &[u8]) -> CallResul
 /// Drops the records of blobs that the worker does not hold. Keeps the last record, which is the
 /// cursor for the next page.
 fn without_foreign_blobs(worker: &str, mut pairs: Vec<KvPair>) -> Vec<TextPair> {
-    let (last, blobs) = (pairs.pop(), keys::blobs());
+    let last = pairs.pop();
+    let blobs = keys::blobs();
     let is_foreign = |record: BlobRecord| record.nodes.iter().all(|node| node != worker);
     pairs
         .retain(|pair| !(pair.key.starts_with(&blobs) && keys::decode(pair).is_ok_and(is_foreign)));

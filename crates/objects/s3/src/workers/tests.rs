@@ -113,9 +113,12 @@ async fn status(to: SocketAddr, key: &keys::ClusterSecret, method: Method, path:
 async fn keys_of_a_worker_only_read_from_other_nodes() {
     let cluster = Fixture::start().await;
     cluster.nodes.keys.2.lock().expect("the lock is not poisoned").insert("other".into());
-    let (welcome, other) = (cluster.welcome("w").await, cluster.welcome("other").await);
-    let (member, worker) = (cluster.nodes.serving[0].addresses[0], cluster.worker.addresses[0]);
-    let (read, write) = (format!("image/{}", cluster.blob), format!("blob/{}", cluster.blob));
+    let welcome = cluster.welcome("w").await;
+    let other = cluster.welcome("other").await;
+    let member = cluster.nodes.serving[0].addresses[0];
+    let worker = cluster.worker.addresses[0];
+    let read = format!("image/{}", cluster.blob);
+    let write = format!("blob/{}", cluster.blob);
     let take = format!("take/{}", cluster.blob);
     for to in [member, worker] {
         assert_eq!(status(to, &other.read_key, Method::GET, &read).await, "200");
@@ -165,7 +168,8 @@ async fn worker_reaches_only_the_records_of_placement() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_copy_on_a_renamed_worker_is_adopted() {
     let cluster = Fixture::start().await;
-    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().unwrap());
+    let nodes = &cluster.nodes;
+    let blob = cluster.blob.parse().unwrap();
     // The disk of `w` is copied to a new worker, and all listed holders lose the file.
     let original = copies(&nodes.node_dir("w")).remove(0);
     let relative = original.strip_prefix(nodes.node_dir("w")).expect("a path below the directory");
@@ -189,7 +193,8 @@ async fn only_copy_on_a_renamed_worker_is_adopted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_deletes_a_file_only_when_its_record_is_gone() {
     let cluster = Fixture::start().await;
-    let (nodes, blob) = (&cluster.nodes, cluster.blob.parse().unwrap());
+    let nodes = &cluster.nodes;
+    let blob = cluster.blob.parse().unwrap();
     let store = BlobStore::open(&nodes.node_dir("d")).unwrap();
     let (leader, _) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
     leader.peers.remove("w", &[blob]).await.unwrap();

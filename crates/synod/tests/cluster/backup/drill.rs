@@ -46,7 +46,8 @@ fn place_orders(shop: &Shop, count: usize) -> Vec<u64> {
 
 fn deploy_shop(endpoints: &str) -> Shop {
     let shop = Shop::deploy(endpoints, "", "");
-    let (bin, server) = (postgres::programs(), "-h 127.0.0.1 -p $PORT postgres");
+    let bin = postgres::programs();
+    let server = "-h 127.0.0.1 -p $PORT postgres";
     let bin = bin.display();
     let dump = format!("--env=SYNOD_BACKUP_DUMP={bin}/pg_dump --clean --if-exists {server}");
     let restore = format!("--env=SYNOD_BACKUP_RESTORE={bin}/psql -v ON_ERROR_STOP=1 -1 {server}");

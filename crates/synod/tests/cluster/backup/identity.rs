@@ -46,9 +46,12 @@ fn cluster_that_starts_on_an_empty_disk_prunes_nothing_of_its_predecessor() {
 
 #[test]
 fn lost_object_fails_the_backup_but_the_rest_is_saved() {
-    let (target, site) = (Target::new(), Site::start(Cluster::prepare(1, &[])));
-    let (at, key_pair) = (&site.endpoints, site.key_pair());
-    let (storage, dir) = (Storage::new(&site.s3, &key_pair), &site.cluster.nodes[0].dir);
+    let target = Target::new();
+    let site = Site::start(Cluster::prepare(1, &[]));
+    let at = &site.endpoints;
+    let key_pair = site.key_pair();
+    let storage = Storage::new(&site.s3, &key_pair);
+    let dir = &site.cluster.nodes[0].dir;
     storage.put("/docs", "").unwrap();
     storage.put("/docs/kept", &"kept".repeat(50_000)).unwrap();
     let before = files(dir);
@@ -68,8 +71,10 @@ fn lost_object_fails_the_backup_but_the_rest_is_saved() {
 
 #[test]
 fn full_target_can_be_pruned() {
-    let (target, cluster) = (Target::new(), Cluster::start(1));
-    let (at, dir) = (cluster.endpoints(), Path::new(&target.path));
+    let target = Target::new();
+    let cluster = Cluster::start(1);
+    let at = cluster.endpoints();
+    let dir = Path::new(&target.path);
     let _disk = Mounted::new(dir, "1m");
     target.assert_fails(&at, "prune --keep last=1", "no complete backup");
     for value in ["first", "second"] {
@@ -84,12 +89,14 @@ fn full_target_can_be_pruned() {
 
 #[test]
 fn target_that_would_be_lost_with_the_cluster_is_reported() {
-    let (mut target, site) = (Target::new(), Site::start(Cluster::prepare(1, &[])));
+    let mut target = Target::new();
+    let site = Site::start(Cluster::prepare(1, &[]));
     target.path = site.cluster.nodes[0].dir.join("backups").display().to_string();
     let warnings = target.run(&site.endpoints, "create").unwrap()[0]["warnings"].to_string();
     assert!(warnings.contains("in a node's data directory"), "{warnings}");
 
-    let (pair, url) = (site.key_pair(), format!("http://{}", site.s3));
+    let pair = site.key_pair();
+    let url = format!("http://{}", site.s3);
     Storage::new(&site.s3, &pair).put("/own", "").unwrap();
     let env = [
         ("SYNOD_BACKUP_KEY_FILE", target.key.as_str()),

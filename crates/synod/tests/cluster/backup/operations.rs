@@ -20,8 +20,8 @@ fn value(endpoints: &str, key: &str) -> String {
 
 #[test]
 fn doctor_warns_about_a_missing_or_old_backup() {
-    let (target, cluster) =
-        (Target::new(), Cluster::with_settings(1, &["--backup-max-age-s", "1"]));
+    let target = Target::new();
+    let cluster = Cluster::with_settings(1, &["--backup-max-age-s", "1"]);
     let endpoints = cluster.endpoints();
     wait_for_text("a warning", "The cluster has no backup", || doctor(&endpoints));
     let backup = target.run(&endpoints, "create").unwrap().remove(0);
@@ -48,7 +48,8 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
         ["--backup-verify-schedule", "@every 5s"],
     ];
     let mut cluster = Cluster::with_settings(3, &settings.concat());
-    let (at, survivor) = (cluster.endpoints(), cluster.endpoint(2));
+    let at = cluster.endpoints();
+    let survivor = cluster.endpoint(2);
     let metrics = || http(&survivor, "GET", "/metrics", "").1;
     for step in ["create", "prune", "verify"] {
         wait_for_text(step, &format!("synod_backup_step_failed{{step=\"{step}\"}} 0"), metrics);
@@ -77,7 +78,8 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
 
 #[test]
 fn prefix_and_cell_are_recovered_without_overwriting() {
-    let (target, cluster) = (Target::new(), Cluster::start(1));
+    let target = Target::new();
+    let cluster = Cluster::start(1);
     let endpoints = cluster.endpoints();
     succeeds(&endpoints, "cell create orders --prefix /app/orders/", &[]);
     for key in ["/app/a", "/app/b", "/app/orders/1", "/other"] {
@@ -118,8 +120,10 @@ fn prefix_and_cell_are_recovered_without_overwriting() {
 
 #[test]
 fn bucket_is_recovered_with_its_tags_and_large_objects() {
-    let (target, site) = (Target::new(), Site::start(Cluster::prepare(1, &[])));
-    let (at, storage) = (&site.endpoints, Storage::new(&site.s3, &site.key_pair()));
+    let target = Target::new();
+    let site = Site::start(Cluster::prepare(1, &[]));
+    let at = &site.endpoints;
+    let storage = Storage::new(&site.s3, &site.key_pair());
     let large_body: String = (0..2_500_000).map(|n| n.to_string() + " ").collect();
     let objects =
         [("a b+ü", "old"), ("changed", "old"), ("empty", ""), ("large", large_body.as_str())];
@@ -159,8 +163,10 @@ fn volume_file(cluster: &Cluster) -> PathBuf {
 
 #[test]
 fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
-    let (target, cluster) = (Target::new(), Cluster::with_settings(1, &["--jobs", "true"]));
-    let (at, broken) = (cluster.endpoints(), target.dir.path().join("broken"));
+    let target = Target::new();
+    let cluster = Cluster::with_settings(1, &["--jobs", "true"]);
+    let at = cluster.endpoints();
+    let broken = target.dir.path().join("broken");
     let flags = "--application shop --no-port --cores 0.01 --memory 64MiB";
     let dump = format!(
         "--env=SYNOD_BACKUP_DUMP=test ! -e {} || {{ echo no way >&2; exit 3; }}; cat data/rows",
@@ -187,7 +193,8 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
         "{printed}"
     );
     let good_backup = target.run(&at, "list").unwrap().remove(0);
-    let (id, recorded) = (good_backup["id"].as_str().unwrap(), value(&at, "synod/backup/last"));
+    let id = good_backup["id"].as_str().unwrap();
+    let recorded = value(&at, "synod/backup/last");
     assert!(recorded.contains(id), "{recorded}");
     std::fs::write(&broken, "").unwrap();
     target.assert_fails(&at, "create", "exit code 3: no way");

@@ -80,7 +80,8 @@ fn start() -> (Target, Cluster, String) {
 
 #[test]
 fn failed_load_gets_no_clients_and_is_repeated_without_touching_other_services() {
-    let (target, cluster) = (Target::new(), Cluster::start(1));
+    let target = Target::new();
+    let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let mut east = Machine::start(&cluster, "east");
     for name in ["orders", "users"] {
@@ -194,7 +195,8 @@ fn failure_in_a_pipe_fails_the_dump() {
 
 #[test]
 fn restored_copy_does_not_reach_the_workers_of_the_original() {
-    let (target, original) = (Target::new(), Cluster::start(1));
+    let target = Target::new();
+    let original = Cluster::start(1);
     let at = original.endpoints();
     let _east = Machine::start(&original, "east");
     deploy(&at, &target, "db");
@@ -225,7 +227,8 @@ fn volume_whose_load_ended_after_the_backup_is_not_overwritten() {
 
     cluster.signal(0, "-INT");
     assert!(cluster.wait_end(0, WITHIN));
-    let (dir, old) = (cluster.nodes[0].dir.clone(), switch(&target, "old"));
+    let dir = cluster.nodes[0].dir.clone();
+    let old = switch(&target, "old");
     std::fs::rename(&dir, &old).unwrap();
     let env = [("SYNOD_BACKUP_KEY_FILE", target.key.as_str())];
     super::restore(&env, &target.path, &dir, "n0", &format!("n0={}", cluster.peer_url(0))).unwrap();
@@ -243,7 +246,8 @@ fn directory_that_was_put_back_is_not_abandoned() {
     write(&at, "db", "saved");
     create(&target, &at);
     write(&at, "db", "newer");
-    let (volumes, aside) = (cluster.nodes[0].dir.join("jobs/volumes"), switch(&target, "aside"));
+    let volumes = cluster.nodes[0].dir.join("jobs/volumes");
+    let aside = switch(&target, "aside");
     std::fs::rename(&volumes, &aside).unwrap();
     try_synod(&at, "job restart db", &[]).expect_err("the data is missing");
     succeeds(&at, "job stop db", &[]);
@@ -264,7 +268,8 @@ fn directory_that_was_put_back_is_not_abandoned() {
 
 #[test]
 fn renamed_worker_gets_its_volume_back() {
-    let (target, cluster) = (Target::new(), Cluster::start(1));
+    let target = Target::new();
+    let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let mut machine = Machine::start(&cluster, "east");
     deploy(&at, &target, "db");

@@ -31,12 +31,15 @@ impl Load {
             acknowledged: Arc::default(),
             threads: Vec::new(),
         };
-        let (clock, value) = (Arc::new(AtomicU64::new(1)), Arc::new(AtomicU64::new(1)));
+        let clock = Arc::new(AtomicU64::new(1));
+        let value = Arc::new(AtomicU64::new(1));
         let mut threads = Vec::new();
         for i in 0..cluster.nodes.len() * 2 {
             let url = format!("http://{}", cluster.endpoint(i % cluster.nodes.len()));
-            let (stop, history) = (load.stop.clone(), load.history.clone());
-            let (clock, value) = (clock.clone(), value.clone());
+            let stop = load.stop.clone();
+            let history = load.history.clone();
+            let clock = clock.clone();
+            let value = value.clone();
             let acknowledged = load.acknowledged.clone();
             threads.push(std::thread::spawn(move || {
                 block_on(async move {
@@ -99,7 +102,8 @@ impl Load {
 
     /// Waits until this many more writes are acknowledged.
     pub fn wait_writes(&self, count: u64) {
-        let (from, started) = (self.acknowledged(), Instant::now());
+        let from = self.acknowledged();
+        let started = Instant::now();
         while self.acknowledged() < from + count {
             assert!(started.elapsed() < scaled(Duration::from_secs(60)), "writes have stalled");
             std::thread::sleep(Duration::from_millis(5));

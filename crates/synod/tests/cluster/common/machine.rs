@@ -28,7 +28,8 @@ impl Machine {
         let is_contiguous = |ports: &Vec<u16>| ports.windows(2).all(|pair| pair[1] == pair[0] + 1);
         let ports = (0..20).map(|_| free_ports(PORTS + 1)).find(is_contiguous);
         let ports = ports.expect("a range of ports is free");
-        let (endpoints, dir) = (cluster.endpoints(), cluster.dir().join(name));
+        let endpoints = cluster.endpoints();
+        let dir = cluster.dir().join(name);
         let mut machine = Machine { name, endpoints, dir, ports, process: None };
         machine.power_on();
         machine

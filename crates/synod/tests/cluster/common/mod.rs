@@ -169,7 +169,8 @@ impl Cluster {
 
     /// Adds a node without starting it, and returns its index.
     pub fn add_node(&mut self) -> usize {
-        let (i, ports) = (self.nodes.len(), free_ports(2));
+        let i = self.nodes.len();
+        let ports = free_ports(2);
         self.nodes.push(Node {
             name: format!("n{i}"),
             client: ports[0],
@@ -203,7 +204,8 @@ impl Cluster {
     pub fn spawn_with(&mut self, i: usize, extra: &[&str]) {
         let initial = self.initial_cluster();
         let settings = self.settings.clone();
-        let (host, advertised) = (self.host(i), self.peer_url(i));
+        let host = self.host(i);
+        let advertised = self.peer_url(i);
         let mut program = self.program.as_deref().unwrap_or(Path::new(SYNOD));
         if self.nodes[i].vars.iter().any(|(name, _)| *name == "LD_PRELOAD") {
             // `TEST_PROGRAM` may be linked statically, and would then ignore the library.
@@ -415,10 +417,12 @@ impl Etcd {
     /// Starts etcd, optionally restored from a `snapshot save` file.
     pub fn start_from(snapshot: Option<&str>) -> Etcd {
         let program = etcd_program();
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2));
-        let (client, peer) =
-            (format!("http://127.0.0.1:{}", ports[0]), format!("http://127.0.0.1:{}", ports[1]));
-        let (temp_dir, members) = (dir.path().join("n0"), format!("n0={peer}"));
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_ports(2);
+        let client = format!("http://127.0.0.1:{}", ports[0]);
+        let peer = format!("http://127.0.0.1:{}", ports[1]);
+        let temp_dir = dir.path().join("n0");
+        let members = format!("n0={peer}");
         if let Some(file) = snapshot {
             let temp_dir = temp_dir.to_str().unwrap();
             let identity_flags = ["--name", "n0", "--initial-advertise-peer-urls", &peer];

@@ -48,7 +48,9 @@ impl Net {
             let port = super::free_ports(1)[0];
             let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port for a proxy");
             net.ports.push(listener.local_addr().unwrap().port());
-            let (target, rules, stop) = (*target, net.rules.clone(), net.stop.clone());
+            let target = *target;
+            let rules = net.rules.clone();
+            let stop = net.stop.clone();
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
                     if stop.load(Ordering::Relaxed) {

@@ -67,7 +67,8 @@ impl Postgres {
             let owner = Command::new("chown").arg("postgres").arg(dir.path()).status();
             assert!(owner.expect("chown runs").success());
         }
-        let (port, programs) = (free_ports(1)[0], programs.to_owned());
+        let port = free_ports(1)[0];
+        let programs = programs.to_owned();
         Postgres { name, port, programs, server: Mutex::default(), dir }
     }
 

@@ -41,7 +41,8 @@ impl Shop {
         require_peer(&packages.join("redis-tools"));
         require_root("run PostgreSQL as its own user");
         let ports = free_ports(2);
-        let (db_port, redis_port) = (ports[0], ports[1]);
+        let db_port = ports[0];
+        let redis_port = ports[1];
         let deploy =
             |flags: String, rest: &[&str]| succeeds(endpoints, &format!("deploy {flags}"), rest);
 

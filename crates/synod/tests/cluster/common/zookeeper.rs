@@ -40,7 +40,8 @@ pub fn create(xid: i32, path: &str, flags: i32) -> Message {
 
 /// Sends a four-letter command, and returns the response.
 pub fn four_letter(address: &str, command: &str) -> std::io::Result<String> {
-    let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+    let mut stream = TcpStream::connect(address)?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
     stream.write_all(command.as_bytes())?;
     stream.read_to_string(&mut response)?;
@@ -90,7 +91,8 @@ impl Client {
         let hello = Message::default().int(0).long(0).int(timeout_ms).long(session);
         client.send(hello.int(password.len() as i32).bytes(password).bytes(&[0]));
         let mut welcome = client.receive().unwrap();
-        let (version, timeout) = (welcome.int(), welcome.int());
+        let version = welcome.int();
+        let timeout = welcome.int();
         client.session = welcome.long();
         assert_eq!((version, timeout), (0, if client.session == 0 { 0 } else { timeout_ms }));
         assert_eq!(welcome.int(), 16);
@@ -139,7 +141,8 @@ impl Client {
         self.send(request);
         let mut paths = Vec::new();
         while let ((-1, _, _), mut event) = self.reply() {
-            let (_kind, _state) = (event.int(), event.int());
+            let _kind = event.int();
+            let _state = event.int();
             paths.push(event.text());
         }
         paths

@@ -106,7 +106,8 @@ pub fn redis() -> Image {
 }
 
 pub fn postgres() -> Image {
-    let (root, bin) = (Root::new(), postgres::programs());
+    let root = Root::new();
+    let bin = postgres::programs();
     let install_dir = bin.parent().unwrap();
     let version = install_dir.file_name().unwrap().to_string_lossy();
     for program in ["postgres", "initdb", "pg_isready"].map(|name| bin.join(name)) {

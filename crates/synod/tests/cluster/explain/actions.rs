@@ -15,8 +15,10 @@ const ROOT: &str = "Authorization: Basic cm9vdDpyb290\r\n";
 #[test]
 fn console_actions_require_authorization() {
     let cluster = Cluster::with_settings(3, &["--jobs", "--cors", "*", "--bcrypt-cost", "4"]);
-    let (leader, at) = (cluster.leader(), cluster.endpoints());
-    let (endpoint, next) = (cluster.endpoint((leader + 1) % 3), (leader + 2) % 3);
+    let leader = cluster.leader();
+    let at = cluster.endpoints();
+    let endpoint = cluster.endpoint((leader + 1) % 3);
+    let next = (leader + 2) % 3;
     until("nodes for jobs", || {
         http(&endpoint, "GET", "/synod/jobs", "").1.matches("\"whole\"").count() == 3
     });
@@ -96,7 +98,8 @@ fn console_actions_require_authorization() {
 #[test]
 fn restart_reruns_both_running_and_finished_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
-    let (at, starts) = (cluster.endpoints(), cluster.dir().join("starts"));
+    let at = cluster.endpoints();
+    let starts = cluster.dir().join("starts");
     let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
     // The first run ignores SIGTERM, so the restart has to wait until it is killed.
     let program = "echo >>$0; test $(wc -l <$0) -gt 1 || { trap '' TERM; sleep 60; }";

@@ -180,7 +180,8 @@ impl Stage {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         self.client().spawn(async move {
             let channel = Channel::from_shared(url).unwrap().connect_lazy();
-            let (mut watch, mut kv) = (WatchClient::new(channel.clone()), KvClient::new(channel));
+            let mut watch = WatchClient::new(channel.clone());
+            let mut kv = KvClient::new(channel);
             let create = pb::WatchCreateRequest { key: "deaf".into(), ..Default::default() };
             let create = pb::watch_request::RequestUnion::CreateRequest(create);
             let request = pb::WatchRequest { request_union: Some(create) };
@@ -238,7 +239,8 @@ impl Stage {
         let channel = runtime.block_on(async { Channel::from_shared(url).unwrap().connect_lazy() });
         let together = std::sync::Arc::new(tokio::sync::Barrier::new(30));
         for _ in 0..30 {
-            let (mut kv, together) = (KvClient::new(channel.clone()), together.clone());
+            let mut kv = KvClient::new(channel.clone());
+            let together = together.clone();
             runtime.spawn(async move {
                 let read = pb::RangeRequest { key: "counter".into(), ..Default::default() };
                 while let Ok(found) = kv.range(read.clone()).await {
@@ -269,7 +271,8 @@ impl Stage {
         block_on(async {
             let mut kv = self.cluster.kv(self.leader);
             for i in 0..200 {
-                let (key, value) = (format!("full/{i}").into(), vec![b'x'; 1 << 20].into());
+                let key = format!("full/{i}").into();
+                let value = vec![b'x'; 1 << 20].into();
                 let put = pb::PutRequest { key, value, ..Default::default() };
                 if kv.put(put).await.is_err() {
                     return;

@@ -239,7 +239,8 @@ impl Scenario {
         });
         for _ in 0..8 {
             let mut kv = kv.clone();
-            let (key, range_end) = ("pods/".into(), "pods0".into());
+            let key = "pods/".into();
+            let range_end = "pods0".into();
             let range_all = pb::RangeRequest { key, range_end, ..Default::default() };
             self.clients.spawn(async move {
                 loop {
@@ -371,7 +372,8 @@ impl Scenario {
     }
 
     fn labels(&mut self) {
-        let (node, mut round) = (self.cluster.endpoint(0), 0);
+        let node = self.cluster.endpoint(0);
+        let mut round = 0;
         let mut push = move || {
             round = (round + 1) % 30;
             let line = |n| format!("shop_requests_total{{request=\"{round}-{n}\"}} 1\n");

@@ -43,7 +43,9 @@ fn certificates_that_expired_during_downtime_are_diagnosed() {
     let mut cluster = Cluster::prepare(3, &[]);
     let dir = cluster.dir().to_owned();
     let file = |name: &str| dir.join(name).display().to_string();
-    let (certificate, key, authority) = (file("node.pem"), file("node.key"), file("ca.pem"));
+    let certificate = file("node.pem");
+    let key = file("node.key");
+    let authority = file("ca.pem");
     cluster.settings = ["--peer-cert-file", &certificate, "--peer-key-file", &key]
         .into_iter()
         .chain(["--peer-trusted-ca-file", &authority])
@@ -68,7 +70,9 @@ fn certificates_that_expired_during_downtime_are_diagnosed() {
 #[test]
 fn lost_object_is_the_top_incident() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
-    let (at, aws, url) = (cluster.endpoints(), Aws::new(&cluster), url(&cluster, 0));
+    let at = cluster.endpoints();
+    let aws = Aws::new(&cluster);
+    let url = url(&cluster, 0);
     let file = cluster.dir().join("photo");
     std::fs::write(&file, vec![7; 1 << 20]).unwrap();
     aws.s3(&url, &["mb", "s3://photos"]);

@@ -10,7 +10,8 @@ use tokio_stream::StreamExt;
 const REQUEST_BYTES: usize = 3 * MIB / 2;
 
 fn put(key: &str, bytes: usize) -> Request {
-    let (key, value) = (key.to_owned().into(), vec![b'x'; bytes].into());
+    let key = key.to_owned().into();
+    let value = vec![b'x'; bytes].into();
     Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
 }
 
@@ -70,7 +71,8 @@ pub fn requests(node: &Cluster) {
             vec![(0..levels).fold(put("deep", 1), |op, _| Request::RequestTxn(txn(vec![op])))],
         )
     };
-    let (large, reads_too_much) = ("request is too large", "would read more than 64 MiB");
+    let large = "request is too large";
+    let reads_too_much = "would read more than 64 MiB";
     let largest = REQUEST_BYTES - 1_024;
     check(
         node,

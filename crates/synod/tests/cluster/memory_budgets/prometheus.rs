@@ -87,7 +87,8 @@ pub fn writes_and_reads(node: &Cluster) {
         field(1, &[field(1, name.as_bytes()), field(2, value.as_bytes())].concat())
     };
     let series = |n: usize| {
-        let (name, wide) = (label("__name__", "wide"), label("l", &format!("{n}{long_value}")));
+        let name = label("__name__", "wide");
+        let wide = label("l", &format!("{n}{long_value}"));
         field(1, &[name, wide, field(2, &number(2, now))].concat())
     };
     assert_eq!(send(WRITE, "", &(0..100).map(series).collect::<Vec<_>>().concat()), Ok(()));

@@ -16,8 +16,8 @@ impl Client<'_> {
     /// Returns the body of a successful response.
     fn fetch(&self, method: &str, path: &str, header: &str, body: &str) -> Result<String, String> {
         std::fs::write(&self.body_file, body).unwrap();
-        let (data, url) =
-            (format!("@{}", self.body_file.display()), format!("{}/{path}", self.url));
+        let data = format!("@{}", self.body_file.display());
+        let url = format!("{}/{path}", self.url);
         let mut args = vec!["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", self.key_pair.as_str()];
         args.extend(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", "Expect:"]);
         if !header.is_empty() {

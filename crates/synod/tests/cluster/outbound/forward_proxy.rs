@@ -44,7 +44,8 @@ pub struct ForwardProxy {
 }
 
 fn read_head(stream: &mut impl Read) -> io::Result<String> {
-    let (mut head, mut byte) = (String::new(), [0]);
+    let mut head = String::new();
+    let mut byte = [0];
     while !head.ends_with("\r\n\r\n") {
         stream.read_exact(&mut byte)?;
         head.push(char::from(byte[0]));

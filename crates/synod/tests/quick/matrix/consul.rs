@@ -155,7 +155,8 @@ fn keys_and_sessions_follow_roles() {
             ["kv/team/?recurse".to_owned(), format!("session/info/{id}")]
                 .map(|path| send(&node, "root", "GET", &path, "").json())
         };
-        let (before, may_write) = (state(), Effect::Writes.is_allowed(caller));
+        let before = state();
+        let may_write = Effect::Writes.is_allowed(caller);
 
         let txns = VERBS.map(|(verb, effect)| {
             let ops = json!([{"KV": {"Verb": verb, "Key": "team/a", "Session": id}}]);

@@ -42,11 +42,14 @@ type Row = (&'static str, Value, Effect);
 
 /// Each caller takes locks of its own name with its own lease, so that no call waits for another.
 fn etcd_rows(caller: &str, lease: i64) -> Vec<Row> {
-    let (key, election_name) = (base64("team/key"), json!({"name": base64("team/office")}));
-    let (get, put) = (json!({"key": key}), json!({"key": key, "value": base64("new")}));
+    let key = base64("team/key");
+    let election_name = json!({"name": base64("team/office")});
+    let get = json!({"key": key});
+    let put = json!({"key": key, "value": base64("new")});
     let team_key = |suffix: &str| base64(&format!("team/{caller}-{suffix}"));
     let leader = json!({"leader": {"name": team_key("v3"), "key": team_key("v3/1"), "rev": 1, "lease": lease}});
-    let (leased, with_keys) = (json!({"ID": LEASE}), json!({"ID": LEASE, "keys": true}));
+    let leased = json!({"ID": LEASE});
+    let with_keys = json!({"ID": LEASE, "keys": true});
     vec![
         ("/v3/kv/range", get.clone(), Reads),
         ("/v3/kv/txn", json!({"success": [{"request_range": get}]}), Reads),
@@ -75,9 +78,10 @@ fn etcd_rows(caller: &str, lease: i64) -> Vec<Row> {
 fn synod_rows(caller: &str, session: i64, of_root: i64) -> Vec<Row> {
     let name_body = |suffix: &str| json!({"name": base64(&format!("team/{caller}-{suffix}")), "session": session});
     let sequencer_body = |suffix: &str| json!({"sequencer": format!("1:exclusive:{session:x}:team/{caller}-{suffix}")});
-    let (election_name, service) =
-        (json!({"name": base64("team/office")}), json!({"service": "team"}));
-    let (file, dir) = (json!({"path": "team/file"}), json!({"path": "team"}));
+    let election_name = json!({"name": base64("team/office")});
+    let service = json!({"service": "team"});
+    let file = json!({"path": "team/file"});
+    let dir = json!({"path": "team"});
     let instance = json!({"service": "team", "instance": caller, "session": session, "address": "127.0.0.1:1"});
     let report = json!({"service": "team", "instance": caller, "healthy": true});
     let cores =

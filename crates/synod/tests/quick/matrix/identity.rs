@@ -47,7 +47,8 @@ fn recreated_user_inherits_nothing_from_deleted_user() {
 #[test]
 fn certificate_revocation_closes_open_connections() {
     let node = node_with_users();
-    let (_watch, mut zookeeper) = (watch(&node, "owner"), node.connect("owner"));
+    let _watch = watch(&node, "owner");
+    let mut zookeeper = node.connect("owner");
     let parse = |line: String| serde_json::from_str::<Value>(&line).unwrap();
     let revoked = parse(node.admin("certificate revoke owner.pem --output json"));
     assert!(!can_read(&node, "owner"));

@@ -72,7 +72,8 @@ fn four_letter_commands_follow_roles() {
     delete_users(&node);
     for caller in CALLERS {
         let probe = |command: &str| four_letter(&node.relay(caller), command).unwrap();
-        let (is_user, is_root) = (Effect::AnyUser.is_allowed(caller), caller == "root");
+        let is_user = Effect::AnyUser.is_allowed(caller);
+        let is_root = caller == "root";
         assert_eq!([probe("ruok"), probe("isro")], ["imok", "rw"], "{caller}");
         for (command, part, is_shown) in [
             ("envi", env!("CARGO_PKG_VERSION"), is_user),
@@ -121,11 +122,14 @@ fn watches_and_partial_reads_follow_roles() {
     let mut root = node.connect("root");
     assert_eq!(root.call(create(1, "/team", 0)).0, 0);
     for caller in CALLERS.into_iter().filter(|caller| Effect::AnyUser.is_allowed(caller)) {
-        let (mut client, may_read) = (node.connect(caller), Effect::Reads.is_allowed(caller));
+        let mut client = node.connect(caller);
+        let may_read = Effect::Reads.is_allowed(caller);
         let events = if may_read { vec!["/team"] } else { Vec::new() };
 
         let (_, mut parts) = client.call(batch(22, [get_data("/team")]));
-        let (_opcode, _is_last, error) = (parts.int(), parts.take::<1>(), parts.int());
+        let _opcode = parts.int();
+        let _is_last = parts.take::<1>();
+        let error = parts.int();
         assert_eq!(error != NO_AUTH, may_read, "{caller}: multiRead");
         for opcode in [101, 105] {
             assert_eq!(client.events_before(set_watches(opcode, "/team")), events, "{caller}");

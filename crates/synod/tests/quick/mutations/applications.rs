@@ -32,7 +32,8 @@ fn fuzz_tar_archives() {
 
 #[test]
 fn fuzz_volume_streams() {
-    let (root, mut stream) = (tree(), Vec::new());
+    let root = tree();
+    let mut stream = Vec::new();
     let mut exporter = Exporter::new([("data".into(), root.path().into())]);
     exporter.pass(&mut stream, &Pass::default()).unwrap();
     exporter.checkpoint(&mut stream).unwrap();

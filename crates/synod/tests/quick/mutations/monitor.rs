@@ -98,7 +98,8 @@ fn summed_parts(index: &[u8]) -> Vec<std::ops::Range<usize>> {
 fn fuzz_block_index_with_valid_checksums() {
     let (index, _) = block_parts();
     let parts = summed_parts(&index);
-    let (mut rng, mut accepted) = (Rng::new(3), 0);
+    let mut rng = Rng::new(3);
+    let mut accepted = 0;
     for i in 0..MUTANTS / 10 {
         // Mutate the tables as often as all series combined.
         let part_count = if rng.below(2) == 0 { 3 } else { parts.len() as u64 };
@@ -148,7 +149,8 @@ fn fuzz_templates_and_rules() {
 
 /// Encodes a protobuf message or string field. The next two helpers encode integers and floats.
 fn part(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let (body, mut out) = (parts.concat(), vec![tag << 3 | 2]);
+    let body = parts.concat();
+    let mut out = vec![tag << 3 | 2];
     prost::encoding::encode_varint(body.len() as u64, &mut out);
     [out, body].concat()
 }

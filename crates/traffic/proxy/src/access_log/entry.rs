@@ -114,8 +114,10 @@ impl AccessEntry {
         text.extend_from_slice(b" agent=");
         let agent = fields.get_by_name(&USER_AGENT).unwrap_or_default();
         push_escaped(&mut text, agent, VALUE_BYTES_MAX, b' ');
-        let (ends, is_head) = ([service.len(), start, text.len()], request.method == Method::HEAD);
-        let (catalog, started) = (catalog.clone(), Instant::now());
+        let ends = [service.len(), start, text.len()];
+        let is_head = request.method == Method::HEAD;
+        let catalog = catalog.clone();
+        let started = Instant::now();
         Some(AccessEntry {
             catalog,
             text,
@@ -174,7 +176,8 @@ impl Drop for AccessEntry {
         if self.text.len() == end {
             self.set_outcome(CLIENT_CLOSED_REQUEST, "");
         }
-        let (text, us) = (&mut self.text, self.started.elapsed().as_micros() as u64);
+        let text = &mut self.text;
+        let us = self.started.elapsed().as_micros() as u64;
         push_number(text, " bytes=", self.bytes);
         push_number(text, " ms=", us / 1_000);
         push_number(text, ".", us / 100 % 10);

@@ -41,7 +41,8 @@ pub(super) async fn compare_forever(
     entries: watch::Receiver<Entries>,
     is_agreed: &AtomicBool,
 ) {
-    let (mut agreeing_checks, mut reported) = (0u32, None);
+    let mut agreeing_checks = 0u32;
+    let mut reported = None;
     loop {
         sleep(CHECK_INTERVAL).await;
         let current = entries.borrow();

@@ -217,7 +217,8 @@ pub(super) async fn renewal_advice(
     id: &CertificateIdentifier<'_>,
 ) -> Result<Option<(RenewalAdvice, Option<String>)>, Error> {
     // The request is not signed, so it needs no real account.
-    let (builder, key) = (Account::builder_with_http(Box::new(http)), Key::generate_pkcs8()?.1);
+    let builder = Account::builder_with_http(Box::new(http));
+    let key = Key::generate_pkcs8()?.1;
     let anonymous = builder.from_parts(String::new(), key, directory.to_owned()).await?;
     let (info, delay) = match anonymous.renewal_info(id).await {
         Err(Error::Unsupported(_)) => return Ok(None),
@@ -227,7 +228,8 @@ pub(super) async fn renewal_advice(
     if window.end <= window.start {
         return Err(other("the CA suggests a window that ends before it starts"));
     }
-    let (start, end) = (window.start.unix_timestamp(), window.end.unix_timestamp());
+    let start = window.start.unix_timestamp();
+    let end = window.end.unix_timestamp();
     Ok(Some((RenewalAdvice { start, end, poll_s: delay.as_secs() as i64 }, info.explanation_url)))
 }
 

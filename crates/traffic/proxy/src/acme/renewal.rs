@@ -165,7 +165,8 @@ pub async fn maintain_certificates(catalog: &Catalog, client: &Client, settings:
 }
 
 async fn follow(store: &Certificates, client: &Client, sender: &watch::Sender<Entries>) {
-    let (mut mirror, mut has_warned) = (client.mirror(PREFIX), false);
+    let mut mirror = client.mirror(PREFIX);
+    let mut has_warned = false;
     loop {
         if let Err(e) = mirror.changed().await {
             if matches!(e, Error::Refused(_)) && !std::mem::replace(&mut has_warned, true) {
@@ -416,7 +417,8 @@ async fn order(
 
 /// Writes a certificate's file, and returns its generation. CAs issue only a few a week.
 async fn store_file(session: &Session, host: &str, pem: String) -> Result<i64, String> {
-    let (file, mut attempts) = (certificate_file(host), 0);
+    let file = certificate_file(host);
+    let mut attempts = 0;
     loop {
         attempts += 1;
         match session.files().set_secret(&file, pem.clone()).await {

@@ -26,7 +26,8 @@ impl Authority {
     pub fn new(directory: &str) -> Authority {
         let url = directory.trim_end_matches('/');
         let uri = url.parse::<http::Uri>().unwrap_or_default();
-        let (host, hash) = (uri.host().unwrap_or_default(), synod_base::hash64(&[url.as_bytes()]));
+        let host = uri.host().unwrap_or_default();
+        let hash = synod_base::hash64(&[url.as_bytes()]);
         Authority { id: format!("{host}#{hash:016x}"), is_staging: url.contains("staging") }
     }
 
@@ -106,7 +107,8 @@ mod tests {
     const DAY_S: i64 = 24 * HOUR_S;
 
     fn issued_by(authority: &str) -> CertificateRecord {
-        let (authority, not_after) = (authority.to_owned(), 90 * DAY_S);
+        let authority = authority.to_owned();
+        let not_after = 90 * DAY_S;
         CertificateRecord { generation: 1, not_after, authority, ..CertificateRecord::default() }
     }
 

@@ -92,7 +92,8 @@ fn overview(catalog: &Catalog) -> String {
         }
         for status in &snapshot.endpoints {
             let description = describe_availability(status);
-            let (name, open) = (&status.target.name, status.endpoint.in_flight);
+            let name = &status.target.name;
+            let open = status.endpoint.in_flight;
             let _ = writeln!(text, "  {name:<40} {open:>5} open  {description}");
         }
         for (time, event) in &snapshot.events {

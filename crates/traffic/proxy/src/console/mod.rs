@@ -136,7 +136,8 @@ fn visitor(host: String, address: IpAddr, fields: &Fields) -> Visitor {
 }
 
 async fn read_body(mut body: RequestBody) -> Result<Bytes, ProxyError> {
-    let (mut bytes, deadline) = (Vec::new(), tokio::time::Instant::now() + BODY_TIMEOUT);
+    let mut bytes = Vec::new();
+    let deadline = tokio::time::Instant::now() + BODY_TIMEOUT;
     loop {
         match tokio::time::timeout_at(deadline, body.frame()).await {
             Ok(None) => return Ok(Bytes::from(bytes)),
@@ -172,7 +173,8 @@ async fn relay(
     let Request { method, target, fields, .. } = request;
     let address = client.visitor(&fields);
     catalog.console.admit(address)?;
-    let (visitor, body) = (visitor(host, address, &fields), read_body(body).await?);
+    let visitor = visitor(host, address, &fields);
+    let body = read_body(body).await?;
     let encodings = header(&fields, "accept-encoding").unwrap_or_default();
     let visit = Visit { kind, method, target, visitor, encodings, body };
     let answer = catalog.console.send(&visit).await;

@@ -40,10 +40,12 @@ async fn find_problem(catalog: &Catalog, host: &str) -> Option<String> {
 
 /// Keeps the report current for as long as the future is polled. It is bound to the presence's `session`.
 pub(crate) async fn report(catalog: &Catalog, client: &Client, session: i64) {
-    let (key, mut routes) = (format!("{REPORTS}{session:x}"), catalog.routes_changed.subscribe());
+    let key = format!("{REPORTS}{session:x}");
+    let mut routes = catalog.routes_changed.subscribe();
     let mut stored: Option<BalancerReport> = None;
     loop {
-        let (host, mut current) = (catalog.rules().console_host.clone(), None);
+        let host = catalog.rules().console_host.clone();
+        let mut current = None;
         if let Some(host) = host {
             current = Some(BalancerReport { problem: find_problem(catalog, &host).await, host });
         }

@@ -44,7 +44,8 @@ impl HostCache {
         {
             entries
                 .insert(host.to_owned(), (Instant::now(), addresses.clone().unwrap_or_default()));
-            let (hosts, host) = (self.clone(), host.to_owned());
+            let hosts = self.clone();
+            let host = host.to_owned();
             runtime.spawn(synod_task::boxed(async move {
                 let found = tokio::net::lookup_host((&host[..], 0)).await;
                 // On failure, keep the previous result.

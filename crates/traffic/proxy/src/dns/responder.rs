@@ -339,7 +339,8 @@ mod tests {
             active,
             ..InstanceRecord::default()
         };
-        let (service, instance) = (service.to_owned(), name.to_owned());
+        let service = service.to_owned();
+        let instance = name.to_owned();
         synod_kv_coordination::Instance {
             service,
             instance,
@@ -447,7 +448,8 @@ mod tests {
             );
         }
         for wanted in [false, true] {
-            let (mut question, mut edns) = (Message::query(), Edns::new());
+            let mut question = Message::query();
+            let mut edns = Edns::new();
             question.add_query(Query::query(Name::root(), RecordType::A));
             edns.set_dnssec_ok(wanted);
             question.set_edns(edns);
@@ -468,7 +470,8 @@ mod tests {
         let get = |transport, seed| {
             send_query(&catalog, "web.service.synod.", RecordType::A, transport, seed)
         };
-        let (over_udp, over_tcp) = (get(Transport::Udp, 1), get(Transport::Tcp, 1));
+        let over_udp = get(Transport::Udp, 1);
+        let over_tcp = get(Transport::Tcp, 1);
         assert!(
             over_udp.metadata.truncation && over_udp.answers.len() > 20,
             "{}",

@@ -34,7 +34,8 @@ impl DnsServer {
         let (listener, address) = bind(address).await?;
         let socket = UdpSocket::bind(address).await?;
         let seeds = Arc::new(AtomicU64::new(0));
-        let (services, task_seeds) = (catalog.clone(), seeds.clone());
+        let services = catalog.clone();
+        let task_seeds = seeds.clone();
         let packets = synod_task::spawn(async move {
             let mut query = [0; QUERY_BYTES_MAX];
             loop {
@@ -57,7 +58,8 @@ impl DnsServer {
         let connections = synod_task::spawn(async move {
             let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             while let Some((stream, _, permit)) = accept(&listener, &permits).await {
-                let (catalog, seeds) = (catalog.clone(), seeds.clone());
+                let catalog = catalog.clone();
+                let seeds = seeds.clone();
                 synod_task::spawn(async move {
                     // Ignore early disconnects.
                     let _ = serve(stream, &catalog, &seeds).await;

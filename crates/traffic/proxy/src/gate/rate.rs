@@ -41,7 +41,8 @@ impl RateLimiter {
         let client = client_id(client);
         let has_room = self.clients.len() < CLIENTS_MAX || self.clients.contains_key(&client);
         let rested = self.clients.entry(if has_room { client } else { OTHERS }).or_insert(now);
-        let (next, limit) = (now.max(*rested) + self.cost, now + self.period);
+        let next = now.max(*rested) + self.cost;
+        let limit = now + self.period;
         if next > limit {
             return Err(next - limit);
         }
@@ -58,7 +59,8 @@ mod tests {
 
     #[test]
     fn client_gets_a_burst_and_then_a_steady_rate() {
-        let (mut limiter, start) = (RateLimiter::new(2, MINUTE), Instant::now());
+        let mut limiter = RateLimiter::new(2, MINUTE);
+        let start = Instant::now();
         for (client, second, wait) in [
             ("fd00::1", 0, None),
             ("fd00::2", 0, None),
@@ -75,7 +77,8 @@ mod tests {
 
     #[test]
     fn many_clients_take_bounded_memory() {
-        let (mut limiter, now) = (RateLimiter::new(1, MINUTE), Instant::now());
+        let mut limiter = RateLimiter::new(1, MINUTE);
+        let now = Instant::now();
         let clients = (1..CLIENTS_MAX as u32 + 9).map(Ipv4Addr::from_bits);
         let admitted = clients.filter(|one| limiter.admit((*one).into(), now).is_ok()).count();
         assert_eq!([admitted, limiter.clients.len()], [CLIENTS_MAX + 1; 2]);

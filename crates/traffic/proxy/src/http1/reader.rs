@@ -251,8 +251,8 @@ impl MessageReader {
             let method = Method::from_bytes(head.method.unwrap_or_default().as_bytes());
             let method = method.map_err(|_| httparse::Error::Token)?;
             let (target, authority) = parse_target(&method, head.path.unwrap_or_default())?;
-            let (fields, version) =
-                (Fields::from_parsed(head.headers, bytes), version(head.version));
+            let fields = Fields::from_parsed(head.headers, bytes);
+            let version = version(head.version);
             let left = framing(&fields)?.unwrap_or_default();
             let request = Request { method, target, authority, version, fields, length: None };
             Ok(Some((bytes, (request, left))))
@@ -276,8 +276,8 @@ impl MessageReader {
             let Status::Complete(bytes) = parsed else { return Ok(None) };
             let status = StatusCode::from_u16(head.code.unwrap_or_default());
             let status = status.map_err(|_| httparse::Error::Status)?;
-            let (fields, version) =
-                (Fields::from_parsed(head.headers, bytes), version(head.version));
+            let fields = Fields::from_parsed(head.headers, bytes);
+            let version = version(head.version);
             let mut response = Response { status, fields };
             let left = if response.is_bodyless(is_head) {
                 BodyState::Done

@@ -39,7 +39,8 @@ impl Source<'_> {
                 return Err(ParseError::Invalid("the request body was aborted"));
             }
         }
-        let (mut body, mut trailers) = (Vec::new(), None);
+        let mut body = Vec::new();
+        let mut trailers = None;
         while !self.reader.is_at_end() {
             match self.reader.frame()?.map(Frame::into_data) {
                 Some(Ok(data)) => body.extend_from_slice(&data),

@@ -206,8 +206,8 @@ impl Connection {
                         .map(|_| None);
                 }
             };
-            let (mut busy, options) =
-                (RequestGuard::new(client), ResponseOptions::for_request(&request, keep_alive));
+            let mut busy = RequestGuard::new(client);
+            let options = ResponseOptions::for_request(&request, keep_alive);
             let (response, body) = self.exchange(catalog, client, request).await?;
             busy.mark_answered();
             if let ResponseBody::Upgraded(switched) = body {
@@ -228,7 +228,8 @@ impl Connection {
         request: Request,
     ) -> io::Result<(Response, ResponseBody)> {
         let accepts_interim = request.version > Version::HTTP_10;
-        let (mut upload, mut continue_timer) = (RequestBody::Empty, None);
+        let mut upload = RequestBody::Empty;
+        let mut continue_timer = None;
         if request.has_body() {
             let expects = accepts_interim && request.fields.has_token(Name::Expect, "100-continue");
             let wire = &mut *self.wire();

@@ -35,7 +35,9 @@ pub(super) fn is_quotable(headers: &HeaderMap) -> bool {
 }
 
 fn without_markup(html: &str) -> String {
-    let (lower, mut text, mut at) = (html.to_ascii_lowercase(), String::new(), 0);
+    let lower = html.to_ascii_lowercase();
+    let mut text = String::new();
+    let mut at = 0;
     while let Some(length) = lower[at..].find('<') {
         let tag = &lower[at + length..];
         text.extend([&html[at..at + length], if tag.starts_with("</title") { ": " } else { " " }]);

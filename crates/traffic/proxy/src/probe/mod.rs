@@ -104,7 +104,8 @@ impl Schedule {
 
     fn answer(&self, service: &str) -> Option<ProbeAnswer> {
         let (answer, since_ms) = self.unusual.clone()?;
-        let (path, is_failure) = (self.path.split('?').next()?.into(), self.failures > 0);
+        let path = self.path.split('?').next()?.into();
+        let is_failure = self.failures > 0;
         Some(ProbeAnswer { service: service.into(), path, answer, is_failure, since_ms })
     }
 
@@ -183,7 +184,8 @@ impl Prober {
 
     /// Probes for as long as the future is polled, and keeps the results in `report`.
     pub async fn run(self, report: &watch::Sender<ProbeReport>) {
-        let (prober, mut probes) = (Arc::new(self), JoinSet::<(String, i64, Outcome)>::new());
+        let prober = Arc::new(self);
+        let mut probes = JoinSet::<(String, i64, Outcome)>::new();
         let mut schedules = BTreeMap::<String, Schedule>::new();
         loop {
             let is_awaited = schedules.values().any(|one| !one.has_result);
@@ -203,7 +205,9 @@ impl Prober {
             for (route, (path, revision)) in paths {
                 let one = schedules.entry(route.clone()).or_default();
                 if (&*one.path, one.revision) != (path, revision) {
-                    let (path, due, reason) = (path.to_owned(), Some(now), one.reason.take());
+                    let path = path.to_owned();
+                    let due = Some(now);
+                    let reason = one.reason.take();
                     *one = Schedule { path, revision, due, reason, ..Schedule::default() };
                 }
             }
@@ -223,7 +227,9 @@ impl Prober {
                 due.into_iter().take(IN_FLIGHT_MAX.saturating_sub(probes.len()))
             {
                 schedule.due = None;
-                let (prober, route, path) = (prober.clone(), route.clone(), schedule.path.clone());
+                let prober = prober.clone();
+                let route = route.clone();
+                let path = schedule.path.clone();
                 let revision = schedule.revision;
                 let host = routes.probe_host(&route);
                 probes.spawn(synod_task::boxed(async move {
@@ -314,14 +320,16 @@ impl Prober {
         if ports[0].is_some() && self.catalog.rules().find_tls(host).is_some() {
             ports[1] = None;
         }
-        let (site, deadline) = (Site { host, ports }, Instant::now() + TIMEOUT);
-        let (mut page, mut cookies) =
-            (Page { is_https: ports[0].is_none(), target }, BTreeMap::new());
+        let site = Site { host, ports };
+        let deadline = Instant::now() + TIMEOUT;
+        let mut page = Page { is_https: ports[0].is_none(), target };
+        let mut cookies = BTreeMap::new();
         let describe = |page: &Page, outcome: &str| {
             let scheme = if page.is_https { "https" } else { "http" };
             format!("GET {scheme}://{host}{} {outcome}", page.path())
         };
-        let (first, mut answer) = (page.clone(), None);
+        let first = page.clone();
+        let mut answer = None;
         for _ in 0..=REDIRECTS_MAX {
             let response = self.get(host, &page, &cookies, deadline);
             let response = tokio::time::timeout_at(deadline, response).await;

@@ -113,8 +113,8 @@ mod tests {
 
     #[test]
     fn only_server_errors_fail() {
-        let (site, page) =
-            (Site { host: "a", ports: [None; 2] }, Page { is_https: false, target: "/".into() });
+        let site = Site { host: "a", ports: [None; 2] };
+        let page = Page { is_https: false, target: "/".into() };
         let fails =
             |code| site.judge(&page, StatusCode::from_u16(code).unwrap(), None) == Step::Fail;
         assert_eq!([200, 302, 401, 404, 501].map(fails), [false; 5]);

@@ -298,8 +298,10 @@ mod tests {
     }
 
     fn request(method: Method, length: u64) -> Request {
-        let (target, fields) = ("/a?b".to_owned(), Fields::from_pairs(&[("host", "x")]));
-        let (version, length) = (Version::HTTP_11, Some(length));
+        let target = "/a?b".to_owned();
+        let fields = Fields::from_pairs(&[("host", "x")]);
+        let version = Version::HTTP_11;
+        let length = Some(length);
         Request { method, target, authority: None, version, fields, length }
     }
 
@@ -340,7 +342,8 @@ mod tests {
         let mut connection = plain(TcpStream::connect(address).await?);
         let status =
             exchange(&mut connection, &request(method, 0), RequestBody::Empty).await?.status;
-        let (mut bytes, mut trailers) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut trailers = 0;
         while let Some(frame) = poll_fn(|cx| connection.poll_frame(cx)).await {
             match frame?.into_data() {
                 Ok(data) => bytes.extend(data),

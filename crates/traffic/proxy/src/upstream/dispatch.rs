@@ -89,7 +89,8 @@ impl<'a> Dispatcher<'a> {
         routed: Option<u16>,
     ) -> Result<(InstanceStream, PickedInstance), ProxyError> {
         loop {
-            let (pick, started) = (self.pick_instance().await?, Instant::now());
+            let pick = self.pick_instance().await?;
+            let started = Instant::now();
             let limit = self.catalog.settings.timeouts.connect;
             let failure = match pick.target().connect_for(routed, limit).await {
                 Ok(stream) => {
@@ -242,7 +243,8 @@ impl<'a> Dispatcher<'a> {
         mut body: RequestBody,
         interim_to: Option<&Connection>,
     ) -> AttemptResult {
-        let (target, retryable) = (pick.target(), is_retryable(request));
+        let target = pick.target();
+        let retryable = is_retryable(request);
         let mut pooled = target.take_idle(retryable);
         loop {
             let was_pooled = pooled.is_some();
@@ -297,7 +299,8 @@ impl<'a> Dispatcher<'a> {
         retryable: bool,
         interim_to: Option<&Connection>,
     ) -> Result<io::Result<Response>, AttemptFailure> {
-        let (name, limit) = (&pick.target().name, self.first_byte);
+        let name = &pick.target().name;
+        let limit = self.first_byte;
         tokio::select! {
             result = connection.read_response(limit, interim_to) => result.ok_or_else(|| {
                 let reason = format!("{name} did not respond within {limit:?}");

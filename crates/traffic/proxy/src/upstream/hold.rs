@@ -84,7 +84,8 @@ mod tests {
             ("a check that fails during the drain", "r,f,,s", "3332"),
             ("another instance that serves", "hr,h,", "000"),
         ] {
-            let (mut hold, mut left) = (Hold::None, String::new());
+            let mut hold = Hold::None;
+            let mut left = String::new();
             for (now, table) in (1..).map(Tick).zip(tables.split(',')) {
                 hold = hold.next(&Vec::from_iter(table.chars().map(instance)), now);
                 left += &hold.left_ms(3, now).to_string();

@@ -92,7 +92,8 @@ impl Service {
             latencies: BTreeMap::new(),
         };
         let unassigned = series.counters(name, "");
-        let (name, state) = (name.to_owned(), Mutex::new(state));
+        let name = name.to_owned();
+        let state = Mutex::new(state);
         let latency = Histogram::with_bounds(&BOUNDS_US);
         let counters = ServiceCounters::default();
         Service { name, clock, state, counters, latency, series, unassigned }
@@ -159,7 +160,8 @@ impl Service {
             let mut before = std::mem::take(&mut state.targets);
             let targets = state.balancer.endpoints(now).map(|e| {
                 let new = || {
-                    let (name, address) = (&e.member.name, &e.member.address);
+                    let name = &e.member.name;
+                    let address = &e.member.address;
                     let requests = self.series.counters(&self.name, name);
                     Arc::new(InstancePool::new(name, address, self.clock, requests))
                 };
@@ -241,7 +243,8 @@ impl Service {
     pub fn traffic(&self) -> Traffic {
         let mut state = self.lock();
         let latencies = std::mem::take(&mut state.latencies);
-        let (mut versions, mut instances) = (BTreeMap::new(), BTreeMap::new());
+        let mut versions = BTreeMap::new();
+        let mut instances = BTreeMap::new();
         for (name, version, target) in &state.named_targets {
             let [requests, failed, errors] = target.counters.take_deltas();
             if let Some(version) = version {
@@ -473,13 +476,14 @@ mod tests {
     #[test]
     fn registry_records_map_to_endpoint_states() {
         let instance = |mode, active, token, in_office, silent: Option<&str>| {
-            let (address, healthy) = ("x:1".into(), Some(true));
+            let address = "x:1".into();
+            let healthy = Some(true);
             let record =
                 InstanceRecord { address, mode, healthy, active, token, ..Default::default() };
             Instance { record, in_office, silent: silent.map(Into::into), ..Default::default() }
         };
-        let (active_passive, active_active) =
-            (ServiceMode::ActivePassive, ServiceMode::ActiveActive);
+        let active_passive = ServiceMode::ActivePassive;
+        let active_active = ServiceMode::ActiveActive;
         assert_eq!(
             registry_status(&instance(active_passive, true, 7, true, None), 7),
             RegistryStatus::Active

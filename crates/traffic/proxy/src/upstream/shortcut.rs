@@ -125,7 +125,8 @@ impl Drop for PassPort {
 /// Returns the socket in the datagram that consists of the token. Others are from strangers.
 fn collect(mailbox: &UnixDatagram, token: &[u8; 16]) -> io::Result<TcpStream> {
     loop {
-        let (mut text, mut space) = ([0; 16], [MaybeUninit::uninit(); SPACE_BYTES]);
+        let mut text = [0; 16];
+        let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
         recvmsg(mailbox, &mut [IoSliceMut::new(&mut text)], &mut control, flags)?;
@@ -215,7 +216,8 @@ mod tests {
             let socket = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             socket.set_nonblocking(true).unwrap();
 
-            let (sockets, mut space) = ([socket.as_fd()], [MaybeUninit::uninit(); SPACE_BYTES]);
+            let sockets = [socket.as_fd()];
+            let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(&sockets));
             sendmsg(&sender, &[io::IoSlice::new(&token)], &mut control, SendFlags::empty())

@@ -23,7 +23,8 @@ async fn line_has_no_secret_and_a_visitor_forges_no_field() {
 async fn balancers_own_answers_are_logged_unless_the_log_is_off() {
     let web = Web::start_ok("a").await;
     let (proxy, catalog) = proxy(Settings::default(), vec![web.instance("web")]).await;
-    let (closed, quiet) = (json!({"allow": ["192.0.2.1"]}), json!({"no_access_log": true}));
+    let closed = json!({"allow": ["192.0.2.1"]});
+    let quiet = json!({"no_access_log": true});
     set_routes(&catalog, &[("a", "web", closed), ("b", "gone", json!({})), ("c", "web", quiet)]);
     for host in ["a", "b", "c", "unrouted"] {
         get(proxy.address(), host, "/").await;

@@ -47,8 +47,11 @@ impl Web {
     ) -> Web {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (connections, requests) = (Arc::<AtomicUsize>::default(), Arc::default());
-        let (count, seen, reply) = (connections.clone(), Arc::clone(&requests), Arc::new(reply));
+        let connections = Arc::<AtomicUsize>::default();
+        let requests = Arc::default();
+        let count = connections.clone();
+        let seen = Arc::clone(&requests);
+        let reply = Arc::new(reply);
         let task = tokio::spawn(async move {
             // Connection tasks are aborted with this task.
             let mut serving = JoinSet::new();
@@ -84,7 +87,8 @@ impl Web {
             active: true,
             ..Default::default()
         };
-        let (service, instance) = (service.to_owned(), self.name.to_owned());
+        let service = service.to_owned();
+        let instance = self.name.to_owned();
         Instance { service, instance, session: 1, record, ..Default::default() }
     }
 
@@ -116,7 +120,8 @@ async fn serve(
         seen.lock().unwrap().push(request.clone());
         let (bytes, keep_alive) = match reply(&request) {
             Reply::Words(body_text) => {
-                let (n, close) = (name.len() + body_text.len(), request.contains("/last "));
+                let n = name.len() + body_text.len();
+                let close = request.contains("/last ");
                 let close = if close { "connection: close\r\n" } else { "" };
                 let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {n}\r\n{close}\r\n");
                 (format!("{head}{name}{body_text}"), true)

@@ -175,7 +175,8 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
     };
     assert_none_lost(instance(serve).await, async |at, n| {
         let mut stream = TcpStream::connect(at).await.unwrap();
-        let (pieces, piece) = (64, vec![b'x'; 64 << 10]);
+        let pieces = 64;
+        let piece = vec![b'x'; 64 << 10];
         let form = match n % 2 {
             0 => format!("Content-Length: {}", pieces * piece.len()),
             _ => "Transfer-Encoding: chunked".to_owned(),

@@ -43,7 +43,8 @@ async fn dns_is_served_over_udp_and_tcp() {
 
 #[tokio::test]
 async fn prometheus_discovery_lists_all_instances() {
-    let (a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let catalog = Catalog::new(Settings::default());
     let pages = AdminServer::start("127.0.0.1:0", catalog.clone()).await.unwrap();
     let targets = async |path: &str| {
@@ -61,7 +62,8 @@ async fn clients_with_tls_are_served() {
     let dir = std::env::temp_dir().join(format!("synod-proxy-tls-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let pair = self_signed(vec!["127.0.0.1".into()], Duration::from_secs(600)).unwrap();
-    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     std::fs::write(&cert, &pair.cert).and_then(|()| std::fs::write(&key, &pair.key)).unwrap();
     let protocols = vec!["h2", "http/1.1"];
     let tls = Tls::open(TlsOptions { cert: cert.clone(), key, protocols, ..TlsOptions::default() });

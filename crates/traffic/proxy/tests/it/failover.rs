@@ -18,15 +18,18 @@ fn quick() -> Settings {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_an_instance_under_load_fails_no_requests() {
-    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let mut a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
-    let (at, done) = (proxy.address(), Arc::new(AtomicUsize::new(0)));
+    let at = proxy.address();
+    let done = Arc::new(AtomicUsize::new(0));
     let clients: Vec<_> = (0..16)
         .map(|_| {
             let done = done.clone();
             tokio::spawn(async move {
                 let mut stream = TcpStream::connect(at).await.unwrap();
-                let (mut buffer, mut of_a) = (String::new(), 0);
+                let mut buffer = String::new();
+                let mut of_a = 0;
                 for _ in 0..100 {
                     let request = b"GET / HTTP/1.1\r\nHost: web\r\n\r\n";
                     stream.write_all(request).await.unwrap();
@@ -53,7 +56,8 @@ async fn killing_an_instance_under_load_fails_no_requests() {
 
 #[tokio::test]
 async fn delivered_post_is_not_retried() {
-    let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::start_ok("b").await);
+    let a = Web::start("a", |_| Reply::Close).await;
+    let b = Web::start_ok("b").await;
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let post = "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
     let (status, body_text) = split(&wire(proxy.address(), post).await);
@@ -67,7 +71,8 @@ async fn delivered_post_is_not_retried() {
 
 #[tokio::test]
 async fn unsent_request_is_retried_with_its_body() {
-    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let mut a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let instances = vec![a.instance("web"), b.instance("web")];
     a.kill().await;
     let (proxy, _directory) = proxy(quick(), instances).await;
@@ -92,7 +97,8 @@ async fn stale_pooled_connection_does_not_fail_requests() {
 
 #[tokio::test]
 async fn active_passive_requests_queue_until_failover() {
-    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let mut a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let timeouts = Timeouts { wait: LONG, ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
     let (proxy, directory) =
@@ -148,7 +154,8 @@ async fn error_responses_explain_the_cause() {
 /// Clients usually time out before the proxy does.
 #[tokio::test]
 async fn hanging_instance_is_ejected_when_clients_time_out() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
+    let a = Web::start("a", |_| Reply::Silence).await;
+    let b = Web::start_ok("b").await;
     let balance = BalancerOptions { policy: Policy::RoundRobin, ..BalancerOptions::default() };
     let settings = Settings { balance, ..quick() };
     let (proxy, directory) = proxy(settings, vec![a.instance("web"), b.instance("web")]).await;
@@ -209,7 +216,8 @@ async fn instances_are_kept_until_they_can_reregister() {
 
 #[tokio::test]
 async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
+    let a = Web::start("a", |_| Reply::Silence).await;
+    let b = Web::start_ok("b").await;
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
     let address = proxy.address();
     let waiting = tokio::spawn(async move { get(address, "web", "/").await });
@@ -225,7 +233,8 @@ async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
 
 #[tokio::test]
 async fn late_check_does_not_cancel_a_request() {
-    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::start_ok("b").await);
+    let a = Web::start("a", |_| Reply::Silence).await;
+    let b = Web::start_ok("b").await;
     let timeouts = Timeouts { first_byte: Duration::from_secs(2), ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
     let (proxy, directory) = proxy(settings, vec![a.instance("web")]).await;

@@ -43,7 +43,8 @@ async fn ambiguous_request_is_rejected_and_the_connection_closed() {
 async fn transfer_encoding_overrides_content_length() {
     let a = Web::start_ok("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    let (length, encoding) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
+    let length = "Content-Length: 4\r\n";
+    let encoding = "Transfer-Encoding: chunked\r\n";
     let old = format!("0\r\nConnection: keep-alive\r\n{encoding}");
     for headers in [format!("1\r\n{length}{encoding}"), format!("1\r\n{encoding}{length}"), old] {
         let request = format!(

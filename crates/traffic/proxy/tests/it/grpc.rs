@@ -28,7 +28,8 @@ pub async fn calls() -> (Web, Arc<AtomicUsize>) {
     // Only its name and address are used.
     let mut web = Web::start_ok("calls").await;
     web.address = listener.local_addr().unwrap();
-    let (open, connections) = (Arc::new(AtomicUsize::new(0)), web.connections.clone());
+    let open = Arc::new(AtomicUsize::new(0));
+    let connections = web.connections.clone();
     let count = open.clone();
     tokio::spawn(async move {
         loop {

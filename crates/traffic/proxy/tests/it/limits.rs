@@ -16,7 +16,8 @@ fn times(timeouts: Timeouts) -> Settings {
 
 /// Returns the time until the connection is closed.
 async fn time_until_closed(mut stream: TcpStream) -> Duration {
-    let (started, mut rest) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut rest = Vec::new();
     let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut rest)).await;
     let _ = end.unwrap();
     assert!(rest.is_empty(), "{rest:?}");

@@ -25,8 +25,9 @@ use synod_proxy_balance::{BalancerOptions, Policy};
 
 #[tokio::test]
 async fn routes_by_host_or_path_and_rotates_instances() {
-    let (a, b, other) =
-        (Web::start_ok("a").await, Web::start_ok("b").await, Web::start_ok("other").await);
+    let a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
+    let other = Web::start_ok("other").await;
     let instances = vec![a.instance("web"), b.instance("web"), other.instance("shop")];
     let (proxy, _directory) = proxy(Settings::default(), instances).await;
     let address = proxy.address();
@@ -64,7 +65,8 @@ async fn single_service_listener_accepts_any_host_and_path() {
 
 #[tokio::test]
 async fn explicit_route_takes_precedence_over_service_names() {
-    let (web, shop) = (Web::start_ok("web").await, Web::start_ok("shop").await);
+    let web = Web::start_ok("web").await;
+    let shop = Web::start_ok("shop").await;
     let instances = vec![web.instance("web"), shop.instance("shop")];
     let (proxy, directory) = proxy(Settings::default(), instances).await;
     let address = proxy.address();
@@ -141,7 +143,9 @@ async fn response_headers_are_forwarded_except_hop_by_hop() {
 
 #[tokio::test]
 async fn traffic_follows_weights_and_zero_gets_none() {
-    let (a, b, c) = (Web::start_ok("a").await, Web::start_ok("b").await, Web::start_ok("c").await);
+    let a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
+    let c = Web::start_ok("c").await;
     let weighing = |web: &Web, weight| {
         let mut instance = web.instance("web");
         instance.record.weight = weight;

@@ -5,7 +5,8 @@ use synod_proxy::{AdminServer, Catalog, Proxy, Settings};
 
 #[tokio::test]
 async fn metrics_use_haproxy_names() {
-    let (a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let mut unhealthy = b.instance("we\"b");
     (unhealthy.record.active, unhealthy.record.healthy) = (false, Some(false));
     let (proxy, directory) = proxy(Settings::default(), vec![a.instance("we\"b"), unhealthy]).await;
@@ -56,7 +57,8 @@ async fn registry_outage_keeps_the_table_and_reports_its_age() {
 
 #[tokio::test]
 async fn request_trace_is_available_by_id() {
-    let (mut a, b) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let mut a = Web::start_ok("a").await;
+    let b = Web::start_ok("b").await;
     let (proxy, directory) =
         proxy(Settings::default(), vec![a.instance("web"), b.instance("web")]).await;
     a.kill().await;

@@ -111,8 +111,8 @@ async fn only_the_current_password_reaches_the_service() {
 
 #[tokio::test]
 async fn address_and_rate_are_those_of_the_client_behind_a_trusted_proxy() {
-    let (web, options) =
-        (Web::start_ok("a").await, json!({ "allow": ["10.0.0.0/8"], "rate_limit": "1/h" }));
+    let web = Web::start_ok("a").await;
+    let options = json!({ "allow": ["10.0.0.0/8"], "rate_limit": "1/h" });
     let from = |client: &str| format!("X-Forwarded-For: {client}\r\n");
     let (untrusting, _) = start(Settings::default(), web.instance("web"), options.clone()).await;
     assert_eq!(status(&untrusting, &from("10.0.0.1")).await, 403);

@@ -41,7 +41,8 @@ fn client_hello(name: &'static str) -> Vec<u8> {
 
 /// Sends bytes in two packets, and returns the service that has received all of them.
 async fn receiver(to: SocketAddr, bytes: &[u8]) -> Option<String> {
-    let (mut stream, mut answer) = (TcpStream::connect(to).await.ok()?, Vec::new());
+    let mut stream = TcpStream::connect(to).await.ok()?;
+    let mut answer = Vec::new();
     for part in bytes.chunks(bytes.len() / 2 + 1) {
         stream.write_all(part).await.ok()?;
         sleep(Duration::from_millis(5)).await;
@@ -83,7 +84,8 @@ async fn tls_is_passed_on_by_name_and_the_default_takes_no_routed_host() {
 #[tokio::test]
 async fn port_is_open_while_its_route_exists() {
     let (_internal, catalog) = proxy(Settings::default(), vec![echo("git").await]).await;
-    let (address, served) = (SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0])), catalog.clone());
+    let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
+    let served = catalog.clone();
     tokio::spawn(async move { serve_ports(&served, address.ip()).await });
     let until_open = async |is_open| {
         while TcpStream::connect(address).await.is_ok() != is_open {
@@ -105,7 +107,8 @@ async fn port_is_open_while_its_route_exists() {
 
 #[tokio::test]
 async fn default_application_gets_only_public_requests_for_hosts_without_a_route() {
-    let (any, shop) = (Web::start_ok("any").await, Web::start_ok("shop").await);
+    let any = Web::start_ok("any").await;
+    let shop = Web::start_ok("shop").await;
     let (internal, catalog) =
         proxy(Settings::default(), vec![any.instance("any"), shop.instance("shop")]).await;
     let public = Proxy::start_public("127.0.0.1:0", catalog.clone()).await.unwrap();

@@ -14,7 +14,8 @@ fn set_routes(directory: &Catalog, routes: &[(&str, &str)]) {
 
 #[tokio::test]
 async fn only_routes_are_served() {
-    let (site, billing) = (Web::start_ok("a").await, Web::start_ok("b").await);
+    let site = Web::start_ok("a").await;
+    let billing = Web::start_ok("b").await;
     let instances = vec![site.instance("site"), billing.instance("billing")];
     let (internal, directory) = proxy(Settings::default(), instances).await;
     let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.unwrap();

@@ -20,7 +20,8 @@ type Ends = mpsc::UnboundedReceiver<bool>;
 /// Starts a relay in front of a server. The instance's registered address leads to that server too.
 async fn behind_relay(web: &Web, service: &str, secret: &str, tls: TlsSupport) -> (Instance, Ends) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (mut instance, port) = (web.instance(service), listener.local_addr().unwrap().port());
+    let mut instance = web.instance(service);
+    let port = listener.local_addr().unwrap().port();
     instance.record.tags = vec![format!("synod-relay={port}/id"), tls.tag().unwrap()];
     // With a host name, the balancer cannot tell that the instance is on its own machine.
     instance.record.address = format!("localhost:{}", web.address.port());
@@ -28,7 +29,8 @@ async fn behind_relay(web: &Web, service: &str, secret: &str, tls: TlsSupport) -
     let ((ended, ends), address) = (mpsc::unbounded_channel(), web.address);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (acceptor, ended) = (acceptor.clone(), ended.clone());
+            let acceptor = acceptor.clone();
+            let ended = ended.clone();
             tokio::spawn(async move {
                 let Ok((_, mut stream)) = acceptor.accept(stream).await else { return };
                 let mut server = TcpStream::connect(address).await.unwrap();
@@ -113,7 +115,8 @@ async fn relay_that_lags_behind_a_rotation_is_still_reached() {
 
 #[tokio::test]
 async fn clear_text_is_used_only_without_the_secret_and_where_it_is_allowed() {
-    let (missing, wrong) = (Err("status 403".to_owned()), Ok(balancer_secret("wrong")));
+    let missing = Err("status 403".to_owned());
+    let wrong = Ok(balancer_secret("wrong"));
     let reaches = async |tls, secret: &Result<String, String>| {
         let web = Web::start_ok("a").await;
         let (instance, _ends) = behind_relay(&web, "web", "secret", tls).await;

@@ -36,7 +36,8 @@ async fn until_held(catalog: &Catalog, count: u32) {
 
 #[tokio::test]
 async fn requests_reach_the_successor_with_their_bodies() {
-    let (old, new) = (Web::start_ok("old").await, Web::start_ok("new").await);
+    let old = Web::start_ok("old").await;
+    let new = Web::start_ok("new").await;
     let (proxy, catalog) = proxy(holding(FOR_EVER), vec![replaced(&old)]).await;
     let post =
         "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 5\r\n\r\norder";

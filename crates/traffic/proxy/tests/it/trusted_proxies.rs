@@ -65,7 +65,8 @@ async fn proxy_protocol_is_required_from_trusted_peers_and_refused_from_others()
     assert_eq!(split(&wire(wary.address(), &with_header).await).0, 400);
 
     // Only the header's own timeout can close the connection before the test gives up.
-    let (head, idle) = (Duration::from_millis(100), Duration::from_secs(3_600));
+    let head = Duration::from_millis(100);
+    let idle = Duration::from_secs(3_600);
     let timeouts = Timeouts { head, idle, ..Timeouts::default() };
     let settings = Settings { timeouts, ..trusting("127.0.0.0/8", true) };
     let (strict, _catalog) = proxy(settings, vec![web.instance("web")]).await;

@@ -119,7 +119,8 @@ async fn upgrades_with_a_body_or_to_h2c_are_declined() {
 
 #[tokio::test]
 async fn tcp_mode_forwards_bytes_to_a_live_instance() {
-    let (mut dead, web) = (Web::start_ok("a").await, websocket_backend().await);
+    let mut dead = Web::start_ok("a").await;
+    let web = websocket_backend().await;
     let instances = vec![dead.instance("db"), web.instance("db")];
     dead.kill().await;
     let settings = Settings { service: Some("db".into()), tcp: true, ..Settings::default() };
@@ -140,7 +141,8 @@ async fn tcp_mode_forwards_bytes_to_a_live_instance() {
 /// A client must not keep writing to a former primary database.
 #[tokio::test]
 async fn tunnel_is_closed_on_failover() {
-    let (old, new) = (websocket_backend().await, Web::start_ok("new").await);
+    let old = websocket_backend().await;
+    let new = Web::start_ok("new").await;
     let settings = Settings { service: Some("db".into()), tcp: true, ..Settings::default() };
     let (proxy, directory) =
         proxy(settings, vec![old.exclusive("db", 7), new.exclusive("db", 0)]).await;

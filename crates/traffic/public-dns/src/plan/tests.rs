@@ -84,7 +84,8 @@ fn foreign_wildcard_keeps_a_host_until_that_is_taken_over() {
 
 #[test]
 fn restored_cluster_and_its_original_do_not_fight() {
-    let (mut server, original) = (Server::default(), wanted("a.test", &["192.0.2.1"]));
+    let mut server = Server::default();
+    let original = wanted("a.test", &["192.0.2.1"]);
     let mut copy = Wanted { owner: "2".into(), ..wanted("a.test", &["192.0.2.2"]) };
     server.settle(&original, 0);
     assert_eq!(server.shows(&copy), "Foreign 192.0.2.1");

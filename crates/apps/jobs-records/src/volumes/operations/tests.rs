@@ -239,7 +239,8 @@ fn team_is_told_which_advice_needs_an_administrator() {
     let adopt = synod_advice::volume_adopt_replacing("a", "data/0", "1");
     let orphan = synod_advice::volume_remove_orphan("data/0", "1");
     let own = synod_advice::volume_remove("data");
-    let (message, mark) = (format!("{adopt}, {own} or {orphan}"), "(ask an administrator)");
+    let message = format!("{adopt}, {own} or {orphan}");
+    let mark = "(ask an administrator)";
     let team = queued(Kind::VolumeRestore, "shop").operation;
     assert_eq!(team.for_user(&message), format!("{adopt} {mark}, {own} or {orphan} {mark}"));
     assert_eq!(Operation { is_confined: false, ..team }.for_user(&message), message);

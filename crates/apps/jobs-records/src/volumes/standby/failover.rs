@@ -160,14 +160,17 @@ impl FailoverWatch {
             earlier.clear();
         }
         (self.last_round_ms, self.is_urgent) = (monotonic_ms, false);
-        let (groups, mut txns, mut switch) = (standby_groups(view), Vec::new(), None);
+        let groups = standby_groups(view);
+        let mut txns = Vec::new();
+        let mut switch = None;
         for (&id, stored) in view.standbys.iter().filter(|(_, one)| !one.record.is_retired) {
             let standby = &stored.record;
             let group = Group::from_iter(standby.volumes.iter().map(VolumeId::key));
             let is_wanted = groups.contains_key(&group);
             let armed = is_wanted.then(|| arming(view, standby, &group, now_ms)).flatten();
             let mut next = StandbyRecord { armed, ..standby.clone() };
-            let (outage, mut waited_ms) = (next.outage(), 0);
+            let outage = next.outage();
+            let mut waited_ms = 0;
             if let Some(Outage { session, stage, .. }) = outage {
                 let since_ms = earlier.get(&(id, session)).copied().unwrap_or(monotonic_ms);
                 self.first_seen_ms.insert((id, session), since_ms);
@@ -377,7 +380,8 @@ pub fn plan_failover(
     } else if !standby.can_run() {
         return Err(Obstacle::CannotRun);
     }
-    let (from, to) = (standby.source.clone(), standby.node.clone());
+    let from = standby.source.clone();
+    let to = standby.node.clone();
     let copy = StandbyCopy { id, node: to.clone(), copied_ms };
     let switch = plan_promotion(view, group, &copy, now_ms).map_err(|_| Obstacle::CannotRun)?;
     Ok((switch, PastFailover { from, to, at_ms: now_ms, copied_ms, fenced_ms, orphan_ms: 0 }))
@@ -390,7 +394,8 @@ fn write_failover(
     standby: &StandbyRecord,
     event: Option<FailoverEvent>,
 ) -> Transaction {
-    let (mut txn, node) = (write_standby(&view.standbys, id, Some(standby)), &standby.source);
+    let mut txn = write_standby(&view.standbys, id, Some(standby));
+    let node = &standby.source;
     let mut unchanged = JobWrite::default();
     unchanged.require(keys::offer(node), view.offers.get(node));
     unchanged.require(keys::node(node), view.nodes.get(node));

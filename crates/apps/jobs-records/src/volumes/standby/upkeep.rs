@@ -45,7 +45,9 @@ type Chosen = BTreeMap<VolumeKey, Option<u64>>;
 
 /// Returns the transactions that create, update and end standbys. The snapshot must have all keys.
 pub fn standby_upkeep(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
-    let (mut txns, mut chosen, mut created) = (Vec::new(), Chosen::new(), None);
+    let mut txns = Vec::new();
+    let mut chosen = Chosen::new();
+    let mut created = None;
     for (group, interval_ms) in standby_groups(view) {
         let Some(volume) = volume_records(&view.volumes, group.iter().cloned()).next() else {
             continue;

@@ -63,7 +63,8 @@ fn handle_due_run(
     let handled_ms = if is_catching_up { now_ms } else { due_ms.max(late_since_ms) };
     let mut record = stored.record.clone();
     record.schedule.next_ms = schedule.next_after(handled_ms);
-    let (key, name) = (keys::job(&job.name), job.name.clone());
+    let key = keys::job(&job.name);
+    let name = job.name.clone();
     let mut conditions = vec![Condition::Modified(key.clone(), stored.modified)];
     let mut changes = Vec::new();
     let event = match skip {

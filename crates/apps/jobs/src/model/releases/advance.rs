@@ -39,7 +39,8 @@ pub enum Advance {
 pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance>, JobError> {
     let Some(stored) = cluster.jobs.targets.get(application) else { return Ok(None) };
     let archive = Archive { read: cluster.read, application };
-    let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
+    let mut target = stored.record.clone();
+    let mut txn = guarded(application, Some(stored));
     if std::mem::take(&mut target.is_restored) {
         target.points.returned.iter_mut().for_each(|returned| returned.is_pending = false);
         for run in target.release.iter_mut().chain(&mut target.operation) {
@@ -66,7 +67,8 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
             keep_secrets: false,
             widen_access: false,
         };
-        let (application, id) = (application.to_owned(), run.undo_id());
+        let application = application.to_owned();
+        let id = run.undo_id();
         let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };
         return Ok(Some(Advance::Undo(request)));
     } else if let Some(chores) = (Round { cluster, archive, txn: &mut txn }).run(&mut target)? {
@@ -85,7 +87,8 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
 /// Ends the work for an application that the leader cannot do.
 pub fn abandon(view: &JobSnapshot, application: &str, reason: &str) -> Option<Transaction> {
     let stored = view.targets.get(application)?;
-    let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
+    let mut target = stored.record.clone();
+    let mut txn = guarded(application, Some(stored));
     target.needs_sweep = false;
     if let Some(returned) = target.points.returned.as_mut().filter(|returned| returned.is_pending) {
         returned.is_pending = false;
@@ -156,8 +159,8 @@ impl Round<'_> {
         // A renamed service needs the ports and the volumes of the one that is stopped.
         let mut is_stopping = false;
         for index in 0..run.steps.len() {
-            let (before, is_stop) =
-                (run.steps[index].state.clone(), run.steps[index].action == Action::Stop);
+            let before = run.steps[index].state.clone();
+            let is_stop = run.steps[index].action == Action::Stop;
             let is_open = matches!(before, StepState::Waiting | StepState::Submitted);
             if is_open && self.is_lost_bystander(run, index) {
                 run.steps[index].state = StepState::Done;
@@ -267,8 +270,11 @@ impl Round<'_> {
     }
 
     fn log(&mut self, run: &RunKind, step: &Step) {
-        let (application, run) = (self.archive.application.to_owned(), run.clone());
-        let (job, action, state) = (step.job.clone(), step.action, Box::new(step.state.clone()));
+        let application = self.archive.application.to_owned();
+        let run = run.clone();
+        let job = step.job.clone();
+        let action = step.action;
+        let state = Box::new(step.state.clone());
         self.txn.events.push(JobEvent::StepChanged { application, run, job, action, state });
     }
 
@@ -312,7 +318,8 @@ impl Round<'_> {
         if !self.has_room() {
             return Ok(true);
         }
-        let (ready, planned) = (changed_and_ready(run), self.plan_write(run, &run.steps[index]));
+        let ready = changed_and_ready(run);
+        let planned = self.plan_write(run, &run.steps[index]);
         let step = &mut run.steps[index];
         match planned {
             Ok(mut write) => {
@@ -358,7 +365,8 @@ impl Round<'_> {
     /// Returns the write of a step, which is empty if the job needs none.
     fn plan_write(&self, run: &Run, step: &Step) -> Result<JobWrite, JobError> {
         let Cluster { jobs: view, now_ms, .. } = self.cluster;
-        let (name, live) = (&step.job, view.record(&step.job));
+        let name = &step.job;
+        let live = view.record(&step.job);
         view.check_job_readable(name).map_err(JobError::Invalid)?;
         let is_foreign =
             live.is_some_and(|one| one.job.application_name() != self.archive.application);
@@ -446,7 +454,8 @@ impl Round<'_> {
     /// Repeats the steps of new services that have crashed before others were ready, because a program
     /// may need a service that it does not declare. Returns whether there are any.
     fn retry_early_failures(&mut self, run: &mut Run) -> bool {
-        let (ready, mut has_retried) = (changed_and_ready(run), false);
+        let ready = changed_and_ready(run);
+        let mut has_retried = false;
         for step in &mut run.steps {
             let is_retrying = matches!(
                 step.state,
@@ -477,7 +486,8 @@ fn changed_and_ready(run: &Run) -> usize {
 
 /// Fails if someone has stopped or deployed a job since its step was planned.
 fn check_untouched(step: &Step, live: &JobRecord) -> Result<(), JobError> {
-    let (name, found) = (&step.job, step.baseline.as_ref());
+    let name = &step.job;
+    let found = step.baseline.as_ref();
     if !live.job.is_lasting() {
         return Ok(());
     }

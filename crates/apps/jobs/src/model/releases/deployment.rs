@@ -93,7 +93,8 @@ impl Draft<'_> {
             .services
             .retain(|job, _| deployment.services.iter().any(|service| service.job == *job));
 
-        let (current, mut content) = (self.current_content()?, Content::default());
+        let current = self.current_content()?;
+        let mut content = Content::default();
         let mut selected = BTreeSet::new();
         for Service { job, spec, depends_on, failure_action } in &deployment.services {
             selected.extend(spec.as_ref().map(|_| job.clone()));
@@ -132,7 +133,8 @@ impl Draft<'_> {
         let is_mounted = |file: &String| {
             kept().any(|one| one.spec.mounted_files().any(|(name, _)| name == file))
         };
-        let (mut routes, mut secrets) = (current.routes.clone(), current.secrets.clone());
+        let mut routes = current.routes.clone();
+        let mut secrets = current.secrets.clone();
         let is_taken = |port: u16| content.services.iter().any(|one| one.spec.has_fixed_port(port));
         routes.retain(|name, route| {
             kept().any(|service| service.job == route.service)
@@ -214,7 +216,8 @@ impl Draft<'_> {
         (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
         name: &str,
     ) -> Result<(), JobError> {
-        let (mut file, mut advice) = (name.to_owned(), synod_advice::file_set_secret(name));
+        let mut file = name.to_owned();
+        let mut advice = synod_advice::file_set_secret(name);
         if !name.contains('/')
             && matches!((self.versions.read)(name), Ok(None) | Err(JobError::Denied(_)))
         {

@@ -38,7 +38,8 @@ impl Round<'_> {
 
     /// Asks for the deletion of the next volume. Returns whether all are gone.
     fn remove_volumes(&mut self, volumes: &[(VolumeKey, i64)]) -> Result<bool, JobError> {
-        let (view, mut are_gone) = (self.cluster.jobs, true);
+        let view = self.cluster.jobs;
+        let mut are_gone = true;
         for (key, created) in volumes {
             check_volume_readable(view, key).map_err(JobError::Invalid)?;
             let Some(stored) = view.volumes.get(key).filter(|one| one.created == *created) else {
@@ -114,7 +115,8 @@ impl Round<'_> {
 
     /// Returns the versions that kept releases and jobs name, unless one of these cannot be read.
     fn versions_in_use(&self, newest: u64, target: &Target) -> Option<BTreeSet<String>> {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let view = self.cluster.jobs;
+        let application = self.archive.application;
         view.check_jobs_readable(application).ok()?;
         let specs = view.jobs_of(application).flat_map(|record| record.specs());
         let mounted = specs.flat_map(|spec| spec.mounted_files());
@@ -129,7 +131,8 @@ impl Round<'_> {
 
     /// Deletes the records of some jobs. Returns whether none was left.
     fn delete_jobs(&mut self) -> Result<bool, JobError> {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let view = self.cluster.jobs;
+        let application = self.archive.application;
         view.check_jobs_readable(application).map_err(JobError::Invalid)?;
         for record in view.jobs_of(application).take(CHANGES_MAX / 2) {
             let name = &record.job.name;
@@ -144,7 +147,8 @@ impl Round<'_> {
     }
 
     fn delete_records(&mut self, deletes_data: bool, is_confined: bool) {
-        let (application, changes) = (self.archive.application, &mut self.txn.changes);
+        let application = self.archive.application;
+        let changes = &mut self.txn.changes;
         changes.push(Change::DeleteAll(archive::prefix(application)));
         changes.push(Change::Delete(keys::target(application)));
         changes.extend(deletes_data.then(|| Change::DeleteAll(etcd_prefix(application))));

@@ -37,7 +37,8 @@ impl Draft<'_> {
 
     /// Starts or restarts services and schedules, each after its dependencies.
     pub fn start(&mut self, kind: RunKind, jobs: &[String]) -> Result<(), JobError> {
-        let (view, mut steps) = (self.cluster.jobs, Steps::default());
+        let view = self.cluster.jobs;
+        let mut steps = Steps::default();
         let services = self.latest.as_ref().map_or(&[][..], |latest| &latest.content.services);
         let names: BTreeSet<&str> = jobs.iter().map(String::as_str).collect();
         let order = order(services, |job| names.contains(job));
@@ -99,7 +100,8 @@ impl Draft<'_> {
     }
 
     pub fn remove(&mut self, deletes_volumes: bool) -> Result<(), JobError> {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let view = self.cluster.jobs;
+        let application = self.archive.application;
         if application == crate::DEFAULT_APPLICATION {
             return Err(JobError::Invalid(
                 "the jobs without an application cannot be removed as one".into(),
@@ -152,7 +154,8 @@ impl Draft<'_> {
 
     /// Checks that the submitter may delete the application's data, and that nothing else needs it.
     fn check_data_removal(&self, volumes: &[(VolumeKey, i64)]) -> Result<(), JobError> {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let view = self.cluster.jobs;
+        let application = self.archive.application;
         let secrets = secret_file(application, "");
         self.authority.check_file(secrets.trim_end_matches('/'))?;
         let others = view

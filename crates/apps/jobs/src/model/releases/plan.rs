@@ -63,7 +63,9 @@ impl Steps {
         let baseline = view.record(job).map(Baseline::of);
         let active = baseline.as_ref().filter(|found| !found.is_stopped);
         let settled = active.map(|found| found.fingerprint.clone());
-        let (job, state, index) = (job.to_owned(), StepState::Waiting, self.all.len());
+        let job = job.to_owned();
+        let state = StepState::Waiting;
+        let index = self.all.len();
         self.indices.insert(job.clone(), index);
         self.all.push(Step {
             job,
@@ -196,7 +198,8 @@ impl Draft<'_> {
         wanted: &Wanted,
         stored: &Content<String>,
     ) -> Result<Vec<Step>, JobError> {
-        let (view, now_ms) = (self.cluster.jobs, self.cluster.now_ms);
+        let view = self.cluster.jobs;
+        let now_ms = self.cluster.now_ms;
         let mut steps = self.stop_steps(&wanted.stop)?;
         let services = &wanted.content.services;
         let among_covered = order(services, |job| wanted.covered.contains(job));
@@ -209,7 +212,8 @@ impl Draft<'_> {
             .zip(&stored.services)
             .filter(|(one, _)| wanted.covered.contains(&one.job))
         {
-            let (job, live) = (&service.job, view.record(&service.job));
+            let job = &service.job;
+            let live = view.record(&service.job);
             let spec = live.map_or(service.spec.clone(), |live| {
                 sized(&service.spec, &live.job, size_of(&live.job))
             });
@@ -276,12 +280,15 @@ impl Draft<'_> {
 
     /// Takes the steps on a copy of the cluster's state.
     fn check_steps(&self, wanted: &Wanted, specs: &[(Action, Job)]) -> Result<(), JobError> {
-        let (view, now_ms) = (self.cluster.jobs, self.cluster.now_ms);
-        let (mut future, mut placed) = (view.clone(), BTreeSet::new());
+        let view = self.cluster.jobs;
+        let now_ms = self.cluster.now_ms;
+        let mut future = view.clone();
+        let mut placed = BTreeSet::new();
         wanted.stop.iter().for_each(|job| vacate(&mut future, job));
         let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
         for (action, spec) in specs {
-            let (name, live) = (spec.name.as_str(), view.record(&spec.name));
+            let name = spec.name.as_str();
+            let live = view.record(&spec.name);
             // The other errors reveal details of the job.
             let change = change_of(spec.clone(), false, wanted.takes_over);
             self.authority.check_change(view, &change).map_err(|error| about(name, error))?;
@@ -325,7 +332,8 @@ impl Draft<'_> {
 
     /// Plans to stop jobs, each after those that depend on it.
     pub fn stop_steps(&mut self, jobs: &[String]) -> Result<Steps, JobError> {
-        let (view, mut steps) = (self.cluster.jobs, Steps::default());
+        let view = self.cluster.jobs;
+        let mut steps = Steps::default();
         let services = self.latest.as_ref().map_or(&[][..], |latest| &latest.content.services);
         let names: BTreeSet<&str> = jobs.iter().map(String::as_str).collect();
         let mut dependents = Order::new();

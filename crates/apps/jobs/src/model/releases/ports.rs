@@ -259,7 +259,8 @@ impl Draft<'_> {
         service: &str,
         content: &Content<Job>,
     ) -> Result<(), JobError> {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let view = self.cluster.jobs;
+        let application = self.archive.application;
         let records = view.jobs.values().map(|stored| &stored.record);
         let others =
             records.filter(|one| one.job.application_name() != application && !view.has_ended(one));
@@ -325,7 +326,8 @@ impl Draft<'_> {
     ) -> Result<(), JobError> {
         let (Some(number), Some(isolation)) = (port.number, &job.isolation) else { return Ok(()) };
         let Some(target) = isolation.published.get(&port.name) else { return Ok(()) };
-        let (name, route) = (&job.name, format!("{TCP_ROUTE}{number}"));
+        let name = &job.name;
+        let route = format!("{TCP_ROUTE}{number}");
         let is_dropped =
             self.target.routes.contains_key(&route) && !content.routes.contains_key(&route);
         if let Some(other) = self.cluster.route_at(&route)?.filter(|_| !is_dropped) {

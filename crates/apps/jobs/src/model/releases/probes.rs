@@ -100,7 +100,8 @@ impl Cluster<'_> {
         application: &str,
         unfinished: Option<&Run>,
     ) -> Result<Verification, JobError> {
-        let (reports, mut check) = (self.reports()?, Verification::default());
+        let reports = self.reports()?;
+        let mut check = Verification::default();
         let mut exempt = BTreeSet::new();
         for route in self.serving_routes(application)?.into_keys() {
             let inherited =
@@ -129,11 +130,13 @@ impl Cluster<'_> {
 impl Round<'_> {
     /// Advances the check of a run whose steps have all succeeded.
     pub(super) fn verify(&mut self, run: &mut Run, target: &Target) -> Result<Verdict, JobError> {
-        let (cluster, application) = (self.cluster, self.archive.application);
+        let cluster = self.cluster;
+        let application = self.archive.application;
         if run.verification.routes.is_empty() && run.verification.exempt.is_none() {
             return Ok(Verdict::Pass);
         }
-        let (mut routes, reports) = (cluster.serving_routes(application)?, cluster.reports()?);
+        let mut routes = cluster.serving_routes(application)?;
+        let reports = cluster.reports()?;
         let content = self.archive.release(run.number())?.content;
 
         let changes = cluster.route_changes(application, target, &content)?;

@@ -68,7 +68,8 @@ impl Draft<'_> {
             (None, Some(latest)) if !self.has_drifted()? => match latest.kind {
                 // The command may be the repetition of one that was interrupted.
                 ReleaseKind::Rollback(to) if state == Some(RunState::Succeeded) => {
-                    let (application, number) = (self.archive.application, latest.number);
+                    let application = self.archive.application;
+                    let number = latest.number;
                     let goal = to.map_or(String::new(), |to| format!(" to release {to}"));
                     self.notice(format!(
                         "{application} was rolled back{goal} already, in release {number}; to go elsewhere, pass --to with a number from `synod release list`"
@@ -184,7 +185,8 @@ impl Draft<'_> {
 
     /// Returns the application before the last change that was made without a release.
     fn previous_versions(&mut self) -> Result<Release<Job>, JobError> {
-        let (records, mut content) = (Vec::from_iter(self.lasting_jobs()), self.current_content()?);
+        let records = Vec::from_iter(self.lasting_jobs());
+        let mut content = self.current_content()?;
         let changed = last_change(&records, |record| *record);
         let origins = changed.iter().filter_map(|record| record.rollout.origin.as_ref());
         let Some(at_ms) = origins.map(|origin| origin.at_ms).max() else {
@@ -231,7 +233,8 @@ impl Draft<'_> {
         let is_certain = self.target.earlier.iter().any(|outcome| outcome.number == number);
         let mut covered = BTreeSet::new();
         for service in &mut content.services {
-            let (job, live) = (&service.job, self.live(&service.job));
+            let job = &service.job;
+            let live = self.live(&service.job);
             let has_run = completed.contains(job)
                 || !is_certain && live.is_some_and(|live| has_completed(self.cluster.jobs, live));
             if service.spec.is_lasting()
@@ -296,8 +299,8 @@ impl Draft<'_> {
             content.services.iter().filter(|one| jobs.contains(&one.job)).map(|one| &one.spec);
         let files: BTreeSet<String> =
             specs.flat_map(Job::mounted_files).map(|(file, _)| file.to_owned()).collect();
-        let (earlier, settled) =
-            (std::mem::take(&mut content.secrets), self.settled_content()?.secrets);
+        let earlier = std::mem::take(&mut content.secrets);
+        let settled = self.settled_content()?.secrets;
         for file in files {
             let Some(own) = (self.versions.read)(&file)? else {
                 let set = synod_advice::file_set_secret(&file);

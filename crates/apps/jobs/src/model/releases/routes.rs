@@ -237,7 +237,8 @@ impl Cluster<'_> {
     ) -> Result<BTreeMap<String, Option<Bytes>>, JobError> {
         let mut pending = BTreeMap::new();
         let Some(stored) = self.jobs.targets.get(application) else { return Ok(pending) };
-        let (target, archive) = (&stored.record, Archive { read: self.read, application });
+        let target = &stored.record;
+        let archive = Archive { read: self.read, application };
         let Some(run) = target.release.as_ref().filter(|run| run.state.is_active()) else {
             return Ok(pending);
         };

@@ -68,7 +68,8 @@ pub fn submit(
     authority: &dyn Authority,
     read_file: ReadFile<'_>,
 ) -> Result<Submission, JobError> {
-    let (view, application) = (cluster.jobs, request.application.as_str());
+    let view = cluster.jobs;
+    let application = request.application.as_str();
     validate_name("application", application).map_err(JobError::Invalid)?;
     view.check_target_readable(application).map_err(JobError::Invalid)?;
     let stored = view.targets.get(application);
@@ -388,7 +389,8 @@ impl<'a> Draft<'a> {
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
             has_own_source.then(|| source_key(self.archive.application, number));
-        let (user, at_ms) = (self.author(), self.cluster.now_ms);
+        let user = self.author();
+        let at_ms = self.cluster.now_ms;
         self.txn.changes.push(self.archive.put(&Release {
             number,
             kind,
@@ -429,7 +431,8 @@ impl<'a> Draft<'a> {
         wanted: &Wanted,
         specs: &mut BTreeMap<String, Bytes>,
     ) -> Result<Outcome, JobError> {
-        let (mut content, view) = (self.current_content()?, self.cluster.jobs);
+        let mut content = self.current_content()?;
+        let view = self.cluster.jobs;
         let files = BTreeSet::from_iter(
             content.secrets.keys().chain(wanted.content.secrets.keys()).cloned(),
         );
@@ -449,7 +452,8 @@ impl<'a> Draft<'a> {
         }
         let completed = self.lasting_jobs().filter(|record| has_completed(view, record));
         let completed = completed.map(|record| record.job.name.clone()).collect();
-        let (content, at_ms) = (self.archive.store_specs(&content, specs)?, self.cluster.now_ms);
+        let content = self.archive.store_specs(&content, specs)?;
+        let at_ms = self.cluster.now_ms;
         let kind = ReleaseKind::Observed;
         let release =
             Release { number, kind, user: None, at_ms, commit: None, source: None, content };
@@ -462,7 +466,8 @@ impl<'a> Draft<'a> {
         let by = self.authority.user().map_or(String::new(), |user| format!(" of {user}"));
         self.end_runs(RunState::Superseded, &format!("by release {number}{by}"));
         let completed = self.completed_in(self.next_number() - 1);
-        let (target, mut successes) = (&mut self.target, 0);
+        let target = &mut self.target;
+        let mut successes = 0;
         let last = target.release.take();
         let outcome = last.as_ref().map(|run| Outcome { completed, ..run.outcome() });
         target.earlier.splice(..0, observed.into_iter().chain(outcome));
@@ -498,7 +503,8 @@ impl<'a> Draft<'a> {
                 "the services' settings are larger than {limit} MiB"
             )));
         }
-        let (transactions, mut bytes) = (&mut self.submission.transactions, 0);
+        let transactions = &mut self.submission.transactions;
+        let mut bytes = 0;
         for (key, spec) in specs {
             bytes += spec.len();
             if transactions.last().is_none_or(|txn| txn.changes.len() == CHANGES_MAX)

@@ -156,7 +156,9 @@ pub(super) fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transact
             rescheduled,
         }];
         events.extend(record.delay.map(|delay| {
-            let (job, node, wait_ms) = (job.clone(), node.clone(), delay.until_ms - now_ms);
+            let job = job.clone();
+            let node = node.clone();
+            let wait_ms = delay.until_ms - now_ms;
             JobEvent::Delayed { job, task: *number, node, delay, wait_ms }
         }));
         Some(Transaction {
@@ -303,7 +305,9 @@ struct PlacementBuilder<'a> {
 impl<'a> PlacementBuilder<'a> {
     fn new(view: &'a JobSnapshot, now_ms: u64) -> PlacementBuilder<'a> {
         let expected = BTreeMap::from([(keys::PLACEMENT_FENCE.to_owned(), view.fence_revision)]);
-        let (changes, events, volumes) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let changes = Vec::new();
+        let events = Vec::new();
+        let volumes = BTreeSet::new();
         PlacementBuilder {
             view,
             now_ms,
@@ -333,7 +337,8 @@ impl<'a> PlacementBuilder<'a> {
         }
         for key in volume_keys {
             let stored = view.volumes.get(&key);
-            let (node, created_ms) = (node.to_owned(), self.now_ms);
+            let node = node.to_owned();
+            let created_ms = self.now_ms;
             let application = job.stored_application();
             let new = || VolumeRecord { node, created_ms, application, ..VolumeRecord::default() };
             let mut record = stored.map_or_else(new, |stored| stored.record.clone());
@@ -375,7 +380,8 @@ impl<'a> PlacementBuilder<'a> {
         self.expected.insert(keys::offer(node), offer.modified);
         self.expected.insert(keys::job(job), stored.modified);
         if awaits_peers(self.view, spec, number) {
-            let (job, node) = (job.clone(), node.to_owned());
+            let job = job.clone();
+            let node = node.to_owned();
             self.events.push(JobEvent::Assigned { job, task: number, node });
             return;
         }
@@ -410,7 +416,9 @@ impl<'a> PlacementBuilder<'a> {
         let grant_key = keys::grant(node, job, number);
         self.changes.push(Change::Put(grant_key, encode(&grant), offer.session));
         self.changes.push(Change::Put(key, encode(&record), 0));
-        let (job, node, extras) = (job.clone(), node.to_owned(), grant.extras);
+        let job = job.clone();
+        let node = node.to_owned();
+        let extras = grant.extras;
         let preferred_nodes = request.preferred_nodes.clone();
         self.events.push(JobEvent::Placed {
             job,
@@ -430,7 +438,8 @@ impl<'a> PlacementBuilder<'a> {
         };
         self.expected.insert(keys::offer(node), offer.modified);
         self.expected.insert(keys::reservation_request(id), ask.modified);
-        let (owner, queue) = (ask.record.owner.clone(), ask.record.queue.clone());
+        let owner = ask.record.owner.clone();
+        let queue = ask.record.queue.clone();
         let reservation = GrantedReservation {
             node: node.to_owned(),
             machine: offer.record.machine.clone(),
@@ -442,7 +451,8 @@ impl<'a> PlacementBuilder<'a> {
         // This key cannot be attached to another user's session. The request expires with that
         // session, and `release_reservations` then deletes this key.
         self.changes.push(Change::Put(keys::reservation(id), encode(&reservation), 0));
-        let (node, extras) = (node.to_owned(), ExtraAllocation::from_allocation(allocation));
+        let node = node.to_owned();
+        let extras = ExtraAllocation::from_allocation(allocation);
         self.events.push(JobEvent::Reserved { owner, node, extras });
     }
 }
@@ -500,7 +510,8 @@ mod tests {
         grant: &Stored<Grant>,
     ) {
         let (node, job, task) = grant_key.clone();
-        let (key, token) = (keys::grant(&node, &job, task), grant.created);
+        let key = keys::grant(&node, &job, task);
+        let token = grant.created;
         let state = match &grant.record.stop_reason {
             Some(StopReason::Preempted { .. }) => TaskState::Waiting,
             _ => TaskState::Ended {
@@ -520,7 +531,8 @@ mod tests {
     }
 
     fn check(view: &JobSnapshot, seed: u64) {
-        let (mut cores, mut granted) = (BTreeMap::new(), BTreeSet::new());
+        let mut cores = BTreeMap::new();
+        let mut granted = BTreeSet::new();
         for ((node, job, task), grant) in &view.grants {
             assert!(granted.insert((job, task)), "seed {seed}: {job}/{task} has two places");
             let machine = node.parse::<i64>().unwrap().max(1);
@@ -533,11 +545,17 @@ mod tests {
     /// no task is placed twice, and all jobs finish.
     #[test]
     fn resources_and_tasks_are_never_allocated_twice() {
-        let (mut given, mut late, mut lost, mut preempted) = (0, 0, 0, 0);
+        let mut given = 0;
+        let mut late = 0;
+        let mut lost = 0;
+        let mut preempted = 0;
         for seed in 0..seed_count(30) {
-            let (rng, mut keys) = (&mut Rng::new(seed), FakeKeyspace::default());
+            let rng = &mut Rng::new(seed);
+            let mut keys = FakeKeyspace::default();
             (0..NODES).for_each(|node| offer(&mut keys, node, 100 + node));
-            let (mut old, mut txns, mut session) = (keys.clone(), Vec::new(), 1_000);
+            let mut old = keys.clone();
+            let mut txns = Vec::new();
+            let mut session = 1_000;
             for turn in 0..300 {
                 match rng.below(10) {
                     0 if turn < 150 => submit(&mut keys, rng, format!("j{turn}")),

@@ -29,7 +29,8 @@ pub(crate) fn transactions(view: &JobSnapshot, stored: &Stored<JobRecord>) -> Ve
         return vec![update_job(stored, &record, event)];
     }
     let constraints = job.constraints();
-    let (mut machines, mut txns) = (BTreeSet::new(), Vec::new());
+    let mut machines = BTreeSet::new();
+    let mut txns = Vec::new();
     for (key, grant) in &view.grants {
         let (node, name, task) = key;
         let is_active = *name == job.name && grant.record.stop_reason.is_none();

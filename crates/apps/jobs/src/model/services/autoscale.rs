@@ -48,7 +48,8 @@ impl ScalingHistory {
         job: &JobRecord,
         now_ms: u64,
     ) -> Option<(Recommendation, ScalingSignal)> {
-        let (target_ms, count) = (job.job.scaling.as_ref()?.latency_ms?, job.job.count);
+        let target_ms = job.job.scaling.as_ref()?.latency_ms?;
+        let count = job.job.count;
         if self.probe.0 != job.rollout.version {
             self.probe = (job.rollout.version, LatencyProbe::default());
         }
@@ -114,7 +115,8 @@ impl Autoscaler {
     pub fn transactions(&mut self, view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
         let mut txns = Vec::new();
         for (name, stored, scaling) in view.autoscaled_services() {
-            let (record, open) = (&stored.record, view.in_flight(name));
+            let record = &stored.record;
+            let open = view.in_flight(name);
             let count = record.job.count;
             let new_history = || ScalingHistory { since_ms: now_ms, ..ScalingHistory::default() };
             let history = self.0.entry(name.clone()).or_insert_with(new_history);
@@ -258,7 +260,8 @@ mod tests {
 
     #[test]
     fn request_autoscaling_does_not_flap() {
-        let (mut world, rng) = (World::new(), &mut Rng::new(7));
+        let mut world = World::new();
+        let rng = &mut Rng::new(7);
         // The load varies between 70 and 130 requests.
         world.load(7_200, || Some(70.0 + rng.below(60) as f64));
         let turns = world

@@ -151,7 +151,8 @@ mod tests {
                 self.world.now += 5_000;
                 let mut jitter =
                     |number: f64| number * (0.97 + self.rng.below(60) as f64 / 1_000.0);
-                let (per_s, own_ms) = (jitter(per_s), jitter(60.0));
+                let per_s = jitter(per_s);
+                let own_ms = jitter(60.0);
                 let able = ABLE * f64::from(self.count());
                 // Cap the latency, because clients eventually time out.
                 self.p95_ms = database_ms + own_ms / (1.0 - per_s / able).max(0.02);

@@ -29,7 +29,8 @@ pub(crate) fn advance(
             return None;
         }
     }
-    let (job, version) = (record.job.name.clone(), record.rollout.version);
+    let job = record.job.name.clone();
+    let version = record.rollout.version;
     let with_state = |state: Option<ReleaseStep>, event: JobEvent| {
         let mut record = record.clone();
         record.rollout.release = state;

@@ -30,7 +30,8 @@ pub(crate) fn has_started(view: &JobSnapshot, record: &JobRecord) -> bool {
     let runs = |task: &TaskRecord| {
         matches!(task.state, TaskState::Running { .. }) && task.health_error.is_empty()
     };
-    let (job, desired) = (&record.job, view.desired_count(&record.job));
+    let job = &record.job;
+    let desired = view.desired_count(&record.job);
     let mut volumes = (0..job.count).flat_map(|number| job.volume_keys(number));
     let is_unloaded = volumes.any(|key| view.pending_loads.contains_key(&key));
     let tasks = (0..job.count).filter_map(|number| view.task(&job.name, number));
@@ -130,7 +131,9 @@ fn advance(
     now_ms: u64,
 ) -> Vec<Transaction> {
     let record = &stored.record;
-    let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
+    let name = &record.job.name;
+    let count = record.job.count;
+    let version = record.rollout.version;
     if record.rollout.in_progress {
         if record.rollout.rolls_back()
             && !is_planted("service: a bad version is not rolled back")
@@ -248,7 +251,8 @@ fn replace_next_instance(
                 || i.healthy_since().is_none() && (is_extra || is_current(record, i))
         }),
     }?;
-    let (job, version) = (record.job.name.clone(), record.rollout.version);
+    let job = record.job.name.clone();
+    let version = record.rollout.version;
     // Like any preempted task, the instance is requeued once it has stopped.
     let is_move = is_current(record, next);
     let preemptor =
@@ -261,7 +265,8 @@ fn replace_next_instance(
         return Some(step);
     }
 
-    let (node, task) = (next.key.0.clone(), next.number);
+    let node = next.key.0.clone();
+    let task = next.number;
     step.events = vec![match is_move {
         true => JobEvent::Moved { job, task, node },
         false => JobEvent::Replaced { job, task, node, version },

@@ -12,7 +12,8 @@ use synod_jobs_records::services::canary::*;
 /// fixed interval, with the given failure percentages for the old and new versions. Returns the
 /// reason for the rollback, if any.
 fn update(seed: u64, request_interval: u64, failure_percent: [u64; 2]) -> Option<RolloutFailure> {
-    let (mut world, rng) = (World::new(), &mut Rng::new(seed));
+    let mut world = World::new();
+    let rng = &mut Rng::new(seed);
     world.deploy(&job("v1", 2), false);
     world.settle();
     world.deploy(&job("v2", 2), false);

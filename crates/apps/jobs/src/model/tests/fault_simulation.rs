@@ -250,7 +250,8 @@ impl World {
         let next = self.start_process(node);
         let Process { usages: uses, started, finished, session: earlier, .. } =
             std::mem::replace(&mut self.processes[node], next);
-        let (name, session) = (node.to_string(), self.processes[node].session);
+        let name = node.to_string();
+        let session = self.processes[node].session;
         let entries = self.keys.entries.clone();
         if rng.below(3) == 0 {
             // The old session expires between the read and the takeover.
@@ -482,7 +483,9 @@ impl World {
             }
         }
         let mut cores: BTreeMap<&str, u64> = BTreeMap::new();
-        let (mut gpus, mut ports, mut licences) = (BTreeMap::new(), BTreeSet::new(), 0);
+        let mut gpus = BTreeMap::new();
+        let mut ports = BTreeSet::new();
+        let mut licences = 0;
         let mut tasks = BTreeSet::new();
         for (used, _) in self.processes.iter().flat_map(|process| process.usages.values()) {
             self.checked_usages += 1;
@@ -535,7 +538,8 @@ fn end_transaction(
     grant: &Stored<Grant>,
     outcome: RunOutcome,
 ) -> (Vec<Condition>, Vec<Change>) {
-    let (key, token) = (keys::grant(node, job, task), grant.created);
+    let key = keys::grant(node, job, task);
+    let token = grant.created;
     let run_info = RunInfo {
         node: node.into(),
         address: String::new(),
@@ -610,7 +614,8 @@ fn the_check_finds_planted_bugs() {
 
 #[test]
 fn runs_start_once_and_instances_stay_with_their_volumes_under_all_faults() {
-    let (mut runs, mut starts) = (0, 0);
+    let mut runs = 0;
+    let mut starts = 0;
     for seed in 0..seed_count(30) {
         let world = simulate_application(seed, None).unwrap_or_else(|error| panic!("{error}"));
         runs += world.submitted.len();

@@ -81,7 +81,8 @@ fn worker_index(name: &str) -> usize {
 
 impl Fleet {
     fn publish_offer(&mut self, index: usize) {
-        let (name, worker) = (worker_name(index), &self.workers[index]);
+        let name = worker_name(index);
+        let worker = &self.workers[index];
         let attributes = [
             (SERVICES_ATTRIBUTE.0, SERVICES_ATTRIBUTE.1.to_owned()),
             ("zone", (index % ZONES).to_string()),
@@ -114,7 +115,8 @@ impl Fleet {
         };
         if self.bug == Some(Bug::PacksAndHurries) {
             let prefer = |group: i32| {
-                let (attribute, value) = ("group".to_owned(), group.to_string());
+                let attribute = "group".to_owned();
+                let value = group.to_string();
                 Affinity {
                     to: Constraint { attribute, operator: Operator::Is, value },
                     weight: 9 - group,
@@ -128,7 +130,8 @@ impl Fleet {
 
     /// Expires, renews or opens a worker's session, and reports its instances' health.
     fn step_worker(&mut self, index: usize) {
-        let (now_ms, worker) = (self.now_ms, &mut self.workers[index]);
+        let now_ms = self.now_ms;
+        let worker = &mut self.workers[index];
         let is_expired = now_ms >= worker.renewed_ms + SESSION_TTL_MS;
         if let Some(session) = worker.session.take_if(|_| is_expired) {
             worker.recovering_until_ms = Some(u64::MAX);
@@ -140,7 +143,8 @@ impl Fleet {
         let healthy: Vec<_> = worker.booting.extract_if(.., |boot| boot.2 <= now_ms).collect();
         for (job, task, _) in healthy {
             let token = worker.instances[&(job.clone(), task)];
-            let (node, address) = (worker_name(index), String::new());
+            let node = worker_name(index);
+            let address = String::new();
             let state = TaskState::Running { node, address, token, since_ms: now_ms };
             let record =
                 TaskRecord { healthy_ms: Some(now_ms), ..TaskRecord::transition(None, state) };
@@ -258,7 +262,8 @@ impl Fleet {
         }
         (self.placed, self.delayed) = (0, 0);
         self.run_for(SESSION_TTL_MS + 4_000)?;
-        let (placed, delayed) = (self.placed, self.delayed);
+        let placed = self.placed;
+        let delayed = self.delayed;
         let is_paced = 0 < placed && placed < lost / 2 && delayed > lost / 2;
         if !is_paced && self.bug.is_none() {
             return Err(format!(

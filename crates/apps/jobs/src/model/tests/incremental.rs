@@ -58,7 +58,8 @@ impl CheckedScheduler {
 
 /// Registers a node. Nodes 0 and 1 share a machine.
 fn join(store: &mut FakeKeyspace, node: u64, cores_milli: u64, session: i64) {
-    let (name, zone) = (format!("n{node}"), (node % 3).to_string());
+    let name = format!("n{node}");
+    let zone = (node % 3).to_string();
     let attributes =
         [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str()), ("zone", zone.as_str())];
     let offer = NodeOffer {
@@ -205,8 +206,11 @@ impl History {
         }
         let end = RunEnd::Exited { code: i32::from(self.one_in(5)) };
         let release = Change::Delete(keys::grant(&node, &job, task));
-        let (since_ms, version) = (grant.record.since_ms, grant.record.version);
-        let (address, token, at_ms) = (String::new(), grant.created, self.now_ms);
+        let since_ms = grant.record.since_ms;
+        let version = grant.record.version;
+        let address = String::new();
+        let token = grant.created;
+        let at_ms = self.now_ms;
         let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
         let run = RunOutcome::Ended { end, stderr: String::new() };
         let policy = RestartPolicy { max_reruns: 3, is_service, limit: None };
@@ -238,10 +242,12 @@ impl History {
 
 /// Runs random histories. Returns the partial rounds, and how often each event occurred.
 fn compare_histories(seeds: std::ops::Range<u64>) -> (usize, BTreeMap<&'static str, u32>) {
-    let (mut partial_rounds, mut events) = (0, BTreeMap::new());
+    let mut partial_rounds = 0;
+    let mut events = BTreeMap::new();
     for seed in seeds {
         println!("seed {seed}");
-        let (store, rng) = (FakeKeyspace::default(), Rng::new(seed));
+        let store = FakeKeyspace::default();
+        let rng = Rng::new(seed);
         let mut history = History { store, rng, now_ms: 1_000_000 };
         history.store.put(keys::licences("x"), encode(&LicencePool { count: 3 }), 0);
         let mut checked = CheckedScheduler::default();
@@ -300,7 +306,8 @@ fn settle(checked: &mut CheckedScheduler, store: &mut FakeKeyspace, now_ms: u64)
 
 #[test]
 fn oldest_parked_jobs_are_pruned() {
-    let (mut store, mut checked) = (FakeKeyspace::default(), CheckedScheduler::default());
+    let mut store = FakeKeyspace::default();
+    let mut checked = CheckedScheduler::default();
     let finish = |store: &mut FakeKeyspace, number: usize| {
         let job = Job { name: format!("j{number}"), ..Job::default() };
         let record = JobRecord { job, stopped: true, ..JobRecord::default() };
@@ -315,7 +322,8 @@ fn oldest_parked_jobs_are_pruned() {
 
 #[test]
 fn parked_service_is_autoscaled() {
-    let (mut store, mut checked) = (FakeKeyspace::default(), CheckedScheduler::default());
+    let mut store = FakeKeyspace::default();
+    let mut checked = CheckedScheduler::default();
     join(&mut store, 0, 4_000, 1);
     let scaling = ScalingPolicy { min: 1, max: 2, requests: 10, latency_ms: None, metric: None };
     submit(&mut store, &Job { scaling: Some(scaling), ..service("web", 1) }, 0);
@@ -337,7 +345,8 @@ fn parked_service_is_autoscaled() {
 
 #[test]
 fn mass_loss_is_paced_until_the_workers_return() {
-    let (mut store, mut checked) = (FakeKeyspace::default(), CheckedScheduler::default());
+    let mut store = FakeKeyspace::default();
+    let mut checked = CheckedScheduler::default();
     (1..=8).for_each(|node| join(&mut store, node, 4_000, node as i64));
     submit(&mut store, &service("web", 8), 0);
     submit(&mut store, &Job { at_most_once: true, ..service("once", 8) }, 0);
@@ -370,7 +379,9 @@ fn work_of_one_deploy(tasks: u32) -> usize {
     let mut store = FakeKeyspace::default();
     (1..=100).for_each(|node| join(&mut store, node, 1_000_000, 1));
     for number in 0..tasks {
-        let (node, job, task) = (1 + number % 100, format!("s{}", number / 50), number % 50);
+        let node = 1 + number % 100;
+        let job = format!("s{}", number / 50);
+        let task = number % 50;
         if task == 0 {
             let mut record = JobRecord::from_submission(&service(&job, 50), None, 0);
             record.rollout.in_progress = false;
@@ -402,7 +413,8 @@ fn work_of_one_deploy(tasks: u32) -> usize {
     store.changed.clear();
 
     submit(&mut store, &Job { min_healthy_ms: Some(0), ..service("web", 3) }, 1_000);
-    let (mut work, mut events) = (0, Vec::new());
+    let mut work = 0;
+    let mut events = Vec::new();
     while !store.changed.is_empty() {
         for key in std::mem::take(&mut store.changed) {
             scheduler.apply(&key, store.entries.get(&key));

@@ -40,7 +40,8 @@ fn service_is_stopping_until_its_surplus_instance_has_ended() {
     world.settle();
     world.deploy(&job("v1", 1), false);
     stop(&mut world, "web");
-    let (mut view, record) = (world.keys.snapshot(), world.record());
+    let mut view = world.keys.snapshot();
+    let record = world.record();
     view.tasks.remove(&("web".to_owned(), 0));
     for (first, state) in [(1, "stopping"), (2, "stopped")] {
         view.grants.retain(|(.., number), _| *number >= first);
@@ -106,7 +107,8 @@ fn service_on_every_node_follows_the_machines() {
     let mut world = World::new();
     world.deploy(&every_node_job("v1"), false);
     run(&mut world, 20);
-    let (initial_nodes, first) = (nodes(&world), instances(&world));
+    let initial_nodes = nodes(&world);
+    let first = instances(&world);
     assert_eq!(initial_nodes.values().collect::<Vec<_>>(), ["n0", "n1", "n2"]);
 
     // A machine leaves, and no other instance is restarted.

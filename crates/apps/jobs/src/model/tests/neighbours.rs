@@ -79,8 +79,9 @@ fn round(scheduler: &mut Scheduler, keys: &mut FakeKeyspace, refused: &str, now_
 
 #[test]
 fn refused_write_stops_no_other_job_and_is_reported_and_retried() {
-    let (mut keys, mut scheduler, mut stall) =
-        (cluster(), Scheduler::default(), StallDetector::default());
+    let mut keys = cluster();
+    let mut scheduler = Scheduler::default();
+    let mut stall = StallDetector::default();
     apply(&mut keys, submit(job("blog-a", 1))).unwrap();
     scheduler.load(&keys.entries);
     round(&mut scheduler, &mut keys, "", 1);
@@ -205,7 +206,8 @@ fn unreadable_record_frees_no_quota() {
 
 #[test]
 fn volume_of_an_unreadable_job_is_not_removed() {
-    let (mut keys, volume) = (cluster(), String::from("shop-data"));
+    let mut keys = cluster();
+    let volume = String::from("shop-data");
     let record =
         VolumeRecord { node: "n1".into(), application: "shop".into(), ..VolumeRecord::default() };
     keys.put(keys::volume(&volume, 0), encode(&record), 0);
@@ -219,7 +221,8 @@ fn volume_of_an_unreadable_job_is_not_removed() {
 
 #[test]
 fn unreadable_volume_is_not_replaced_by_an_empty_one() {
-    let (mut keys, key) = (cluster(), keys::volume("shop-data", 0));
+    let mut keys = cluster();
+    let key = keys::volume("shop-data", 0);
     let volumes = vec![VolumeMount::new("shop-data", "data")];
     let db = Job { is_service: true, volumes, ..job("shop-db", 1) };
     keys.put(keys::job("shop-db"), encode(&crate::JobRecord::from_submission(&db, None, 0)), 0);

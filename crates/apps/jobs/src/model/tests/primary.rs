@@ -60,7 +60,8 @@ fn version_without_a_primary_is_reported_and_rolled_back() {
 fn standby_that_stays_in_its_start_period_is_reported() {
     let mut world = World::new();
     update(&mut world, "v1");
-    let (mut view, later) = (world.keys.snapshot(), world.now + 120_000);
+    let mut view = world.keys.snapshot();
+    let later = world.now + 120_000;
     assert_eq!(view.crashing_services(later), []);
     let standby = view.tasks.values_mut().find(|task| !task.record.is_primary).unwrap();
     standby.record.healthy_ms = None;

@@ -37,7 +37,8 @@ fn instance_runs_as_often_as_its_limit_allows() {
         for version in 1..=2 {
             world.deploy(&limited(command, limit), true);
             run(&mut world, 300);
-            let (view, record) = (world.keys.snapshot(), world.record());
+            let view = world.keys.snapshot();
+            let record = world.record();
             assert_eq!(placements(&world).len(), version * runs, "{command} {limit}");
             assert_eq!(JobSnapshot::status_name(&record, view.task_counts(&record)), status);
             assert_eq!(view.failure(&record, world.now).is_some(), status == "failed");
@@ -51,7 +52,8 @@ fn server_that_exits_with_0_has_failed() {
     let mut world = World::new();
     world.deploy(&limited("succeeds", 9), true);
     run(&mut world, 300);
-    let (mut view, mut record) = (world.keys.snapshot(), world.record());
+    let mut view = world.keys.snapshot();
+    let mut record = world.record();
     record.job.isolation = Some(Isolation::default());
     record.rollout.in_progress = true;
     view.jobs.get_mut("web").unwrap().record = record.clone();
@@ -148,8 +150,8 @@ fn fixed_port_stays_on_its_machine_through_updates_and_a_stop() {
             world.keys.put(keys::job("other"), encode(&record), 0);
         }
     }
-    let (record, before) =
-        (JobRecord { stopped: true, ..world.record() }, placements(&world).len());
+    let record = JobRecord { stopped: true, ..world.record() };
+    let before = placements(&world).len();
     world.keys.put(keys::job("web"), encode(&record), 0);
     run(&mut world, 50);
     let start = world.keys.snapshot().prepare_submit(&record.job, world.now).unwrap();
@@ -167,7 +169,8 @@ fn container_fails_only_after_its_start_period_and_with_a_reason() {
     let mut world = World::new();
     world.deploy(&job("sick", 1), false);
     run(&mut world, 5);
-    let (mut view, mut record) = (world.keys.snapshot(), world.record());
+    let mut view = world.keys.snapshot();
+    let mut record = world.record();
     let key = ("web".to_owned(), 0);
     let TaskState::Running { since_ms, .. } = view.tasks[&key].record.state else { panic!() };
     let reason = |view: &JobSnapshot, record: &JobRecord, minutes: u64| {
@@ -210,7 +213,8 @@ fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
 fn fixed_port_goes_to_the_machine_on_which_it_has_not_failed() {
     let nodes = Vec::from_iter(World::new().keys.snapshot().offers.into_keys());
     for free in &nodes {
-        let (mut world, mut web) = (World::new(), job("sick", 1));
+        let mut world = World::new();
+        let mut web = job("sick", 1);
         web.extras.ports[0].number = Some(80);
         web.prefer_node(&nodes[0]);
         world.deploy(&web, false);
@@ -232,7 +236,8 @@ fn fixed_port_goes_to_the_machine_on_which_it_has_not_failed() {
 
 #[test]
 fn stopped_service_keeps_port_80_unless_a_balancer_has_taken_it_on_its_machine() {
-    let (mut world, mut web) = (World::new(), job("v1", 1));
+    let mut world = World::new();
+    let mut web = job("v1", 1);
     web.extras.ports[0].number = Some(80);
     world.deploy(&web, false);
     run(&mut world, 50);

@@ -124,7 +124,8 @@ impl World {
     fn step_agent(&mut self, (node, name, task): (String, String, u32), grant: &Stored<Grant>) {
         let view = self.keys.snapshot();
         let record = &view.jobs[&name].record;
-        let (token, version) = (grant.created, grant.record.version);
+        let token = grant.created;
+        let version = grant.record.version;
         let before = view.task(&name, task).cloned();
         // An instance of an earlier version lacks the volumes that were added since, and a load
         // abandons those of the instance that it stops.
@@ -161,7 +162,8 @@ impl World {
         let record = match end {
             Some(end) => {
                 let run = RunOutcome::Ended { end, stderr: "it was me".into() };
-                let (at_ms, address) = (self.now, "http://n".to_owned());
+                let at_ms = self.now;
+                let address = "http://n".to_owned();
                 let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
                 let reruns =
                     RestartPolicy { max_reruns: 0, ..RestartPolicy::of(&record.job, task) };
@@ -221,7 +223,8 @@ impl World {
         let mut fewest = usize::MAX;
         for _ in 0..3_000 {
             fewest = fewest.min(self.step());
-            let (view, record) = (self.keys.snapshot(), self.record());
+            let view = self.keys.snapshot();
+            let record = self.record();
             let count = record.job.count as usize;
             let is_complete = !record.rollout.in_progress && view.healthy_count(&record) == count;
             let tasks = view.tasks.keys().filter(|(job, _)| job == "web").count();
@@ -480,7 +483,8 @@ fn a_first_version_that_crashes_is_tried_again() {
     for _ in 0..100 {
         world.step();
     }
-    let (view, record) = (world.keys.snapshot(), world.record());
+    let view = world.keys.snapshot();
+    let record = world.record();
     let failed = view.failure(&record, world.now).expect("the version is reported as failed");
     assert_eq!((failed.version, &*failed.stderr), (1, "it was me"));
     let crashing = view.totals(world.now).crashing;

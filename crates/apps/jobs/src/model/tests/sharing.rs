@@ -56,7 +56,8 @@ fn other_node(world: &World) -> String {
 #[test]
 fn group_runs_on_one_node_in_whichever_order_it_starts() {
     for seed in 0..20 {
-        let (rng, mut world) = (&mut Rng::new(seed), World::new());
+        let rng = &mut Rng::new(seed);
+        let mut world = World::new();
         let mut jobs = vec![
             Job { volume_group: vec!["logs".into()], ..database("v1", 1) },
             sharer("shipper", 2, &["logs"], &["data"]),
@@ -106,7 +107,8 @@ fn recorded_ports_never_block_a_change_of_who_uses_a_volume() {
                 world.keys.put(keys::job("other"), encode(&record), 0);
             }
             run(&mut world, 100);
-            let (view, record) = (world.keys.snapshot(), world.record());
+            let view = world.keys.snapshot();
+            let record = world.record();
             assert!(
                 !record.rollout.in_progress && record.job.command == [command],
                 "{before:?} {after:?}"
@@ -144,7 +146,8 @@ fn advance(world: &mut World, switch: &VolumeSwitch, has_held: bool) -> SwitchSt
 #[test]
 fn move_takes_the_group_along_and_keeps_its_identity_in_backups() {
     let mut world = group();
-    let (before, target) = (world.keys.snapshot(), other_node(&world));
+    let before = world.keys.snapshot();
+    let target = other_node(&world);
     let switch = plan_move(&before, &data(), &target, world.now).unwrap();
     assert!(matches!(advance(&mut world, &switch, false), SwitchStep::Hold(_)));
     assert_eq!(advance(&mut world, &switch, false), SwitchStep::Wait);
@@ -163,7 +166,8 @@ fn move_takes_the_group_along_and_keeps_its_identity_in_backups() {
 #[test]
 fn copy_is_not_used_once_its_holds_have_expired() {
     let mut world = group();
-    let (home, target) = (busy_nodes(&world), other_node(&world));
+    let home = busy_nodes(&world);
+    let target = other_node(&world);
     let switch = plan_move(&world.keys.snapshot(), &data(), &target, world.now).unwrap();
     advance(&mut world, &switch, false);
     run(&mut world, 5);
@@ -179,7 +183,8 @@ fn copy_is_not_used_once_its_holds_have_expired() {
 #[test]
 fn move_needs_room_and_both_nodes() {
     let mut world = group();
-    let (home, target) = (busy_nodes(&world).pop_first().unwrap(), other_node(&world));
+    let home = busy_nodes(&world).pop_first().unwrap();
+    let target = other_node(&world);
     let refusal =
         |world: &World| plan_move(&world.keys.snapshot(), &data(), &target, world.now).unwrap_err();
     let offer = world.keys.snapshot().offers[&target].clone();
@@ -215,7 +220,8 @@ fn owner_gets_its_ports_back_when_the_whole_group_restarts() {
         run(&mut world, 20);
         let view = world.keys.snapshot();
         let record = view.volumes[&data()].record.clone();
-        let (node, jobs) = (record.node.clone(), view.jobs_with([&data()]));
+        let node = record.node.clone();
+        let jobs = view.jobs_with([&data()]);
         let switch =
             plan_switch(&view, [(data(), record)].into(), &jobs, &node, world.now).unwrap();
         advance(&mut world, &switch, false);

@@ -132,7 +132,8 @@ fn commit(world: &mut World, switch: &VolumeSwitch) {
 fn standby_needs_another_machine_with_room_and_quota() {
     for reason in ["no room", "could not run", "own machine", "quota"] {
         let mut world = deployed();
-        let (view, home) = (world.keys.snapshot(), home(&world));
+        let view = world.keys.snapshot();
+        let home = home(&world);
         for node in view.offers.keys().filter(|node| **node != home) {
             edit_offer(&mut world, node, |offer| match reason {
                 "no room" => offer.disk_space = Some((3 * GIB, 100 * GIB)),
@@ -225,7 +226,8 @@ fn reboot_passes_over_a_standby_whose_machine_is_still_to_reboot() {
 #[test]
 fn backups_win_only_if_they_are_newer_for_the_whole_group() {
     let (mut world, _) = protected();
-    let (old, ms) = (home(&world), world.now);
+    let old = home(&world);
+    let ms = world.now;
     lose(&mut world, &old);
     for (logs_ms, expected) in [(ms, false), (ms + 1, true)] {
         let backups = [("data/0".to_owned(), ms + 1), ("logs/0".to_owned(), logs_ms)].into();
@@ -236,7 +238,8 @@ fn backups_win_only_if_they_are_newer_for_the_whole_group() {
 #[test]
 fn copy_serves_a_group_whose_added_volume_starts_empty() {
     let (mut world, node) = protected();
-    let (old, mut job) = (home(&world), service(Some(60_000)));
+    let old = home(&world);
+    let mut job = service(Some(60_000));
     job.volumes.push(VolumeMount::new("new", ""));
     world.deploy(&job, false);
     run(&mut world, 100);
@@ -325,7 +328,8 @@ fn removed_setting_frees_the_copy_only_while_the_volume_is_known_to_be_there() {
     world.deploy(&service(None), false);
     assert_eq!(retired(&mut world), [false]);
     run(&mut world, 100);
-    let (home, volume) = (home(&world), world.keys.snapshot().volumes[&data()].record.clone());
+    let home = home(&world);
+    let volume = world.keys.snapshot().volumes[&data()].record.clone();
     edit_offer(&mut world, &home, |offer| {
         offer.missing_volumes = Some(vec![VolumeId::new(&data(), &volume)])
     });
@@ -343,7 +347,8 @@ fn removed_setting_frees_the_copy_only_while_the_volume_is_known_to_be_there() {
 fn deleted_volumes_lose_their_copy_and_abandoned_ones_leave_orphans() {
     for (forget, expected) in [(false, vec![true]), (true, Vec::new())] {
         let (mut world, _) = protected();
-        let (stopped, home) = (JobRecord { stopped: true, ..world.record() }, home(&world));
+        let stopped = JobRecord { stopped: true, ..world.record() };
+        let home = home(&world);
         world.keys.put(keys::job("web"), encode(&stopped), 0);
         run(&mut world, 20);
         if forget {

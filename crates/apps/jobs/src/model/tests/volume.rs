@@ -41,7 +41,8 @@ fn remove(world: &mut World, number: u32, forget: bool) -> Result<(), String> {
 #[test]
 fn instances_stay_with_their_volumes_under_faults() {
     for seed in 0..super::seed_count(10) {
-        let (rng, mut world) = (&mut Rng::new(seed), World::new());
+        let rng = &mut Rng::new(seed);
+        let mut world = World::new();
         let offers = world.keys.snapshot().offers;
         let mut homes = BTreeMap::new();
         world.deploy(&database("v1", 2), false);

@@ -151,10 +151,13 @@ impl Site {
             }
         }
         for ((node, job, _), grant) in &view.grants {
-            let (previous, volume) = (view.task(job, 0), view.volumes[&key()].record.clone());
-            let (id, token) = (VolumeId::new(&key(), &volume), grant.created);
+            let previous = view.task(job, 0);
+            let volume = view.volumes[&key()].record.clone();
+            let id = VolumeId::new(&key(), &volume);
+            let token = grant.created;
             let disk = &mut self.nodes.get_mut(node).expect("the node is up").1;
-            let (mut changes, is_unloaded) = (Vec::new(), view.pending_loads.contains_key(&key()));
+            let mut changes = Vec::new();
+            let is_unloaded = view.pending_loads.contains_key(&key());
             let task = if grant.record.stop_reason.is_some()
                 || volume.initialized && !disk.contains_key(&id)
             {
@@ -186,7 +189,8 @@ impl Site {
                     self.gated.insert(token);
                 }
                 let is_gated = is_unloaded && self.gated.contains(&token);
-                let (node, address) = (node.clone(), String::new());
+                let node = node.clone();
+                let address = String::new();
                 let state = TaskState::Running { node, address, token, since_ms: 1 };
                 let healthy_ms = (!is_gated).then_some(1);
                 TaskRecord {
@@ -220,7 +224,8 @@ impl Site {
     }
 
     fn write(&mut self) {
-        let (last_write, rows) = (self.next_number(), self.rng.below(1_000));
+        let last_write = self.next_number();
+        let rows = self.rng.below(1_000);
         if self.is_serving() {
             self.expected = Data { last_write, rows: self.expected.rows + rows, is_partial: false };
             *self.data().expect("the instance has a volume").1 = self.expected;
@@ -230,7 +235,8 @@ impl Site {
     fn back_up(&mut self) {
         let view = self.keys.snapshot();
         let is_running = view.grants.keys().next().is_some();
-        let (mut dumped, mut volumes) = (None, Vec::new());
+        let mut dumped = None;
+        let mut volumes = Vec::new();
         for target in dump_targets(&view) {
             let data = match (target.action, self.data().filter(|_| is_running)) {
                 (DumpAction::Run(_), Some((id, &mut data))) => {
@@ -245,7 +251,8 @@ impl Site {
                 (DumpAction::Skip(reason), _) => VolumeData::Skipped(reason),
                 _ => VolumeData::Failed("the dump failed".into()),
             };
-            let (names, created_ms) = (target.volumes.keys().cloned().collect(), target.volumes);
+            let names = target.volumes.keys().cloned().collect();
+            let created_ms = target.volumes;
             volumes.push(InstanceVolumes {
                 service: target.service,
                 instance: 0,
@@ -261,7 +268,8 @@ impl Site {
             });
         }
         let created = synod_base::format_timestamp_ms(self.now_ms);
-        let (id, cluster) = (created.clone(), self.cluster.to_string());
+        let id = created.clone();
+        let cluster = self.cluster.to_string();
         let manifest = Manifest { id, created, cluster, volumes, ..Manifest::default() };
         self.target.push(Backup { manifest, keys: self.keys.clone(), dumped });
     }
@@ -279,7 +287,8 @@ impl Site {
     fn prune(&mut self) {
         let rules = ["last=1", "daily=2", "last=1,min-age=0s,before-shrink=0s"];
         let rules: Retention = rules[self.rng.below(3) as usize].parse().unwrap();
-        let (histories, before) = (self.histories(), self.last_good_copy());
+        let histories = self.histories();
+        let before = self.last_good_copy();
         let kept: BTreeSet<&str> =
             histories.values().flat_map(|h| rules.keep(h).into_keys()).collect();
         self.target.retain(|backup| kept.contains(backup.manifest.id.as_str()));
@@ -344,7 +353,8 @@ impl Site {
 
     /// Runs `recover --service`. An interruption ends it before, or in the middle of, the load.
     fn recover(&mut self, replace: bool, is_interrupted: bool) {
-        let (view, mut histories) = (self.keys.snapshot(), self.histories());
+        let view = self.keys.snapshot();
+        let mut histories = self.histories();
         let created_ms = view.volumes.get(&key()).map(|volume| volume.record.created_ms);
         let own = histories.remove(&self.cluster.to_string());
         let inherited = self.origin.as_ref().and_then(|origin| histories.remove(&origin.cluster));
@@ -365,7 +375,8 @@ impl Site {
             // Like `synod backup recover`, which overwrites a volume whose node is up.
             abandon: Vec::from_iter((!replace || is_down).then(key)),
         };
-        let (mut has_begun, is_marked) = (false, view.pending_loads.contains_key(&key()));
+        let mut has_begun = false;
+        let is_marked = view.pending_loads.contains_key(&key());
         let may_load = replace || is_marked || self.data().is_none();
         for _ in 0..5 {
             match next_load_step(&self.keys.snapshot(), &request, has_begun, self.now_ms) {

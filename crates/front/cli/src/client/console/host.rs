@@ -125,7 +125,8 @@ impl HostArgs {
         client: &Client,
         host: &str,
     ) -> CliResult {
-        let (began, mut shown) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut shown = String::new();
         loop {
             let found = connect.in_time(obstacles(client, host)).await?;
             let Some(first) = found.first() else { return Ok(()) };

@@ -73,7 +73,8 @@ impl ConsoleApi<'_> {
 
 /// Draws two rows of modules in each line, black on white whatever the terminal's colours are.
 fn draw(code: &QrCode) -> String {
-    let (span, mut text) = (-QUIET_ZONE..code.size() + QUIET_ZONE, String::new());
+    let span = -QUIET_ZONE..code.size() + QUIET_ZONE;
+    let mut text = String::new();
     for y in span.clone().step_by(2) {
         text += "\x1b[38;5;16;48;5;231m";
         text.extend(span.clone().map(|x| {

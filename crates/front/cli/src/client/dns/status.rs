@@ -31,7 +31,8 @@ fn describe_foreign(host: &str) -> String {
 
 /// Says why a route's host may not lead to the cluster, if the caller can see a zone that contains it.
 pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
-    let (host, zones) = (host_of_route(route)?, read(client).await.ok()?);
+    let host = host_of_route(route)?;
+    let zones = read(client).await.ok()?;
     let (_, status) = &zones[zone_of(host, zones.keys())?];
     match status.hosts.get(host).map(|seen| seen.state) {
         Some(HostState::Foreign) => Some(describe_foreign(host)),
@@ -57,7 +58,8 @@ fn print_text(name: &str, zone: &Zone, status: &ZoneStatus) {
     let time = status.observed_at.map(|at| format_timestamp(at.saturating_mul(1_000)));
     let seen = time.map_or("never read".to_owned(), |time| format!("last read at {time}"));
     println!("{}: TTL {} s, {seen}", printable(name), zone.ttl_s);
-    let (mut rows, mut notes) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut notes = Vec::new();
     for (host, seen) in &status.hosts {
         let kind = if seen.unrouted_at.is_some() { "unrouted host" } else { "host" };
         let mut targets = Vec::from_iter(seen.records.iter().cloned());

@@ -161,7 +161,8 @@ pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
         };
 
         let not_after = (record.generation != 0).then_some(record.not_after);
-        let (is_own, problem) = (record.is_own(), record.problem(now_secs()));
+        let is_own = record.is_own();
+        let problem = record.problem(now_secs());
         let next = (!is_own).then(|| record.due_at());
         json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem, "own": is_own })
     };

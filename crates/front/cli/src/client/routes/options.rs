@@ -93,7 +93,8 @@ fn parse_header(text: &str) -> Result<(String, String), String> {
 
 /// Reads a text file of at most `bytes_max` bytes.
 pub(super) fn read_text(path: &Path, bytes_max: usize) -> CliResult<String> {
-    let (mut bytes, name) = (Vec::new(), path.display());
+    let mut bytes = Vec::new();
+    let name = path.display();
     std::fs::File::open(path)
         .and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes))
         .map_err(|e| format!("{name}: {e}"))?;

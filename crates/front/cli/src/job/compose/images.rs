@@ -47,11 +47,15 @@ pub(super) async fn pin(
     if !with_timeout(&deploy.connect, jobs.reads_all_images()).await? {
         return team::pin(deploy, jobs, view, project).await;
     }
-    let (args, policy, timeout) = (&deploy.compose, deploy.pull, deploy.connect.time_limit());
+    let args = &deploy.compose;
+    let policy = deploy.pull;
+    let timeout = deploy.connect.time_limit();
     let registry = discover(jobs, timeout).await?;
     let architectures = architectures(view);
     let mut builder = Builder::new(deploy, &architectures);
-    let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut reasons = Vec::new();
+    let mut commands = Vec::new();
     for (name, source) in project.images(&build::read_dockerfile) {
         let mut digest = find_copy(&registry, &name, timeout).await?;
         let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
@@ -151,7 +155,8 @@ pub(in crate::job) async fn find_or_pull(
     name: &str,
     policy: PullPolicy,
 ) -> CliResult<Option<Digest>> {
-    let (timeout, always) = (connect.time_limit(), policy == PullPolicy::Always);
+    let timeout = connect.time_limit();
+    let always = policy == PullPolicy::Always;
     let look_up = async {
         if !with_timeout(connect, jobs.reads_all_images()).await? {
             return Err(NEEDS_RIGHT_TO_PULL.to_owned());
@@ -188,7 +193,8 @@ async fn find_copy(
     name: &str,
     timeout: Duration,
 ) -> CliResult<Option<Digest>> {
-    let (registry, name) = (registry.clone(), name.to_owned());
+    let registry = registry.clone();
+    let name = name.to_owned();
     let found = synod_task::spawn_blocking(move || registry.find_copy(&name));
     let found = tokio::time::timeout(timeout, found).await.map_err(|_| timed_out(timeout))?;
     found.map_err(|e| e.to_string())?
@@ -235,7 +241,8 @@ async fn declared_volumes(
         if image.digest.is_none() || declared.contains_key(&image.name) {
             continue;
         }
-        let (reader, wanted) = (registry.clone(), image.clone());
+        let reader = registry.clone();
+        let wanted = image.clone();
         let read = synod_task::spawn_blocking(move || reader.volumes(&wanted));
         let failure =
             |reason: &str| format!("cannot read the VOLUME paths of {}: {reason}", image.name);

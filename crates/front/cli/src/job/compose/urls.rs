@@ -14,7 +14,8 @@ const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 
 /// Prints each route's URL. If there is none, tells a new application how to get one.
 pub(super) async fn print(application: Application<'_>, project: &Project, plan: &Plan) {
-    let (connect, client) = (application.connect, application.jobs.client());
+    let connect = application.connect;
+    let client = application.jobs.client();
     for service in project.selected() {
         let Service { job, routes, wants_certificates, .. } = service;
         for route in routes.iter().filter(|route| !route.starts_with("*/")) {

@@ -136,7 +136,8 @@ mod tests {
     #[test]
     fn slower_balancers_lines_are_printed_once() {
         let line = |time_ms: u64| {
-            let (run, text) = (String::new(), String::new());
+            let run = String::new();
+            let text = String::new();
             LogLine { time_ms, run, stream: OutputStream::Stdout, offset: 0, text }
         };
         let mut search = AccessSearch::default();

@@ -54,7 +54,8 @@ async fn change_in_order(
     jobs: Vec<FoundJob>,
     intent: fn(Vec<String>) -> releases::Intent,
 ) -> CliResult<Vec<FoundJob>> {
-    let (mut by_application, mut rest) = (BTreeMap::<String, Vec<FoundJob>>::new(), Vec::new());
+    let mut by_application = BTreeMap::<String, Vec<FoundJob>>::new();
+    let mut rest = Vec::new();
     for job in jobs {
         match job.spec().is_lasting() && job.application() != DEFAULT_APPLICATION {
             true => by_application.entry(job.application().to_owned()).or_default().push(job),
@@ -62,8 +63,8 @@ async fn change_in_order(
         }
     }
     for (name, jobs) in by_application {
-        let (application, names) =
-            (finder.whole(&name), Vec::from_iter(jobs.iter().map(|job| job.name.clone())));
+        let application = finder.whole(&name);
+        let names = Vec::from_iter(jobs.iter().map(|job| job.name.clone()));
         let plan =
             if jobs.len() > 1 { application.try_submit(intent(names), false).await? } else { None };
         match plan {
@@ -181,8 +182,8 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     if jobs.is_empty() {
         return Err("no service is running: `synod start` starts the stopped ones".into());
     }
-    let (jobs, mut rollouts) =
-        (change_in_order(&finder, jobs, releases::Intent::Restart).await?, Vec::new());
+    let jobs = change_in_order(&finder, jobs, releases::Intent::Restart).await?;
+    let mut rollouts = Vec::new();
     for job in &jobs {
         if job.record().stopped {
             wait_stopped(&finder.connect, &finder.jobs, &job.name).await?;
@@ -260,8 +261,8 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
     if jobs.is_empty() {
         return Err("there is no service to start: `synod deploy` creates one".into());
     }
-    let (jobs, mut rollouts) =
-        (change_in_order(&finder, jobs, releases::Intent::Start).await?, Vec::new());
+    let jobs = change_in_order(&finder, jobs, releases::Intent::Start).await?;
+    let mut rollouts = Vec::new();
     for job in &jobs {
         rollouts.extend(start_job(&finder, job).await?.map(|version| (job, version)));
     }

@@ -44,7 +44,8 @@ fn name_of(source: &str) -> &str {
 
 impl CopyArgs {
     pub(super) async fn run(self) -> CliResult {
-        let (source, destination) = (self.source.as_str(), self.destination.as_str());
+        let source = self.source.as_str();
+        let destination = self.destination.as_str();
         if source == "-" || destination == "-" {
             return Err("`synod cp` copies no streams: use `synod exec SERVICE cat`, or tar".into());
         }

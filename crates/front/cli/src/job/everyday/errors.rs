@@ -60,8 +60,10 @@ impl ErrorsArgs {
         let filter =
             LogFilter { since_ms: Some(self.since), errors_only: true, ..LogFilter::default() };
         let finder = self.project.open(Intent::Read).await?;
-        let (outputs, mut lines) = (OutputClient::new(&finder.connect), Vec::new());
-        let (mut labels, mut is_incomplete) = (BTreeMap::new(), false);
+        let outputs = OutputClient::new(&finder.connect);
+        let mut lines = Vec::new();
+        let mut labels = BTreeMap::new();
+        let mut is_incomplete = false;
         let mut names = BTreeMap::new();
         let mut groups = Vec::new();
         for selection in finder.find_all(&self.targets).await? {

@@ -166,7 +166,8 @@ impl Feed {
             {
                 continue;
             }
-            let (name, has_ended) = (&record.job.name, view.has_ended(record));
+            let name = &record.job.name;
+            let has_ended = view.has_ended(record);
             self.is_active |= !has_ended;
             let lines = match self.sources.get_mut(name) {
                 Some(source) if self.is_access => {

@@ -138,7 +138,8 @@ fn job_row(job: &FoundJob) -> Row {
 }
 
 fn instance_row(job: &FoundJob, number: u32) -> Row {
-    let (view, record) = (&job.view, job.record());
+    let view = &job.view;
+    let record = job.record();
     let task = view.task(&job.name, number);
     let node = task.and_then(|task| match &task.state {
         TaskState::Granted { node }
@@ -166,7 +167,8 @@ fn instance_row(job: &FoundJob, number: u32) -> Row {
 }
 
 fn rows(job: &FoundJob) -> Vec<Row> {
-    let (view, record) = (&job.view, job.record());
+    let view = &job.view;
+    let record = job.record();
     let Some(schedule) = &record.job.schedule else {
         let numbers = (0..view.shown_tasks(record)).filter(|n| !view.is_vacant(&record.job, *n));
         return numbers.map(|number| instance_row(job, number)).collect();
@@ -183,7 +185,8 @@ fn rows(job: &FoundJob) -> Vec<Row> {
 
 /// Returns whether a service that runs to completion, such as a migration, has failed.
 fn has_failed(job: &FoundJob) -> bool {
-    let (record, spec) = (job.record(), job.spec());
+    let record = job.record();
+    let spec = job.spec();
     let is_declared =
         spec.isolation.is_some() && !super::run::is_one_off(spec) && !job.name.contains('.');
     is_declared && !record.stopped && job.view.task_counts(record)[3] > 0
@@ -228,7 +231,9 @@ impl PsArgs {
         if self.complete {
             return print_names(&finder).await;
         }
-        let (mut shown, mut names, mut has_hidden) = (Vec::new(), BTreeSet::new(), false);
+        let mut shown = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut has_hidden = false;
         let mut standings = BTreeSet::new();
         for selection in finder.find_all(&self.targets).await? {
             standings.extend(describe_standing(

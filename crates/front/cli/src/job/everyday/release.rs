@@ -159,8 +159,8 @@ async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult 
         Vec::from_iter(read(finder, None, false).await?.iter().map(|one| one.release.number));
     let to = numbers.get(1).unwrap_or(&kept[0]);
     let from = numbers.first().or(kept.get(1)).ok_or("there is only one release")?;
-    let (old, new) =
-        (read(finder, Some(*from), false).await?, read(finder, Some(*to), false).await?);
+    let old = read(finder, Some(*from), false).await?;
+    let new = read(finder, Some(*to), false).await?;
     let differences = compare(&old[0].release.content, &new[0].release.content, show_values);
     for change in route_notes(&old[0].release.content, &new[0].release.content) {
         if change.widens {
@@ -202,8 +202,8 @@ impl ReleaseCommand {
             Follow(_) => follow(&finder).await,
             Cancel(_) => {
                 let application = finder.whole(finder.application()?);
-                let (plan, name) =
-                    (application.submit(releases::Intent::Cancel, false).await?, application.name);
+                let plan = application.submit(releases::Intent::Cancel, false).await?;
+                let name = application.name;
                 finder.connect.print(
                     json!({ "application": name, "release": plan.release, "state": "cancelled" }),
                     format!("{name}: cancelled; `synod ps` shows what was changed"),

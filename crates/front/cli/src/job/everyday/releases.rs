@@ -77,7 +77,8 @@ impl ReleasesArgs {
     }
 
     fn compare(&self, connect: &ConnectArgs, job: &FoundJob, numbers: &[u64]) -> CliResult {
-        let (kept, label) = (job.record().versions(), job.label());
+        let kept = job.record().versions();
+        let label = job.label();
         let find = |given: Option<&u64>, default: usize| {
             let found = match given {
                 Some(number) => kept.iter().find(|version| version.0 == *number),

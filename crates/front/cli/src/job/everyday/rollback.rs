@@ -68,7 +68,8 @@ async fn operate(finder: &Finder, application: &str, request: DataRollback) -> C
 
 impl RollbackArgs {
     pub(super) async fn run(self) -> CliResult {
-        let (finder, to) = (self.project.open(Intent::Change).await?, self.number.or(self.to));
+        let finder = self.project.open(Intent::Change).await?;
+        let to = self.number.or(self.to);
         let selection = finder.find_all(self.target.as_slice()).await?.swap_remove(0);
         if self.with_data {
             if !selection.is_application {

@@ -122,7 +122,8 @@ impl RunArgs {
 
     /// Checks the use of the volumes that the service shares with no other.
     fn check_volumes(&self, service: &FoundJob) -> CliResult {
-        let (spec, label) = (service.spec(), service.label());
+        let spec = service.spec();
+        let label = service.label();
         let Some(VolumeMount { name, .. }) = spec.own_volumes().next() else { return Ok(()) };
         let is_own_program =
             self.entrypoint.is_none() && (self.command.is_empty() || self.command == spec.command);

@@ -124,7 +124,8 @@ impl SecretCommand {
             }
             _ => Vec::new(),
         };
-        let (jobs, client) = (finder.read(Some(&application)).await?, finder.jobs.client());
+        let jobs = finder.read(Some(&application)).await?;
+        let client = finder.jobs.client();
         let session =
             async { Ok(client.open_session(SessionOptions::named("synod secret")).await?) };
         let session = with_timeout(&finder.connect, session).await?;
@@ -169,7 +170,9 @@ impl Secrets {
 
     async fn set(&self, values: Vec<(String, Vec<u8>)>) -> CliResult {
         values.iter().try_for_each(|(name, _)| check_name(name))?;
-        let (mut is_sealed, mut unused, mut users) = (true, Vec::new(), BTreeSet::<String>::new());
+        let mut is_sealed = true;
+        let mut unused = Vec::new();
+        let mut users = BTreeSet::<String>::new();
         for (name, value) in values {
             let file = secret_file(&self.application, &name);
             is_sealed &= self.call(self.session.files().set_secret(&file, value)).await?.1;
@@ -191,7 +194,8 @@ impl Secrets {
             );
         }
         if let Some(name) = unused.first() {
-            let (names, file) = (unused.join(", "), secret_file(&self.application, name));
+            let names = unused.join(", ");
+            let file = secret_file(&self.application, name);
             note(&format!(
                 "no service uses {names} yet. Add this to the Compose file, and run `synod deploy`:\n  \
                  at the top:   secrets: {{ {name}: {{ external: true }} }}\n  \

@@ -36,7 +36,8 @@ impl Instance {
     ) -> CliResult<Instance> {
         let selection = finder.find(word).await?.with_index(index)?;
         let job = selection.only_job(command)?.name.clone();
-        let (connect, jobs) = (finder.connect.clone(), finder.jobs.for_job(&job));
+        let connect = finder.connect.clone();
+        let jobs = finder.jobs.for_job(&job);
         let instance = Instance { connect, jobs, job, number: selection.instance };
         instance.find_run().await.map(|_| instance)
     }

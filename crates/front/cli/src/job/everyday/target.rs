@@ -301,7 +301,8 @@ impl Finder {
 
     /// Returns the jobs of an application, or of all.
     pub async fn read(&self, application: Option<&str>) -> CliResult<Vec<FoundJob>> {
-        let (mut found, mut next) = (Vec::new(), Some(String::new()));
+        let mut found = Vec::new();
+        let mut next = Some(String::new());
         while let Some(after) = next {
             let page = self.jobs.page(after, application.map(str::to_owned), false);
             let (view, last) = with_timeout(&self.connect, page).await?;

@@ -68,7 +68,8 @@ impl Tree {
 }
 
 fn create_with_acl(path: &'static str, mode: ZnodeMode, acl: Acl) -> ZnodeOp {
-    let (path, data) = (path.into(), Some("d".into()));
+    let path = path.into();
+    let data = Some("d".into());
     ZnodeOp::Create(NewZnode { path, data, mode, sequential: false, acl })
 }
 
@@ -85,7 +86,8 @@ fn ephemeral(path: &'static str) -> ZnodeOp {
 }
 
 fn next(path: &'static str) -> ZnodeOp {
-    let (mode, acl) = (ZnodeMode::Persistent, Acl::default());
+    let mode = ZnodeMode::Persistent;
+    let acl = Acl::default();
     ZnodeOp::Create(NewZnode { path: path.into(), data: None, mode, sequential: true, acl })
 }
 
@@ -212,9 +214,11 @@ fn container_is_removable_after_its_last_child_is_deleted() {
 fn acl_controls_each_sessions_operations() {
     let mut tree = Tree::new();
     let id = |name: &'static str| AuthId { scheme: "digest".into(), id: name.into() };
-    let (ann, bob) = ((7, tree.session(7)), (8, tree.session(8)));
+    let ann = (7, tree.session(7));
+    let bob = (8, tree.session(8));
     for (session, name) in [(7, "ann:x"), (8, "bob:y")] {
-        let (key, value) = (znode_ids_key(session), encode_ids(&[id(name)]));
+        let key = znode_ids_key(session);
+        let value = encode_ids(&[id(name)]);
         let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
         tree.apply(&Command::Put(put)).unwrap();
     }
@@ -320,7 +324,8 @@ proptest! {
             match action {
                 Action::Write(ops, session) => {
                     let request = ops.into_iter().map(op_of).collect();
-                    let (before, revision) = (all_nodes(&tree), tree.state.revision());
+                    let before = all_nodes(&tree);
+                    let revision = tree.state.revision();
                     let answers = tree.write((session, sessions[&session]), vec![request]);
                     let refused = answers.expect("the session is alive")[0].result.is_err();
                     // The very first write initializes the tree.

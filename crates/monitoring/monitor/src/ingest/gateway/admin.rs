@@ -91,7 +91,8 @@ fn group_json((key, group): (&GroupingKey, &Group)) -> Value {
     };
     group.families.iter().for_each(|(name, family)| add(name, family));
     for (labels, value) in group.time_metrics(key) {
-        let (name, kind) = (labels.get(NAME).to_owned(), "gauge".to_owned());
+        let name = labels.get(NAME).to_owned();
+        let kind = "gauge".to_owned();
         let help = "Unix time of the last successful or failed push of this group.".into();
         add(&name, &Family { kind, help, samples: vec![(labels, value)] });
     }

@@ -138,7 +138,9 @@ fn config_validation_matches_promtool() {
     for (name, text) in NAMED {
         std::fs::write(dir.path().join(name), text).unwrap();
     }
-    let (all, next, odd) = (test_configs(), AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let all = test_configs();
+    let next = AtomicUsize::new(0);
+    let odd = Mutex::new(Vec::new());
     let promtool = promtool();
     std::thread::scope(|scope| {
         for _ in 0..4 {

@@ -80,7 +80,8 @@ impl Store {
 
     /// Compacts all blocks, including packed ones, and returns the number of compactions.
     pub fn compact(&self) -> Result<usize, BlockError> {
-        let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
+        let limits = Limits { pack_after: 1, ..self.limits };
+        let mut count = 0;
         while self.blocks.compact(&limits, now())? {
             count += 1;
         }
@@ -89,7 +90,8 @@ impl Store {
 
     /// Packs all blocks, including the newest, and returns how many.
     pub fn pack(&self) -> Result<usize, BlockError> {
-        let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
+        let limits = Limits { pack_after: 1, ..self.limits };
+        let mut count = 0;
         while self.blocks.pack(&limits, i64::MAX)? {
             count += 1;
         }

@@ -46,7 +46,8 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Obstacle::TooOld { loss_ms, max_loss_ms } => {
-                let (loss, limit) = (loss_ms.div_ceil(1_000), max_loss_ms / 1_000);
+                let loss = loss_ms.div_ceil(1_000);
+                let limit = max_loss_ms / 1_000;
                 return write!(
                     f,
                     "the copy is too old: up to {loss} s of writes would be lost, and max_loss is {limit} s"

@@ -112,7 +112,8 @@ fn balancers_never_hold_a_port_that_an_instance_may_need() {
 
 #[test]
 fn release_replaces_its_own_options_and_keeps_those_set_by_hand() {
-    let (mut world, key) = (with_balancer(), format!("{ROUTES}a.test"));
+    let mut world = with_balancer();
+    let key = format!("{ROUTES}a.test");
     let route =
         |options: Value| json!({ "service": "shop-web", "probe": "/up", "options": options });
     put(&mut world, key.clone(), route(json!({ "hand": 1 })), 0);

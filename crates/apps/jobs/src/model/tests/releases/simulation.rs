@@ -92,11 +92,13 @@ fn step_client(world: &mut World, client: &mut Client) -> bool {
 }
 
 fn simulate(seed: u64) {
-    let (mut rng, mut world) = (Rng::new(seed), World::new());
+    let mut rng = Rng::new(seed);
+    let mut world = World::new();
     world.deploy(&file(1));
     world.settle();
-    let (mut clients, mut leaders, mut last) =
-        (Vec::<Client>::new(), Vec::<Writes>::new(), file(1));
+    let mut clients = Vec::<Client>::new();
+    let mut leaders = Vec::<Writes>::new();
+    let mut last = file(1);
     for _ in 0..TICKS {
         let command = match rng.below(40) {
             0..=2 => {
@@ -134,8 +136,8 @@ fn simulate(seed: u64) {
     let restarted_by = world.now + 61_000;
     world.run_until(|world| is_up(world) || world.now > restarted_by);
     world.settle();
-    let (run, good) =
-        (world.target().release.as_ref().unwrap(), world.target().last_success().unwrap());
+    let run = world.target().release.as_ref().unwrap();
+    let good = world.target().last_success().unwrap();
     if run.state == RunState::Succeeded {
         return assert_whole(&world);
     }

@@ -357,8 +357,9 @@ impl World {
             self.write(&txn.conditions, txn.changes);
         }
         for ((node, name, task), grant) in self.view.grants.clone() {
-            let (token, version, stop_reason) =
-                (grant.created, grant.record.version, grant.record.stop_reason);
+            let token = grant.created;
+            let version = grant.record.version;
+            let stop_reason = grant.record.stop_reason;
             if !self.runs.contains_key(&(name.clone(), token)) {
                 self.start_run(&name, token);
             }
@@ -373,7 +374,8 @@ impl World {
                 _ => Some(1),
             };
             self.completed.extend((code == Some(0)).then(|| command[1].clone()));
-            let (before, mut changes) = (self.view.task(&name, task), Vec::new());
+            let before = self.view.task(&name, task);
+            let mut changes = Vec::new();
             let record = match code {
                 Some(code) => {
                     changes.push(Change::Delete(keys::grant(&node, &name, task)));

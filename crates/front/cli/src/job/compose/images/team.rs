@@ -59,7 +59,8 @@ impl Team<'_> {
 
     /// Returns the remedies for an image that lies outside the application's repositories.
     fn remedies(&self, name: &str) -> CliResult<Option<String>> {
-        let (application, repository) = (&self.application, name.parse::<ImageReference>()?.name);
+        let application = &self.application;
+        let repository = name.parse::<ImageReference>()?.name;
         Ok((repository.split('/').next() != Some(application)).then(|| {
             format!(
                 "only an administrator can pull {name}, and share it by adding to your grant: {}. Or push \
@@ -97,14 +98,17 @@ pub(super) async fn pin(
     let mut team = Team { deploy, jobs, application: project.name.clone(), builder };
     let policy = deploy.pull;
     let refusal = |reason: String| format!("nothing was deployed: {reason}");
-    let (mut registry, mut renames) = (None, BTreeMap::new());
+    let mut registry = None;
+    let mut renames = BTreeMap::new();
     if project.with_bases().any(|service| service.build.is_some()) {
         let found = super::discover(jobs, deploy.connect.time_limit()).await?;
         renames = own_names(&found, project).map_err(refusal)?;
         registry = Some(found);
     }
-    let (mut pinned, mut declared) = (BTreeMap::new(), BTreeMap::new());
-    let (mut names, mut reasons) = (Vec::new(), Vec::new());
+    let mut pinned = BTreeMap::new();
+    let mut declared = BTreeMap::new();
+    let mut names = Vec::new();
+    let mut reasons = Vec::new();
     for (name, _) in project.images(&build::read_dockerfile) {
         let mut own = renames.get(&name).unwrap_or(&name);
         let settings = project.build_of(&name).filter(|_| !deploy.compose.no_build);
