@@ -539,6 +539,7 @@ mod tests {
     #[tokio::test]
     async fn acquisition_past_deadline_waits_for_renewal_or_expiry() {
         let shared = |ttl_ms| SessionShared {
+            is_aligned: AtomicBool::new(false),
             started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, ttl_ms, 3_600_000)),
             state: watch::Sender::new(SessionState::Safe),
@@ -565,6 +566,7 @@ mod tests {
     #[tokio::test]
     async fn deadline_waiter_wakes_when_session_ends_early() {
         let shared = SessionShared {
+            is_aligned: AtomicBool::new(false),
             started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, 60_000, 0)),
             state: watch::Sender::new(SessionState::Safe),
