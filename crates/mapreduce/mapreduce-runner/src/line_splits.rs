@@ -19,7 +19,7 @@ fn split_offsets(
     let mut begins = true;
     let mut on_chunk = |text: &[u8]| {
         for line in text.split_inclusive(|byte| *byte == b'\n') {
-            if begins && seen % u64::from(lines) == 0 {
+            if begins && seen.is_multiple_of(u64::from(lines)) {
                 let digits = line.iter().take_while(|byte| byte.is_ascii_digit());
                 starts.push(digits.fold(0, |number, digit| number * 10 + u64::from(digit - b'0')));
             }

@@ -52,12 +52,11 @@ impl<V: StoreView> PublishedState<V> {
         let to = to.min(self.revision);
         let mut found = Vec::new();
         let mut bytes = 0;
-        let mut seen = 0;
         let mut gathered: Vec<HistoryRecord> = Vec::new();
         let skew = i64::from(is_planted("watch: history begins one revision late"));
         let start = records::history_key((from + skew, 0));
         let end = records::history_key((to.saturating_add(1), 0));
-        for item in self.view.scan(Space::History, &start, Some(&end), false) {
+        for (seen, item) in self.view.scan(Space::History, &start, Some(&end), false).enumerate() {
             let (key, record) = item?;
             let position = records::parse_history_key(&key)?;
             if gathered.last().is_some_and(|last| last.kv.mod_revision != position.0) {
@@ -70,7 +69,6 @@ impl<V: StoreView> PublishedState<V> {
             if gathered.is_empty() && (bytes >= max_bytes || seen >= SCAN_EVENTS_MAX) {
                 return Ok(Ok(HistoryPage { revisions: found, next_revision: position.0 }));
             }
-            seen += 1;
             let record_event = HistoryRecord::decode(position, record)?;
             if records::contains(range, &record_event.kv.key) {
                 bytes += record_event.kv.key.len() + record_event.kv.value.len();

@@ -247,14 +247,12 @@ impl KeyCountTask {
     pub(crate) fn new(view: impl StoreView, generation: u64) -> KeyCountTask {
         let scan = Box::new(move || {
             let mut buckets = Node::new();
-            let mut keys = 0;
-            for item in view.scan(Space::Latest, &[], None, false) {
+            for (keys, item) in (0..).zip(view.scan(Space::Latest, &[], None, false)) {
                 let (key, _) = item?;
                 if keys % (BUCKET_KEYS_MAX / 2) == 0 {
                     let first = Bytes::copy_from_slice(&key);
                     buckets.push(Entry { first, keys: 0, child: None });
                 }
-                keys += 1;
                 if let Some(bucket) = buckets.last_mut() {
                     bucket.keys += 1;
                 }

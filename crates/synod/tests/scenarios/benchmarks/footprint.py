@@ -15,7 +15,7 @@ import re
 import signal
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -120,7 +120,7 @@ class Meter:
         self.earlier = set(own_processes())
 
     def by_kind(self, read: Callable[[Path], float]) -> Counter[str]:
-        sums: dict[str, float] = Counter()
+        sums: dict[str, float] = defaultdict(float)
         for process in set(own_processes()) - self.earlier:
             with contextlib.suppress(OSError):
                 sums[kind_of(process)] += read(process)

@@ -88,7 +88,7 @@ class Stack:
     def request(self, load: str, seconds: int) -> int:
         """Returns the number of responses."""
         options, size = LOADS[load]
-        h2load = [packaged("nghttp2-client", "usr/bin/h2load"), "--tls13-ciphers=TLS_AES_128_GCM_SHA256", *options.split()]
+        h2load = [str(packaged("nghttp2-client", "usr/bin/h2load")), "--tls13-ciphers=TLS_AES_128_GCM_SHA256", *options.split()]
         output = run(*h2load, f"--duration={seconds}", f"--connect-to={self.port}", f"https://{HOST}/{size}")
         found = re.search(r"([1-9]\d*) succeeded, 0 failed, 0 errored.*\n.* 2xx, 0 3xx, 0 4xx, 0 5xx", output)
         assert found and ("protocol: h2" in output) == ("HTTP/2" in load), output

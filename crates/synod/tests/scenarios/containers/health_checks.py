@@ -152,7 +152,7 @@ def filter_is_that_of_runc() -> None:
 def checker_gives_nothing_away() -> None:
     assert catch_check("tracer")[1] == "runc", "this container could trace a check while it is being confined"
 
-    [server] = wait_for("a pause between checks", lambda: len(found := pids("-x", "job-checker")) == 1 and found)
+    server = wait_for("a pause between checks", lambda: found[0] if len(found := pids("-x", "job-checker")) == 1 else None)
     executable = Path(f"/proc/{server}/exe")
     assert executable.samefile(SYNOD) and os.statvfs(executable).f_flag & os.ST_RDONLY
     assert not Path(f"/proc/{server}/environ").read_bytes()
