@@ -1,4 +1,4 @@
-//! Runs health checks in containers without the runtime, whose `exec` costs over ten times as much.
+//! Runs health checks in containers without the runtime, whose `exec` costs several times as much.
 //!
 //! A node has one [fork server](synod_process::ForkServer), `job-checker`. For each check it forks a
 //! *supervisor*, which enters the container's namespaces but is not visible there. The supervisor forks

@@ -44,7 +44,7 @@ pub struct CellLimits {
     /// renewed lease, which must then be merged.
     pub sync_ms: u64,
     /// With fewer applied bytes than this, the interval is ten times as long. They are replayed from the
-    /// journal in no time, but a sync and its merges write at least a hundred kilobytes.
+    /// journal in no time, but each sync creates several files, and later a merge.
     pub quiet_bytes: usize,
     /// Logical bytes of the keyspace at which writes are refused; 0: no quota.
     pub quota_bytes: u64,
