@@ -23,7 +23,7 @@ pub enum Shortcut {
 
 impl Shortcut {
     pub(crate) fn from_code(code: u8) -> Option<Shortcut> {
-        [Shortcut::Handover, Shortcut::Pass].into_iter().find(|one| *one as u8 == code)
+        [Shortcut::Handover, Shortcut::Pass].into_iter().find(|kind| *kind as u8 == code)
     }
 
     /// Offers it to a balancer.

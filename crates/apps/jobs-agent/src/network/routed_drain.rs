@@ -35,7 +35,8 @@ fn is_routed(socket: &TcpSocket, network: &NetworkSpec) -> bool {
 /// Returns once no such connection of the container in `bundle` transfers data or awaits a response, or
 /// after `timeout`. A client that has waited longer than that expects no response.
 pub(crate) async fn drain_routed(bundle: &Path, timeout: Duration, has_successor: bool) {
-    let Some(network) = IsolatedTask::network_of(bundle).filter(|one| !one.routed.is_empty())
+    let Some(network) =
+        IsolatedTask::network_of(bundle).filter(|network| !network.routed.is_empty())
     else {
         return;
     };

@@ -41,7 +41,7 @@ struct StringArray {
 impl StringArray {
     fn new(texts: Vec<String>) -> io::Result<StringArray> {
         let strings = texts.into_iter().map(CString::new).collect::<Result<Vec<_>, _>>()?;
-        let pointers = strings.iter().map(|one| one.as_ptr()).chain([std::ptr::null()]).collect();
+        let pointers = strings.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect();
         Ok(StringArray { pointers, _strings: strings })
     }
 }
@@ -183,7 +183,7 @@ impl<'a> Confinement<'a> {
 
     fn drop_privileges(&self) -> io::Result<()> {
         let all = (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit));
-        for capability in all.filter(|one| !self.capabilities.contains(*one)) {
+        for capability in all.filter(|flag| !self.capabilities.contains(*flag)) {
             match remove_capability_from_bounding_set(capability) {
                 // This is beyond the kernel's last capability.
                 Err(Errno::INVAL) => break,

@@ -120,7 +120,7 @@ impl Capabilities {
         let parse = |name: &String| {
             let known = name.strip_prefix("CAP_").and_then(CapabilitySet::from_name);
             // With this one, the container could take over a check that is not yet confined.
-            known.filter(|one| *one != CapabilitySet::SYS_PTRACE).ok_or_else(|| unsupported(name))
+            known.filter(|flag| *flag != CapabilitySet::SYS_PTRACE).ok_or_else(|| unsupported(name))
         };
         self.bounding.iter().map(parse).collect()
     }

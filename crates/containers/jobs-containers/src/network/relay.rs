@@ -209,7 +209,7 @@ impl Relay {
                 (Order::Handover { mailbox, token }, Shortcut::Handover, _) => {
                     let connecting = shortcuts::connect_confined(&self.container, to);
                     let socket = timeout(CONNECT_TIMEOUT, connecting).await?;
-                    socket.and_then(|one| shortcuts::hand_over(one, &mailbox, &token)).is_ok()
+                    socket.and_then(|socket| shortcuts::hand_over(socket, &mailbox, &token)).is_ok()
                 }
                 (Order::Pass { port }, Shortcut::Pass, IpAddr::V4(from)) => {
                     self.passes.grant(SocketAddrV4::new(from, port), to).is_ok()
