@@ -6,7 +6,7 @@ use super::instance::Instance;
 use crate::OpResult;
 use crate::cluster::Jobs;
 use crate::sequence::new_id;
-use crate::trial::plan::{temporary_service, with_script};
+use crate::trial::plan::{temporary_service, with_script, without_patroni};
 use std::cell::Cell;
 use std::time::Duration;
 use synod_jobs_client::now_ms;
@@ -48,10 +48,8 @@ fn temporary_server(service: &Job, side: Side, has_workers: bool) -> Option<Job>
     let name = format!("{:.80}-pg{}", service.name, service.postgres_major()?);
     let mut job = temporary_service(&Job { name, ..service.clone() }, 0, new_id())?;
 
-    // Patroni would need the keys and the peers of the real database.
     if service.archives_wal() {
-        let setup = if side == Side::New { include_str!("new_replica.sh") } else { "" };
-        job = with_script(&job, &[setup, include_str!("../trial/lone_postgres.sh")].concat());
+        job = without_patroni(&job, side == Side::New);
     }
 
     if has_workers {

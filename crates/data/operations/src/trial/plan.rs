@@ -127,6 +127,13 @@ pub(crate) fn with_script(job: &Job, script: &str) -> Job {
     job
 }
 
+/// Returns a job that runs a replica's PostgreSQL without Patroni, which would need the keys and the
+/// peers of the real database.
+pub(crate) fn without_patroni(job: &Job, starts_empty: bool) -> Job {
+    let setup = if starts_empty { include_str!("new_replica.sh") } else { "" };
+    with_script(job, &[setup, include_str!("lone_postgres.sh")].concat())
+}
+
 fn services(saved: &JobSnapshot) -> impl Iterator<Item = &Job> {
     let running = saved.jobs.values().map(|stored| &stored.record).filter(|one| !one.stopped);
     running.map(|one| &one.job).filter(|job| job.is_service && !saved.is_finished(job))
@@ -144,14 +151,14 @@ impl<'a> Subject<'a> {
         let guessed = mounts.find_map(|mount| service.database_in(mount));
         let mut own = copy.backup.volumes.iter().filter(|one| one.service == service.name);
         let dumped = own.find_map(|one| Database::from_name(one.database.as_deref()?));
-        // Patroni would need the keys and the peers of the real database.
-        let is_lone_replica = copy.volumes.is_files
+        // A dump needs a new data directory, whose settings are known only for `deploy/postgres.yaml`.
+        let is_lone_replica = (copy.volumes.is_files || service.archives_wal())
             && guessed == Some(Database::Postgresql)
             && service.primary_check().is_some()
             && service.env.contains_key("PGDATA");
         let mut gap = service.check_path.as_ref().map(|_| "its HTTP health check was not run");
         if is_lone_replica {
-            job = with_script(&job, include_str!("lone_postgres.sh"));
+            job = without_patroni(&job, !copy.volumes.is_files);
             gap =
                 Some("PostgreSQL ran without its failover manager, whose health check was not run");
         }

@@ -37,6 +37,9 @@ def trial() -> None:
     passed = replay()
     assert passed["outcome"] == "passed" and "was replayed to" in passed["notes"][0], passed
 
+    [dump] = (volume["last"] for volume in record("trials")["volumes"] if volume["kind"] == "dump")
+    assert dump["outcome"] == "partial" and "without its failover manager" in dump["notes"][0], dump
+
     listed = synod("backup", "list", "--from", *TARGET, check=False)
     assert "(wal): base backup" in listed and "without a WAL archive" not in listed, listed
 
