@@ -228,7 +228,15 @@ impl Inventory {
     /// Refuses a route that would lead nowhere. The balancers can probe it only after the commit.
     fn check_http_port(&mut self, project: &str, service: &Service, container: &Container) {
         let Some(port) = service.http_port() else { return };
-        let Some(listening) = &container.listening else { return };
+        let Some(listening) = &container.listening else {
+            if container.is_running {
+                self.warnings.push(format!(
+                    "{}: its ports under Docker cannot be read. Make sure that it listens on port {port}, to which its routes lead",
+                    service.name
+                ));
+            }
+            return;
+        };
         if listening.contains(&port) {
             return;
         }
@@ -347,9 +355,13 @@ volumes: { data: }
             "{refusals}"
         );
 
-        // A stopped container says nothing about its ports.
         containers[1].listening = None;
-        assert!(Inventory::new(&project(), &containers).refusals.is_empty());
+        let Inventory { refusals, warnings, .. } = Inventory::new(&project(), &containers);
+        assert!(refusals.is_empty(), "{refusals:?}");
+        assert!(
+            warnings.concat().contains("its ports under Docker cannot be read"),
+            "{warnings:?}"
+        );
     }
 
     #[test]
