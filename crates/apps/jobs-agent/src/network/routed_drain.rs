@@ -4,6 +4,7 @@
 //! spoken last tells which of them the stop signal would interrupt.
 
 use crate::isolated::IsolatedTask;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -49,9 +50,17 @@ pub(crate) async fn drain_routed(bundle: &Path, timeout: Duration, has_successor
     let namespace = PeerNames::namespace(bundle);
     let started = Instant::now();
 
-    while started.elapsed() < timeout
-        && sockets::list_in(&namespace).is_ok_and(|sockets| sockets.iter().any(is_busy))
-    {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    while started.elapsed() < timeout {
+        match sockets::list_in(&namespace) {
+            Ok(sockets) if sockets.iter().any(is_busy) => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(_) => return,
+            // The container has exited by itself.
+            Err(error) if error.kind() == ErrorKind::NotFound => return,
+            Err(error) => {
+                let bundle = bundle.display();
+                tracing::warn!(%error, %bundle, "cannot list a container's connections; not draining its TLS and TCP routes");
+                return;
+            }
+        }
     }
 }
