@@ -35,6 +35,8 @@ use tokio::sync::{oneshot, watch};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often usage is exchanged with the other nodes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which an instance that no longer tries to start counts as removed.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3_600);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum volumes whose sizes are in a node's offer.
 const SIZES_MAX: usize = 500;
@@ -52,13 +54,21 @@ struct Run {
     volumes: BTreeMap<VolumeKey, Option<u64>>,
 }
 
+/// An instance that was killed. Each restart would write a little more, so it waits until the cause is gone.
+#[derive(Clone)]
+struct Hold {
+    version: u64,
+    verdict: Verdict,
+    /// When the instance last tried to start.
+    asked_at: Instant,
+}
+
 #[derive(Default)]
 struct State {
     /// The running tasks by run name, each with the channel that kills it.
     runs: BTreeMap<String, (Run, oneshot::Sender<RunEnd>)>,
-    /// The instances that were killed, by job and task, with the version that they ran. Each restart
-    /// would write a little more, so that version waits until the cause is gone.
-    held: BTreeMap<(String, u32), (u64, Verdict)>,
+    /// By job and task.
+    held: BTreeMap<(String, u32), Hold>,
     /// Each quota, with the application's use on the other nodes.
     quotas: BTreeMap<String, QuotaUse>,
     measured: Report,
@@ -77,6 +87,13 @@ impl State {
         self.quotas.iter().map(add_own).collect()
     }
 
+    /// Returns the hold of an instance that tries to start.
+    fn renew_hold(&mut self, key: &(String, u32)) -> Option<Hold> {
+        let hold = self.held.get_mut(key)?;
+        hold.asked_at = Instant::now();
+        Some(hold.clone())
+    }
+
     fn kill(&mut self, verdict: Verdict) {
         let Some((run, sender)) = self.runs.remove(&verdict.run) else { return };
         let job = &*run.job;
@@ -87,7 +104,8 @@ impl State {
         let is_own_limit = matches!(verdict.cause, Cause::Limit(..));
         let _ = sender.send(RunEnd::killed(reason, is_own_limit));
         if run.is_service {
-            self.held.insert((run.job, run.task), (run.version, verdict));
+            let hold = Hold { version: run.version, verdict, asked_at: Instant::now() };
+            self.held.insert((run.job, run.task), hold);
         }
     }
 }
@@ -159,7 +177,7 @@ impl Drop for TrackedRun<'_> {
 pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
     let users = &runner.shared.disk_users;
     let key = (runner.job.clone(), runner.task);
-    let Some((version, verdict)) = users.state().held.get(&key).cloned() else { return Ok(()) };
+    let Some(Hold { version, verdict, .. }) = users.state().renew_hold(&key) else { return Ok(()) };
     let is_held = match verdict.cause {
         _ if version != runner.grant.version => false,
         Cause::Quota(name) => {
@@ -311,7 +329,8 @@ impl Scanner {
     fn poll(&mut self, users: &DiskUsers, volumes: &[(VolumeId, String)]) -> io::Result<()> {
         let started = Instant::now();
         let space = DiskSpace::measure(&self.dir)?;
-        let state = users.state();
+        let mut state = users.state();
+        state.held.retain(|_, hold| hold.asked_at.elapsed() < HOLD_TIMEOUT);
         let runs: BTreeMap<String, Run> =
             state.runs.iter().map(|(name, (run, _))| (name.clone(), run.clone())).collect();
         let has_quota = runs.values().any(|run| {
