@@ -127,6 +127,7 @@ pub struct Instruction {
 const LOAD: u16 = 0x20;
 const AND: u16 = 0x54;
 const JUMP_IF_EQUAL: u16 = 0x15;
+const JUMP_IF_AT_LEAST: u16 = 0x35;
 const JUMP_IF_ANY_BIT: u16 = 0x45;
 const RETURN: u16 = 0x06;
 /// Offsets in the kernel's `seccomp_data`. Of the first argument, this is the lower half.
@@ -149,14 +150,20 @@ const X32_DENIED: [u32; 2] = [528, 533];
 /// x86 also creates sockets through this call, with this first argument. A filter cannot see the address
 /// family there, so runtimes deny them all.
 const SOCKETCALL: (u32, u32) = (102, 1);
+/// The most numbers that the filter compares one by one.
+const LINEAR_SEARCH_MAX: usize = 4;
 
 fn statement(code: u16, operand: u32) -> Instruction {
     Instruction { code, if_true: 0, if_false: 0, operand }
 }
 
+fn jump_over(block: &[Instruction]) -> u8 {
+    u8::try_from(block.len()).expect("a block is short enough to jump over")
+}
+
 /// Returns code that runs `block` if the loaded word equals `value`.
 fn if_equal(value: u32, block: &[Instruction]) -> Vec<Instruction> {
-    let if_false = u8::try_from(block.len()).expect("a block is short enough to jump over");
+    let if_false = jump_over(block);
     [&[Instruction { if_false, ..statement(JUMP_IF_EQUAL, value) }], block].concat()
 }
 
@@ -170,10 +177,32 @@ fn deny_by_argument(test: u16, operand: u32) -> [Instruction; 4] {
     ]
 }
 
+/// Returns code that denies the call if its number is in the sorted list, and otherwise allows it.
+///
+/// The kernel runs a new filter once for every call, to cache the verdicts. That is the main cost of
+/// installing it, so the code is a binary search.
+fn deny_by_number(denied: &[u32]) -> Vec<Instruction> {
+    if denied.len() > LINEAR_SEARCH_MAX {
+        let (lower, upper) = denied.split_at(denied.len() / 2);
+        let lower = deny_by_number(lower);
+        let branch =
+            Instruction { if_true: jump_over(&lower), ..statement(JUMP_IF_AT_LEAST, upper[0]) };
+        return [vec![branch], lower, deny_by_number(upper)].concat();
+    }
+
+    // A match jumps over the remaining comparisons, and over the verdict that follows them.
+    let mut code = Vec::new();
+    for (left, call) in (1..=denied.len() as u8).rev().zip(denied) {
+        code.push(Instruction { if_true: left, ..statement(JUMP_IF_EQUAL, *call) });
+    }
+    code.extend([statement(RETURN, ALLOW), statement(RETURN, ERRNO | EPERM)]);
+    code
+}
+
 fn program_for(architecture: usize) -> Vec<Instruction> {
     let number = |(_, numbers): &Call| numbers[architecture];
     let mut code = vec![statement(LOAD, NUMBER_AT)];
-    let mut denied = Vec::from_iter(DENIED.iter().map(number).filter(|one| *one != NONE));
+    let mut denied = Vec::from_iter(DENIED.iter().map(number).filter(|call| *call != NONE));
     if architecture == X86_64 {
         code.push(statement(AND, !X32_BIT));
         denied.extend(X32_DENIED);
@@ -187,23 +216,102 @@ fn program_for(architecture: usize) -> Vec<Instruction> {
     code.extend(if_equal(number(&SOCKET), &deny_by_argument(JUMP_IF_EQUAL, AF_VSOCK as u32)));
     code.extend(if_equal(number(&CLONE3), &[statement(RETURN, ERRNO | ENOSYS)]));
 
-    // A match jumps over the remaining comparisons, and over the verdict that follows them.
-    for (left, call) in (1..=denied.len() as u8).rev().zip(denied) {
-        code.push(Instruction { if_true: left, ..statement(JUMP_IF_EQUAL, call) });
-    }
-    code.extend([statement(RETURN, ALLOW), statement(RETURN, ERRNO | EPERM)]);
+    denied.sort_unstable();
+    code.extend(deny_by_number(&denied));
     code
 }
 
 /// Returns the filter that a runtime compiles from [`profile`], for a process that joins a container
 /// without the runtime.
 pub fn program() -> Vec<Instruction> {
-    let architectures = if cfg!(target_arch = "aarch64") { [AARCH64, ARM] } else { [X86_64, X86] };
+    combine(if cfg!(target_arch = "aarch64") { [AARCH64, ARM] } else { [X86_64, X86] })
+}
 
+fn combine(architectures: [usize; 2]) -> Vec<Instruction> {
     let mut code = vec![statement(LOAD, ARCHITECTURE_AT)];
     for architecture in architectures {
         code.extend(if_equal(ARCHITECTURES[architecture], &program_for(architecture)));
     }
     code.push(statement(RETURN, KILL));
     code
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MACHINES: [[usize; 2]; 2] = [[X86_64, X86], [AARCH64, ARM]];
+
+    /// Runs a filter as the kernel does.
+    fn verdict(code: &[Instruction], architecture: u32, number: u32, argument: u32) -> u32 {
+        let mut word = 0;
+        let mut next = 0;
+        loop {
+            let Instruction { code: operation, if_true, if_false, operand } = code[next];
+            let skip = |holds: bool| usize::from(if holds { if_true } else { if_false });
+            match (operation, operand) {
+                (LOAD, ARCHITECTURE_AT) => word = architecture,
+                (LOAD, NUMBER_AT) => word = number,
+                (LOAD, ARGUMENT_AT) => word = argument,
+                (AND, _) => word &= operand,
+                (JUMP_IF_EQUAL, _) => next += skip(word == operand),
+                (JUMP_IF_AT_LEAST, _) => next += skip(word >= operand),
+                (JUMP_IF_ANY_BIT, _) => next += skip(word & operand != 0),
+                (RETURN, _) => return operand,
+                _ => panic!("unknown instruction {operation:#x}"),
+            }
+            next += 1;
+        }
+    }
+
+    #[test]
+    fn exactly_the_listed_calls_are_denied() {
+        for machine in MACHINES {
+            let code = combine(machine);
+            for architecture in machine {
+                for number in 0..1_024 {
+                    let is_listed = DENIED.iter().any(|call| call.1[architecture] == number)
+                        || architecture == X86_64 && X32_DENIED.contains(&number);
+                    let expected = match number {
+                        _ if is_listed => ERRNO | EPERM,
+                        435 => ERRNO | ENOSYS,
+                        _ => ALLOW,
+                    };
+
+                    let found = verdict(&code, ARCHITECTURES[architecture], number, 0);
+                    assert_eq!(found, expected, "call {number} of architecture {architecture}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn namespaces_and_sockets_to_the_hypervisor_are_denied() {
+        for machine in MACHINES {
+            let code = combine(machine);
+            for architecture in machine {
+                let run = |call: Call, argument: u64| {
+                    let number = call.1[architecture];
+                    verdict(&code, ARCHITECTURES[architecture], number, argument as u32)
+                };
+
+                for flag in NAMESPACE_FLAGS {
+                    assert_eq!(run(CLONE, flag | 17), ERRNO | EPERM);
+                }
+                assert_eq!(run(CLONE, 17), ALLOW);
+                assert_eq!(run(SOCKET, AF_VSOCK), ERRNO | EPERM);
+                assert_eq!(run(SOCKET, 2), ALLOW);
+            }
+        }
+    }
+
+    #[test]
+    fn other_calling_conventions_do_not_avoid_the_filter() {
+        let code = combine([X86_64, X86]);
+        let mount = 165;
+
+        assert_eq!(verdict(&code, ARCHITECTURES[X86_64], X32_BIT | mount, 0), ERRNO | EPERM);
+        assert_eq!(verdict(&code, ARCHITECTURES[X86], SOCKETCALL.0, SOCKETCALL.1), ERRNO | EPERM);
+        assert_eq!(verdict(&code, ARCHITECTURES[ARM], 0, 0), KILL);
+    }
 }
