@@ -41,6 +41,11 @@ impl Handshakes {
         }
     }
 
+    /// Returns whether a later call of [`Handshakes::take`] may return something.
+    pub fn has_attempts(&self) -> bool {
+        !self.ended.is_empty() || self.open.values().any(|attempt| !attempt.is_counted)
+    }
+
     /// Ends the attempt to a server from a client's port, if there is one.
     pub fn end(&mut self, key: (SocketAddrV4, u16), outcome: &'static str, now_us: u64) {
         if let Some(attempt) = self.open.remove(&key).filter(|attempt| !attempt.is_counted)
@@ -86,7 +91,9 @@ mod tests {
         handshakes.feed(&segment(Side::Server, 1, 0x12), 5);
         handshakes.feed(&segment(Side::Server, 2, 0x14), 6);
         assert_eq!(handshakes.take(7), [(server, "ok", 5), (server, "refused", 6)]);
+        assert!(handshakes.has_attempts());
         assert_eq!(handshakes.take(UNANSWERED_US), [(server, "unanswered", UNANSWERED_US)]);
+        assert!(!handshakes.has_attempts());
         handshakes.feed(&segment(Side::Client, 3, 0x02), 2 * UNANSWERED_US);
         assert!(handshakes.take(4 * UNANSWERED_US).is_empty());
     }

@@ -80,6 +80,10 @@ impl<T: Clone> Sampler<T> {
         &self.exclusions
     }
 
+    pub fn has_connections(&self) -> bool {
+        !self.flows.is_empty()
+    }
+
     /// Starts to follow the connection of a segment.
     fn open(&mut self, segment: &Segment<'_>, now_us: u64, callee: Option<T>) {
         if self.flows.len() >= FLOWS_MAX {

@@ -69,7 +69,7 @@ const CONNECTIONS_MAX: u32 = 8_192;
 const OPEN_FILES_LIMIT: u64 = 65_536;
 /// The file in the bundle that holds the relay's key after a rotation.
 const KEY_FILE: &str = "relay-key";
-const DOWNGRADE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const DOWNGRADE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time connections get to deliver their last bytes after the container has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

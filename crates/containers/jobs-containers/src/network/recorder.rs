@@ -199,16 +199,24 @@ impl Recorder {
         Ok(())
     }
 
+    /// Returns whether only a new packet can change what was reported at the start of the period.
+    fn is_quiet(&self, period_start_us: u64) -> bool {
+        let is_waiting = self.sampler.has_connections() || self.handshakes.has_attempts();
+        let patience_us = if is_waiting { OVERDUE_US } else { 0 };
+        let silence_us = period_start_us.saturating_sub(self.last_packet_us);
+
+        // A muted server sends nothing that would end the wait.
+        self.applied.muted.is_empty() && silence_us > patience_us
+    }
+
     /// Records until the container's interface is gone.
     pub async fn run(mut self) -> io::Error {
         let mut period_start_us = packet_time_us();
         loop {
-            // A muted server sends nothing that would end the wait.
             let left = PERIOD_US.saturating_sub(packet_time_us().abs_diff(period_start_us));
-            let is_quiet = period_start_us.saturating_sub(self.last_packet_us) > OVERDUE_US;
-            let limit =
-                if self.applied.muted.is_empty() && is_quiet { u32::MAX.into() } else { left };
-            let _ = timeout(Duration::from_micros(limit), self.tap.wait()).await;
+            let limit = if self.is_quiet(period_start_us) { u32::MAX.into() } else { left };
+            let has_packets = timeout(Duration::from_micros(limit), self.tap.wait()).await.is_ok();
+
             let has_period_ended = packet_time_us().abs_diff(period_start_us) >= PERIOD_US;
             if has_period_ended {
                 let missed = self.counter.iter().flat_map(Tap::take_count).sum();
@@ -219,7 +227,10 @@ impl Recorder {
                 // A filter that cannot be set is tried again after the next batch.
                 let _ = self.apply_exclusions();
             }
-            sleep(BATCH_INTERVAL).await;
+
+            if has_packets {
+                sleep(BATCH_INTERVAL).await;
+            }
             if let Err(e) = self.read_batch() {
                 return e;
             }
