@@ -513,6 +513,11 @@ impl Evaluator<'_> {
 
     /// Merges columns with equal labels. Fails if two have a value at the same step.
     pub(crate) fn merge_columns(&self, columns: Vec<Column>) -> Result<Vec<Column>, Error> {
+        // Selectors return their series in order, and most functions keep it.
+        if columns.is_sorted_by(|left, right| left.labels < right.labels) {
+            return Ok(columns);
+        }
+
         let mut positions: BTreeMap<Labels, usize> = BTreeMap::new();
         let mut merged: Vec<Column> = Vec::with_capacity(columns.len());
         for column in columns {
