@@ -21,8 +21,11 @@ const SLOW_US: u64 = 1_000_000;
 
 /// Returns whether a path is under a prefix. `/a` and `/a/b` are under `/a`, but `/ab` is not.
 fn is_under(path: &str, prefix: &str) -> bool {
-    let rest = path.strip_prefix(prefix);
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/'))
+    // A request is compared with most routes, and this byte rules out nearly all of them.
+    let next = path.as_bytes().get(prefix.len());
+    let is_boundary = matches!(next, None | Some(b'/')) || prefix.ends_with('/');
+
+    is_boundary && path.starts_with(prefix)
 }
 
 /// A request with a streaming body.
