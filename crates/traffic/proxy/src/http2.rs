@@ -8,19 +8,21 @@ use crate::exchange::exchange;
 use crate::fields::{Fields, Name};
 use crate::http1::HEAD_MAX;
 use crate::message::{Request, Response};
+use crate::stream_set::StreamSet;
 use bytes::Bytes;
 use http::{Method, Uri};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use synod_task::BoxFuture;
 
 /// Maximum concurrent streams per connection.
 const STREAMS_MAX: u32 = 1_000;
@@ -35,7 +37,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) async fn serve(stream: ClientStream, catalog: &Arc<Catalog>) {
     let client = stream.client.clone();
     let service = service_fn(|request| handle(catalog.clone(), client.clone(), request));
-    let mut http = Builder::new(TokioExecutor::new());
+    let mut streams = StreamSet::default();
+    let mut http = Builder::new(streams.executor());
     http.timer(TokioTimer::new())
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
@@ -52,7 +55,11 @@ pub(crate) async fn serve(stream: ClientStream, catalog: &Arc<Catalog>) {
             connection.as_mut().graceful_shutdown();
         }
 
+        // The connection writes what the streams have produced, and then starts new ones.
+        streams.poll(cx);
         let polled = connection.as_mut().poll(cx);
+        streams.poll(cx);
+
         match (polled, batch.poll_send(cx)) {
             (Poll::Pending, Poll::Ready(Err(_))) => Poll::Ready(Ok(())),
             (polled, _) => polled,
@@ -98,8 +105,8 @@ async fn handle(
 /// A response body that keeps its request counted as in flight.
 struct TrackedBody {
     body: ResponseBody,
-    /// An error deferred to the next poll.
-    deferred_error: Option<io::Error>,
+    /// Yields to the scheduler, and then returns the body's error.
+    deferred_error: Option<BoxFuture<'static, io::Error>>,
     _guard: RequestGuard,
 }
 
@@ -111,15 +118,19 @@ impl Body for TrackedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if let Some(error) = self.deferred_error.take() {
+        if let Some(deferred) = &mut self.deferred_error {
+            let error = ready!(deferred.as_mut().poll(cx));
+            self.deferred_error = None;
             return Poll::Ready(Some(Err(error)));
         }
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             // An error resets the stream immediately, so yield to flush earlier data first.
             Some(Err(error)) => {
-                self.deferred_error = Some(error);
-                cx.waker().wake_by_ref();
-                Poll::Pending
+                self.deferred_error = Some(Box::pin(async {
+                    tokio::task::yield_now().await;
+                    error
+                }));
+                self.poll_frame(cx)
             }
             frame => Poll::Ready(frame),
         }

@@ -62,6 +62,7 @@ mod request_series;
 mod route;
 mod route_table;
 mod settings;
+mod stream_set;
 mod trace;
 mod traffic;
 mod tunnel;
