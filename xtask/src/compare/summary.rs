@@ -41,7 +41,7 @@ const RESTORE_ROWS: &[(&str, &str)] =
     &[("`synod keyspace snapshot restore`", "`etcdutl snapshot restore`")];
 
 /// The lines of the summary: a title, the command that writes the section, and its figures.
-const COMPARISONS: [(&str, &str, Source); 16] = [
+const COMPARISONS: [(&str, &str, Source); 17] = [
     ("keys vs. etcd", "etcd", Bold(Higher)),
     ("keys vs. etcd, one large node", "many-keys", Bold(Higher)),
     ("restore vs. etcdutl", "takeover", Rows("cost", RESTORE_ROWS)),
@@ -52,6 +52,7 @@ const COMPARISONS: [(&str, &str, Source); 16] = [
     ("backups vs. restic", "restic", Bold(Lower)),
     ("load balancing vs. HAProxy", "proxies", Columns("| HAProxy", PROXY_COLUMNS)),
     ("load balancing vs. nginx", "proxies", Columns("| nginx", &[("requests/s", Higher)])),
+    ("HTTPS to a container vs. HAProxy", "visitors", Bold(Higher)),
     ("containers vs. Docker", "docker", Bold(Higher)),
     ("monitoring vs. Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
     ("monitoring vs. VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
