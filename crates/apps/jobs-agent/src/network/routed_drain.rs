@@ -57,8 +57,8 @@ pub(crate) async fn drain_routed(bundle: &Path, timeout: Duration, has_successor
             // The container has exited by itself.
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => {
-                let bundle = bundle.display();
-                tracing::warn!(%error, %bundle, "cannot list a container's connections; not draining its TLS and TCP routes");
+                let file = namespace.display();
+                tracing::warn!(%error, %file, "cannot list a container's connections; not draining its TLS and TCP routes");
                 return;
             }
         }
