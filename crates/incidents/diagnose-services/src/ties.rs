@@ -46,6 +46,14 @@ pub(crate) fn read(
     ties
 }
 
+fn lost_machines<'a, 'b>(
+    ties: &'a Ties,
+    services: impl IntoIterator<Item = &'b String>,
+) -> BTreeSet<&'a str> {
+    let all = services.into_iter().filter_map(|service| ties.get(service)).flatten();
+    all.filter_map(|tie| tie.strip_prefix(LOST)).collect()
+}
+
 /// Blames the lost machine of a verdict's origin. All services that needed it are victims, whatever
 /// their rank. An earlier loss counts for as long as it keeps several applications in one verdict.
 pub(crate) fn name_lost_machine(
@@ -55,14 +63,52 @@ pub(crate) fn name_lost_machine(
     lasting: &Ties,
 ) {
     let application = |name: &String| jobs.get(name).map(|job| &job.application);
-    let is_shared =
-        verdict.affected.iter().any(|name| application(name) != application(&verdict.origin));
-    let ties = if is_shared { lasting } else { current };
-    let mut own = ties.get(&verdict.origin).into_iter().flatten();
-    let Some(machine) = own.find_map(|tie| tie.strip_prefix(LOST)) else { return };
+    let is_sibling = |name: &&String| application(name) == application(&verdict.origin);
+    let strangers = Vec::from_iter(verdict.affected.iter().filter(|name| !is_sibling(name)));
+    let ties = if strangers.is_empty() { current } else { lasting };
+
+    // The origin need not call the lost machine itself: its application may be the link.
+    let own = lost_machines(ties, [&verdict.origin]);
+    let of_siblings = lost_machines(ties, jobs.keys().filter(is_sibling));
+    let of_strangers = lost_machines(ties, strangers);
+    let shared = of_siblings.intersection(&of_strangers).next();
+    let Some(&machine) = own.first().or(shared) else { return };
 
     let words = format!("the machine {machine} stopped reporting around the time of this incident");
     verdict.add([Evidence::new(EvidenceKind::Outage, &verdict.origin, words)]);
     verdict.is_probable = false;
     verdict.lost_machine = machine.into();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::JobFacts;
+
+    /// Returns the machine that is blamed if `replica` ranks first, and only its sibling has lost one.
+    fn blamed(affected: &str, its_tie: &str) -> String {
+        let services = [("primary", "cache"), ("replica", "cache"), ("server", "hub")];
+        let jobs = Jobs::from(services.map(|(name, application)| {
+            (name.to_owned(), JobFacts { application: application.into(), ..JobFacts::default() })
+        }));
+        let ties = Ties::from([
+            ("primary".into(), ["lost a".into()].into()),
+            ("server".into(), [its_tie.into()].into()),
+        ]);
+        let mut verdict = ServiceVerdict {
+            origin: "replica".into(),
+            affected: vec![affected.into()],
+            ..ServiceVerdict::default()
+        };
+
+        name_lost_machine(&mut verdict, &jobs, &ties, &ties);
+        verdict.lost_machine
+    }
+
+    #[test]
+    fn machine_that_links_two_applications_is_blamed_whichever_service_ranks_first() {
+        assert_eq!(blamed("server", "lost a"), "a");
+        assert_eq!(blamed("server", "application hub"), "");
+        assert_eq!(blamed("primary", "lost a"), "");
+    }
 }
