@@ -43,7 +43,10 @@ http.server.ThreadingHTTPServer(('', int(os.environ.get('PORT', 8000))), Web).se
 GOOD, BAD = "web.py", "missing.py"
 PYTHON = "/usr/bin/python3"
 
-kind, folder, program = sys.argv[1], Path(sys.argv[2]), sys.argv[3]
+kind = sys.argv[1]
+# runc refuses a root file system whose path has a symbolic link.
+folder = Path(sys.argv[2]).resolve()
+program = sys.argv[3]
 holders: list[subprocess.Popen[bytes]] = []
 processes: list[subprocess.Popen[bytes]] = []
 servers: dict[int, subprocess.Popen[bytes]] = {}
