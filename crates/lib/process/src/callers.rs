@@ -22,6 +22,8 @@ use tokio::sync::{Mutex, Semaphore};
 const BUDGET_DIVISOR: u64 = 50;
 /// How much unused time counts towards the budget, in microseconds.
 const BUDGET_WINDOW_US: u64 = 10_000_000;
+/// What a search costs beyond its own thread's CPU time: waking that thread, and being woken by it.
+const HANDOFF_US: u64 = 40;
 /// Maximum connections that wait for a search, so that a burst of connections is not delayed.
 const QUEUE_MAX: usize = 16;
 /// Minimum time between two listings of the machine's processes, and the same as a multiple of a
@@ -49,6 +51,8 @@ pub struct CallerSlot {
     connection: OnceLock<LocalConnection>,
     /// The job's name, or an empty string if no task holds the connection.
     job: OnceLock<String>,
+    /// The earliest time of the next search, on the clock of [`Budget::now_us`].
+    next_search_us: AtomicU64,
 }
 
 impl CallerSlot {
@@ -90,9 +94,13 @@ impl Budget {
 
     fn spend<T>(&self, work: impl FnOnce() -> T) -> T {
         let (result, cost) = with_cpu_time(work);
-        self.next_search_us.fetch_max(self.now_us() - BUDGET_WINDOW_US, Relaxed);
-        self.next_search_us.fetch_add(cost.as_micros() as u64 * BUDGET_DIVISOR, Relaxed);
+        self.charge(cost.as_micros() as u64);
         result
+    }
+
+    fn charge(&self, cost_us: u64) {
+        self.next_search_us.fetch_max(self.now_us() - BUDGET_WINDOW_US, Relaxed);
+        self.next_search_us.fetch_add(cost_us * BUDGET_DIVISOR, Relaxed);
     }
 }
 
@@ -111,21 +119,31 @@ impl Default for Callers {
 }
 
 impl Callers {
-    /// Returns the calling job, or an empty string. If the search cannot run yet, a later request
-    /// on the same connection retries it.
+    /// Returns the calling job, or an empty string. If the search cannot run yet, or cannot tell
+    /// yet, a later request on the same connection retries it.
     pub async fn identify<'a>(&self, slot: &'a CallerSlot) -> &'a str {
         if let (None, Some(connection)) = (slot.job.get(), slot.connection.get())
-            && self.budget.is_left()
+            && self.is_due(slot)
             // Boxed so that other requests do not pay for this future.
-            && let Some(job) = Box::pin(self.search(*connection)).await
+            && let Some(job) = Box::pin(self.search(slot, *connection)).await
         {
             let _ = slot.job.set(job);
         }
         slot.job.get().map_or("", String::as_str)
     }
 
-    async fn search(&self, connection: LocalConnection) -> Option<String> {
+    fn is_due(&self, slot: &CallerSlot) -> bool {
+        let next_search_us = self.budget.next_search_us.load(Relaxed);
+        next_search_us.max(slot.next_search_us.load(Relaxed)) <= self.budget.now_us()
+    }
+
+    async fn search(&self, slot: &CallerSlot, connection: LocalConnection) -> Option<String> {
         let _place = self.queue.try_acquire().ok()?;
+        // Only a new listing can change the answer, so a busy connection must not ask for each request.
+        let retry_us = self.budget.now_us() + SCAN_INTERVAL.as_micros() as u64;
+        slot.next_search_us.store(retry_us, Relaxed);
+        self.budget.charge(HANDOFF_US);
+
         let mut tasks = self.tasks.clone().lock_owned().await;
         let budget = self.budget.clone();
         synod_task::spawn_blocking(move || tasks.owner_of(connection, &budget)).await.ok()?
@@ -287,6 +305,30 @@ mod tests {
         assert_eq!(tasks.owner_of(connection, &budget).as_deref(), Some("web"));
         assert_eq!(TaskProcesses::default().owner_of(connection, &budget).as_deref(), Some(""));
         assert_eq!(name_and_parent("9 (a) b) S 7 9"), Some(("a) b", 7)));
+    }
+
+    #[tokio::test]
+    async fn inconclusive_search_is_not_repeated_for_each_request() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (_stream, connection) = connect(&listener);
+        let slot = CallerSlot::default();
+        slot.set_addresses(connection.client, connection.server);
+        let callers = Callers::default();
+        let own_budget = callers.tasks.lock().await.budget.clone();
+        callers.tasks.lock().await.all = vec![(std::process::id(), "web".into())];
+
+        own_budget.next_search_us.store(u64::MAX, Relaxed);
+        let before_us = callers.budget.now_us();
+        assert_eq!(callers.identify(&slot).await, "");
+        let retry_us = slot.next_search_us.load(Relaxed);
+        assert!(retry_us >= before_us + SCAN_INTERVAL.as_micros() as u64);
+
+        own_budget.next_search_us.store(0, Relaxed);
+        slot.next_search_us.store(u64::MAX, Relaxed);
+        assert_eq!(callers.identify(&slot).await, "");
+
+        slot.next_search_us.store(0, Relaxed);
+        assert_eq!(callers.identify(&slot).await, "web");
     }
 
     #[test]
