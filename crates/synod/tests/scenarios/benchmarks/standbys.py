@@ -146,7 +146,7 @@ def idle() -> None:
     time.sleep(5)
     began_ms, used = time.time() * 1000, core_percent(max(interval, 60))
     step(f"the nodes use {used:.2f}% of a core, and {without[0]:.2f}% and {without[1]:.2f}% with an empty volume and no standby")
-    step(f"the idle volume costs {used - sum(without) / 2:.2f}% of a core (goal: under 1%)")
+    step(f"the idle volume costs {used - sum(without) / 2:.2f}% of a core")
     print(run("grep", "VmRSS", *(f"/proc/{one.node.pid}/status" for one in MACHINES.values())), end="")
     ended_ms, standby = time.time() * 1000, copy_after(began_ms, 15)
     assert interval < 60 or standby["copied_ms"] < ended_ms, f"the measured time had no update: {standby}"
@@ -178,7 +178,7 @@ def busy() -> None:
         return commits
 
     first, copied, last = [rate(has_standby=one) for one in (False, True, False)]
-    step(f"the program keeps {2 * copied / (first + last):.2f} of its rate (goal: 0.9)")
+    step(f"the program keeps {2 * copied / (first + last):.2f} of its rate")
 
 
 def large() -> None:
