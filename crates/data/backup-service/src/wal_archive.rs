@@ -25,7 +25,7 @@ use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::REHEARSAL_KEY;
 use synod_backup::wal_archive::{BaseKind, Mark, PART_BYTES_MAX, Series, Tail, WalArchive};
 use synod_backup::{BackupError, BackupKey, CLOCK_SKEW_MAX_MS, Repository, Target};
-use synod_http::{Body, Caller, Request, Router, read_body, respond};
+use synod_http::{Body, Caller, Request, Router, drain_body, read_body, respond};
 use synod_jobs_client::now_ms;
 use synod_jobs_records::etcd_prefix;
 use synod_kv_coordination::{RequiredAccess, prefix_range};
@@ -72,11 +72,19 @@ struct Gateway {
     application_turns: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
-/// Registers the gateway and its metrics, if this node has a backup target.
+/// Registers the gateway and its metrics. A node without a backup target answers 404.
 pub fn route(router: &mut Router, config: Config, keyspace: &Keyspace) {
+    let permission = |_: &Request| RequiredAccess::User;
+    // A database keeps its WAL until every node has answered 404. Without a route, only root
+    // would get that answer.
     if config.target.is_empty() {
+        router.route(PATH, permission, |request: Request, _: Caller| async {
+            drain_body(request.into_body()).await;
+            s3::refuse((StatusCode::NOT_FOUND, "this node has no backup target".into()))
+        });
         return;
     }
+
     let handle = keyspace.handle().clone();
     router.register_metrics(move |page| lag::write_metrics(&handle, page));
     let gateway = Arc::new(Gateway {
@@ -88,7 +96,6 @@ pub fn route(router: &mut Router, config: Config, keyspace: &Keyspace) {
         turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
         application_turns: Mutex::default(),
     });
-    let permission = |_: &Request| RequiredAccess::User;
     router.route(PATH, permission, move |request: Request, caller: Caller| {
         let answer = gateway.clone().handle(request, caller);
         async { answer.await.unwrap_or_else(s3::refuse) }

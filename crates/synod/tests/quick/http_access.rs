@@ -37,6 +37,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/secrets", "*"),
     ("GET", "/synod/rights", "*"),
     ("GET", "/synod/login", "*"),
+    ("POST", "/synod-archive/a/1-1/?enroll", "*"),
     ("GET", "/synod/console", "*"),
     ("POST", "/synod/console/link", "*"),
     ("POST", "/synod/console/end", "*"),

@@ -127,6 +127,13 @@ def set_up(cluster: list[Booted]) -> None:
     assert containers() == before, "an upgrade, a unit's restart and an unchanged service keep the containers"
 
 
+def check_no_wal_waits(machine: Booted) -> None:
+    """The cluster has no backups. A primary that waited for an archive would keep its WAL, and stop late."""
+    waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'"
+    sql(machine, "SELECT pg_switch_wal()")
+    wait_for("an empty archive queue", lambda: int(sql(machine, waiting)) == 0, 30)
+
+
 def ledger(cluster: list[Booted]) -> dict[str, float]:
     lines = (line for one in cluster for line in (one.root / "var/log/ledger").read_text().splitlines())
     return {key: float(moment) for key, moment in map(str.split, lines)}
@@ -172,6 +179,7 @@ def reboot(machine: Booted, cluster: list[Booted], before: str = "true") -> floa
 def test() -> None:
     with machines("a", "b", "c", program=FIRST) as cluster:
         set_up(cluster)
+        check_no_wal_waits(cluster[0])
         waiting = list(cluster)
         while waiting:
             primary = settled_primary(cluster[0])
