@@ -230,6 +230,12 @@ async fn push(
                 .header("x-prometheus-remote-write-version", "0.1.0")
                 .body(Body::full(body))
                 .map_err(|e| e.to_string())?;
+
+            // VictoriaMetrics closes each connection after two minutes.
+            if sender.ready().await.is_err() {
+                sender = crate::conn::http1(&address).await?;
+            }
+
             let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
             let status = response.status();
             let error_body =
