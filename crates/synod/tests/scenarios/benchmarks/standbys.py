@@ -94,16 +94,29 @@ def later_copies(last: Any, seconds: float) -> Iterator[float]:
         yield age
 
 
+def cpu_seconds() -> float:
+    """Returns the CPU time of both nodes together."""
+    stats = [Path(f"/proc/{one.node.pid}/stat").read_text().rpartition(")")[2].split() for one in MACHINES.values()]
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+
+
 def core_percent(seconds: float) -> float:
-    """Returns the share of one core that both nodes use together."""
-
-    def ticks() -> int:
-        stats = [Path(f"/proc/{one.node.pid}/stat").read_text().rpartition(")")[2].split() for one in MACHINES.values()]
-        return sum(int(fields[11]) + int(fields[12]) for fields in stats)
-
-    before = ticks()
+    before = cpu_seconds()
     time.sleep(seconds)
-    return 100 * (ticks() - before) / os.sysconf("SC_CLK_TCK") / seconds
+    return 100 * (cpu_seconds() - before) / seconds
+
+
+def first_verification(idle_percent: float) -> None:
+    """Waits for the round that follows the first copy, and prints its cost."""
+
+    def is_verified() -> bool:
+        time.sleep(5)
+        return bool(volumes()[DATA]["standby"]["verified_ms"])
+
+    began, before = time.monotonic(), cpu_seconds()
+    wait_for("the verification", is_verified, 1800)
+    took = time.monotonic() - began
+    step(f"the verification took {took:.0f} s, and {cpu_seconds() - before - took * idle_percent / 100:.0f} s of CPU time")
 
 
 def changes() -> None:
@@ -143,7 +156,7 @@ def idle() -> None:
     without = [core_percent(15), core_percent(15)]
     add_files(volume, SIZE or 300_000)
     first_copy("true", interval)
-    time.sleep(5)
+    first_verification(sum(without) / 2)
     began_ms, used = time.time() * 1000, core_percent(max(interval, 60))
     step(f"the nodes use {used:.2f}% of a core, and {without[0]:.2f}% and {without[1]:.2f}% with an empty volume and no standby")
     step(f"the idle volume costs {used - sum(without) / 2:.2f}% of a core")
