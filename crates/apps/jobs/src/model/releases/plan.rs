@@ -262,7 +262,22 @@ impl Draft<'_> {
         }
         self.check_steps(wanted, &specs)?;
         describe_waits(view, &steps.all).into_iter().for_each(|wait| self.notice(wait));
+        self.report_untouched_failures(wanted);
         Ok(steps.all)
+    }
+
+    /// Names the failing services that a release leaves out, because it succeeds in spite of them.
+    fn report_untouched_failures(&mut self, wanted: &Wanted) {
+        let jobs = wanted.content.services.iter().map(|service| &service.job);
+        for job in jobs.filter(|job| !wanted.covered.contains(*job)) {
+            let live = self.live(job).filter(|live| live.job.is_service && !live.stopped);
+            if live.is_some_and(|live| self.cluster.jobs.needs_retry(live, self.cluster.now_ms)) {
+                self.notice(format!(
+                    "warning: {job} is failing, and this release leaves it as it is; {} says why",
+                    synod_advice::explain_job(job)
+                ));
+            }
+        }
     }
 
     /// Returns whether a release starts a job that is stopped. Only a deployment overrules `synod stop`.

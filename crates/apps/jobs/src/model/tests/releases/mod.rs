@@ -138,6 +138,22 @@ fn hotfix_overtakes_a_deployment_and_finishes_its_other_services() {
 }
 
 #[test]
+fn hotfix_warns_of_a_failing_service_that_it_leaves_out() {
+    let mut world = deployed(&[file(1)]);
+    let notices = world.deploy(&File { only: Some("web"), ..file(3) }).notices;
+    assert!(!notices.concat().contains("is failing"), "{notices:?}");
+
+    let mut world =
+        deployed(&[file(1), File { broken: "worker", keeps_failures: true, ..file(3) }]);
+    let notices = world.deploy(&File { only: Some("web"), ..file(4) }).notices;
+    world.settle();
+
+    assert!(notices.concat().contains("shop-worker is failing"), "{notices:?}");
+    assert_eq!(states(&world)[0], RunState::Succeeded);
+    assert_eq!(world.running(), commands("db 0, web 4, cron 3"));
+}
+
+#[test]
 fn release_keeps_what_was_done_to_a_waiting_service() {
     let mut world = deployed(&[file(1)]);
     world.deploy(&file(3));

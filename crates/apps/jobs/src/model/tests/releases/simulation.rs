@@ -63,6 +63,22 @@ fn assert_whole(world: &World) {
     );
 }
 
+/// Returns the services of a release that crash whenever they start.
+fn broken_services(world: &World, number: u64) -> Vec<String> {
+    let services = release(world, number).content.services.into_iter();
+    let lasting = services.filter(|service| service.spec.restart_limit.is_none());
+    lasting.filter(|service| service.spec.command[0] == "fail").map(|service| service.job).collect()
+}
+
+/// Checks that a release succeeds beside a broken service only if it has left that service out.
+fn assert_no_false_success(world: &World) {
+    let run = world.target().release.as_ref().unwrap();
+    if run.state == RunState::Succeeded {
+        let broken = broken_services(world, run.number());
+        assert!(broken.iter().all(|job| run.step(job).is_none()), "{run:#?}");
+    }
+}
+
 /// Makes a client's next write. Returns whether it has more to do.
 fn step_client(world: &mut World, client: &mut Client) -> bool {
     if client.writes.is_empty() {
@@ -130,14 +146,23 @@ fn simulate(seed: u64) {
             leaders.retain(|writes| !writes.is_empty() && !rng.one_in(10));
         }
         world.tick(if rng.one_in(30) { "shop-web" } else { "" });
+        assert_no_false_success(&world);
     }
     // The last crash may have been in the last tick.
     let is_up = |world: &World| world.running().iter().any(|command| command.starts_with("web"));
     let restarted_by = world.now + 61_000;
     world.run_until(|world| is_up(world) || world.now > restarted_by);
     world.settle();
+    assert_no_false_success(&world);
+
     let run = world.target().release.as_ref().unwrap();
     let good = world.target().last_success().unwrap();
+    // A hotfix for one service has succeeded beside a broken one, so no rollback can help.
+    if !broken_services(&world, good).is_empty() {
+        world.deploy(&file(last.version + 1));
+        world.settle();
+        return assert_whole(&world);
+    }
     if run.state == RunState::Succeeded {
         return assert_whole(&world);
     }

@@ -34,7 +34,10 @@ impl World {
     pub fn keep_standbys(&mut self) {
         let standbys = self.store.view.standbys.clone();
         for machine in self.machines.values_mut().filter(|machine| machine.is_up()) {
-            let unassigned = machine.copies.keys().filter(|id| !standbys.contains_key(id));
+            let is_own = |id: &u64| {
+                standbys.get(id).is_some_and(|stored| stored.record.node == machine.name)
+            };
+            let unassigned = machine.copies.keys().filter(|id| !is_own(id));
             for id in Vec::from_iter(unassigned.copied()) {
                 machine.seal(id);
                 machine.copies.remove(&id);
