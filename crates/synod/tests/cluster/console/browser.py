@@ -175,8 +175,8 @@ class Browser:
     def fill(self, selector: str, value: str) -> None:
         self.expect(selector)
         field = f"document.querySelector({json.dumps(selector)})"
-        self.run(f"{field}.value = {json.dumps(value)}")
-        self.run(f"{field}.dispatchEvent(new Event('change', {{bubbles: true}}))")
+        # In two steps, a refresh of the page could reset the value before the event.
+        self.run(f"{field}.value = {json.dumps(value)}; {field}.dispatchEvent(new Event('change', {{bubbles: true}}))")
 
     def resize(self, width: int, height: int) -> None:
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
