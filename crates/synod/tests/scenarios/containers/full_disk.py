@@ -34,16 +34,16 @@ def full(directory: Path) -> Iterator[None]:
         run("mount", "-o", "remount,size=8G", directory)
 
 
-def healthy_since() -> int | None:
-    task = json.loads(synod("get", "--print-value-only", "synod/job/task/shop-web/0"))
+def healthy_since(service: str = "web") -> int | None:
+    task = json.loads(synod("get", "--print-value-only", f"synod/job/task/shop-{service}/0"))
     since_ms: int | None = task.get("healthy_ms")
     return since_ms
 
 
-def checks_pass() -> None:
+def checks_pass(service: str = "web") -> None:
     """Waits for more checks than the service has retries."""
-    shell("web", ": >/scratch/checks")
-    wait_for("three checks", lambda: len(shell("web", "cat /scratch/checks").split()) >= 3, 10)
+    shell(service, ": >/scratch/checks")
+    wait_for("three checks", lambda: len(shell(service, "cat /scratch/checks").split()) >= 3, 10)
 
 
 def is_logged(text: str) -> bool:
@@ -54,6 +54,7 @@ def disk() -> None:
     since_ms = healthy_since()
     with full(DISK):
         checks_pass()
+        checks_pass("traced")
         assert healthy_since() == since_ms
 
         shell("web", "touch /scratch/sick")
@@ -64,12 +65,13 @@ def disk() -> None:
 
 
 def nowhere_to_write() -> None:
-    since_ms = healthy_since()
+    before = {service: healthy_since(service) for service in ("web", "traced")}
     with full(DISK), full(MEMORY):
         wait_for("the warning", lambda: is_logged("cannot run a health check"))
 
-    checks_pass()
-    assert since_ms and healthy_since() == since_ms
+    for service, since_ms in before.items():
+        checks_pass(service)
+        assert since_ms and healthy_since(service) == since_ms
 
 
 def restart() -> None:
@@ -93,7 +95,9 @@ def test() -> None:
     MACHINES.extend(start_cluster(1, "--jobs", "--data-dir=data", is_apart=True))
     push_box(f"{MACHINES[0].address}:9000", key_pair())
     health = check("sleep 0.2; echo ran >>/scratch/checks; test ! -e /scratch/sick", retries=1, start_period="30s")
-    deploy({"web": box(IDLE, tmpfs=["/scratch"], healthcheck=health)})
+    web = box(IDLE, tmpfs=["/scratch"], healthcheck=health)
+    # With this capability, checks go through `runc exec`, which needs a file.
+    deploy({"web": web, "traced": web | {"cap_add": ["SYS_PTRACE"]}})
 
     run_cases(disk, nowhere_to_write, restart)
 
