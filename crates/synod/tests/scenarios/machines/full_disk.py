@@ -76,6 +76,11 @@ def flush() -> None:
         return put() and logged("a flush of the state waits") > waits
 
     with full():
+        # With less than a mebibyte of changes, the flush would come only after five minutes.
+        for _ in range(10):
+            fill()
+            assert put(120_000)
+
         wait_for("the flush", is_waiting, 60)
         assert put()
 
