@@ -139,14 +139,21 @@ def back_up() -> None:
     os.environ["BACKUP"] = json.loads(synod("backup", "list", *FROM, "--output=json"))["id"]
 
 
+def task_states() -> dict[str, object]:
+    """Leaves out the rest of the records, because their peaks of memory change by themselves."""
+    rows = (line.split("\t") for line in synod("get", "--prefix", "synod/job/task/").splitlines())
+    return {key: json.loads(record)["state"] for key, record in rows}
+
+
 def restore() -> None:
     """Restores a copy beside the original, and then the original after all its machines are gone."""
     original, site = deploy(3)
     saved = contents(site)
     back_up()
     add_data(site, "second.jpg")
-    newer, tasks = contents(site), synod("get", "--prefix", "synod/job/task/")
-    assert "reports=r" in saved[1] and newer != saved and "shop-db" in tasks
+    newer = contents(site)
+    tasks = task_states()
+    assert "reports=r" in saved[1] and newer != saved and "synod/job/task/shop-db/0" in tasks
 
     copy = Cluster(range(4, 7), 4)
     copy.restore()
@@ -155,7 +162,8 @@ def restore() -> None:
     assert contents(site) == saved
     synod("backup", "create", "--to", *FROM[1:])
     original.find(site)
-    assert (contents(site), synod("get", "--prefix", "synod/job/task/")) == (newer, tasks)
+    assert contents(site) == newer
+    assert task_states() == tasks
     print("the copy has changed nothing in the original")
 
     for machine in original.machines + copy.machines:
