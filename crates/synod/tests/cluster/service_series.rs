@@ -126,7 +126,7 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
     // The other series of a task depend on the machine's cgroups, and on its connections.
     let names =
         "synod_task_(cpu_(waiting_)?seconds_total|memory_.+|threads|open_files|restarts_total)";
-    setup.expect(&format!("count({{__name__=~'{names}',service='shop',node=~'n0|n1'}})"), 14);
+    setup.expect(&format!("count({{__name__=~'{names}',service='shop',node=~'n0|n1'}})"), 16);
     setup.expect("count(synod_task_cpu_seconds_total > 0 and synod_task_open_files > 2)", 2);
 
     let top = wait_for("the slow instance in `synod top`", WAIT_TIMEOUT, || {
