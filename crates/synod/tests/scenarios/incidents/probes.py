@@ -66,7 +66,7 @@ def test() -> None:
     wait_until_probed("2 routes", 2)
 
     deploy_site("blog", "--env=LOOP=1")
-    message = chat.wait("job/blog-web", "is redirected in a loop", NOTICE_SECONDS)
+    message = chat.wait("job/blog-web", "in a loop", NOTICE_SECONDS)
     assert "All is well" not in synod("explain") and "blog" not in synod("query", "synod_service_requests_total > 0")
     assert paste(message.text, "rollback") == 1
     wait_until_probed("2 routes", 2)

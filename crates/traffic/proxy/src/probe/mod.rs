@@ -366,6 +366,8 @@ impl Prober {
             return Ok(Outcome { status, failure, answer });
         }
         let failure = Some(describe(&first, "is redirected in a loop"));
+        // A verdict quotes only the answer, and one redirect alone looks harmless.
+        let answer = answer.map(|answer| format!("{answer}, in a loop"));
         Ok(Outcome { status: None, failure, answer })
     }
 
