@@ -152,3 +152,32 @@ fn worker_with_a_longer_session_outlasts_a_pause() {
         worker.0.wait().unwrap();
     }
 }
+
+#[test]
+fn job_for_a_reloading_worker_is_not_refused() {
+    let cluster = Cluster::start(1);
+    let port = free_ports(1)[0];
+    let worker = start_worker(&cluster, "good", port);
+    wait_for_states(&cluster, &[("good", "ready")]);
+    worker.signal("TERM");
+    wait_for_states(&cluster, &[("good", "stopped")]);
+    drop(worker);
+
+    // A real reload is too short to be met reliably.
+    let record = run_ok(&cluster, "get --print-value-only synod/job/node/good");
+    let record = record.trim().replace("\"stopped\"", "\"reloading\"");
+    assert!(run(&cluster.endpoints(), &["put", "synod/job/node/good", &record]).status.success());
+    wait_for_states(&cluster, &[("good", "reloading")]);
+
+    std::thread::scope(|scope| {
+        let job = "--where node=good --cores 0.01 --memory 128MiB --command printenv SYNOD_NODE";
+        let line = format!("--timeout 30 job run --name pinned {job}");
+        let endpoints = cluster.endpoints();
+        let job = scope.spawn(move || run(&endpoints, &Vec::from_iter(line.split(' '))));
+        std::thread::sleep(Duration::from_secs(2));
+        let _worker = start_worker(&cluster, "good", port);
+
+        let output = job.join().unwrap();
+        assert_eq!(text(&output.stdout), "good\n", "{}", text(&output.stderr));
+    });
+}

@@ -383,7 +383,7 @@ async fn submit(
     spec: JobSpecArgs,
     force: bool,
 ) -> CliResult<Job> {
-    let view = with_timeout(connect, jobs.view()).await?;
+    let view = ready::view_after_reloads(connect, jobs).await?;
     spec.check_like(&view)?;
     let job = locality::add_hints(spec.job(&view)?).await;
     if !force {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use synod_cli_base::connect::is_worth_waiting_for;
 use synod_cli_base::{access, note};
 use synod_client::Error;
-use synod_jobs_client::JobClient;
-use synod_jobs_records::{JobError, JobSnapshot};
+use synod_jobs_client::{JobClient, now_ms};
+use synod_jobs_records::{JobError, JobSnapshot, NodeState};
 use tokio::time::{Instant, sleep};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -54,12 +54,34 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
 }
 
 /// Reads a snapshot. A node answers requests shortly before it takes jobs, so this waits for the first
-/// offer.
+/// offer, as well as for reloads.
 pub(super) async fn view(connect: &ConnectArgs, jobs: &JobClient) -> CliResult<JobSnapshot> {
+    view_when(connect, jobs, |view| !view.offers.is_empty() && !has_reloading_node(view)).await
+}
+
+/// Reads a snapshot. A worker has no offer while it reloads, which it does whenever a member joins, so
+/// a job that needs it would be refused.
+pub(super) async fn view_after_reloads(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+) -> CliResult<JobSnapshot> {
+    view_when(connect, jobs, |view| !has_reloading_node(view)).await
+}
+
+fn has_reloading_node(view: &JobSnapshot) -> bool {
+    view.node_statuses(now_ms()).iter().any(|node| node.state == NodeState::Reloading)
+}
+
+/// After the timeout, returns the snapshot as it is.
+async fn view_when(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    is_ready: fn(&JobSnapshot) -> bool,
+) -> CliResult<JobSnapshot> {
     let started = Instant::now();
     loop {
         let view = with_timeout(connect, jobs.view()).await?;
-        if !view.offers.is_empty() || started.elapsed().as_secs() >= connect.timeout {
+        if is_ready(&view) || started.elapsed().as_secs() >= connect.timeout {
             return Ok(view);
         }
         sleep(RETRY_DELAY).await;
