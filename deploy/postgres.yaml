@@ -333,6 +333,7 @@ configs:
       def push(file: str) -> None:
           """Archives a file. A full queue and a shutdown cannot wait for a request that hangs."""
           child, deadline, failed = None, time.monotonic() + 600, RUN / "archive.failed"
+          settings = ""
           # Before a crash recovery, Patroni tries each waiting file in turn.
           if not is_running() and failed.exists() and time.time() - failed.stat().st_mtime < 60:
               sys.exit(1)
@@ -340,8 +341,14 @@ configs:
               while not OFF.exists():
                   if is_full():
                       return log(f"dropped {file}, because too much WAL waits for the archive")
+                  # pgBackRest would try a damaged series for minutes, while the next one's base backup waits for this file.
+                  if child and CONFIG.read_text() != settings:
+                      child.kill()
+                      child.wait()
+                      child = None
                   # Standbys archive what a lost primary has not. Usually they find that it is done.
                   if not child and CONFIG.exists() and not (is_standby() and abs(time.time() - os.path.getmtime(file)) < 3):
+                      settings = CONFIG.read_text()
                       child = subprocess.Popen(["pgbackrest", "archive-push", "--log-level-console=error", file])
                   if not child:
                       time.sleep(1)
