@@ -32,6 +32,8 @@ NO_METADATA = "AWS_EC2_METADATA_DISABLED=true"
 HIDDEN = ["etc/systemd/system", "usr/lib/systemd/system-generators", "etc/synod", "etc/ssh"]
 HIDDEN += ["etc/apt/sources.list.d", "etc/apt/apt.conf.d"]
 ABSENT = ["etc/apt/sources.list", "etc/hostname", "etc/machine-id", "etc/fstab", "usr/bin/synod"]
+# The host has these for other tests, and they would replace runc and the stand-ins for Docker.
+ABSENT += ["usr/bin/crun", "usr/bin/podman"]
 #: `systemd-nspawn` mounts the hierarchies of cgroup v1 read-only.
 CGROUPS_UNIT = """[Unit]
 DefaultDependencies=no
