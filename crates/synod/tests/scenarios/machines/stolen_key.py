@@ -53,7 +53,28 @@ def wait_for_copy(voter: Booted, backup: str) -> None:
     wait_for("the copy", lambda: (record(voter, "upkeep") or {}).get("copy", {}).get("backup") == backup, 180)
 
 
+def copy_archive(voter: Booted) -> None:
+    """Saves the hour until the next copy of the archive."""
+    asked_ms = time.time() * 1000
+    whole_ms = record(voter, "upkeep")["copy"]["whole_ms"]
+
+    def has_copied() -> bool:
+        upkeep = record(voter, "upkeep")
+        began_ms = upkeep["copy"]["began_ms"]
+        # An extension of the locks that ends meanwhile writes the earlier time back.
+        if 0 < began_ms < asked_ms:
+            phase("  a copy of the archive is requested")
+            change(voter, "upkeep", upkeep | {"copy": upkeep["copy"] | {"began_ms": 0}})
+        return bool(began_ms >= asked_ms)
+
+    wait_for("the copy of the archive", has_copied, 120)
+    copied = record(voter, "upkeep")["copy"]
+    assert not copied["failed"] and copied["whole_ms"] == whole_ms, copied
+
+
 def lose_during_a_release(laptop: Booted, shop: Shop, voter: Booted, successor: Booted) -> None:
+    # A restart would kill the prune that follows the first copy, and its lock would block copies for 15 minutes.
+    wait_for_copy(voter, record(voter, "last")["id"])
     voter.run("echo SYNOD_BACKUP_AFTER_RELEASE_S=0 >>/etc/synod/backup.env && systemctl restart synod")
     began = back_up(laptop)
     last = record(voter, "last")
@@ -63,14 +84,7 @@ def lose_during_a_release(laptop: Booted, shop: Shop, voter: Booted, successor: 
     released = time.time()
     archived = archived_moment(voter)
 
-    # This saves the hour until the next copy of the archive.
-    upkeep = record(voter, "upkeep")
-    upkeep["copy"]["began_ms"] = 0
-    change(voter, "upkeep", upkeep)
-    wait_for("the copy of the archive", lambda: record(voter, "upkeep")["copy"]["began_ms"], 120)
-    copied = record(voter, "upkeep")["copy"]
-    assert not copied["failed"] and copied["whole_ms"] == upkeep["copy"]["whole_ms"], copied
-
+    copy_archive(voter)
     voter.power_off()
     shop.files.accept_loss(began)
     shop.rows.accept_loss(archived)
