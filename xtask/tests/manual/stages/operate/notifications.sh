@@ -11,4 +11,5 @@ http.server.HTTPServer(("127.0.0.1", 8099), Slack).serve_forever()' 2>/dev/null 
 eventually 'command curl -s 127.0.0.1:8099'
 SLACK_WEBHOOK_URL=http://127.0.0.1:8099/services/T0/B0/secret
 ## sample: shop/web keeps crashing
+## sample: n2 is not running, or is cut off
 ## varies: synod incidents
