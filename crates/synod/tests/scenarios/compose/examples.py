@@ -51,7 +51,8 @@ def counter(_: Engine) -> Iterator[None]:
 
 def wordpress(engine: Engine) -> Iterator[None]:
     address = "127.0.0.1:8080"
-    wait_for("the installer", lambda: get(address, "/wp-admin/install.php"), 120)
+    # The step before it would look up wordpress.org for a list of languages, and wait for the resolver.
+    wait_for("the installer", lambda: get(address, "/wp-admin/install.php?step=1"), 120)
     form = {"weblog_title": "Kept posts", "user_name": "ann", "admin_email": "ann@blog.example", "blog_public": "0"}
     page = post(f"{address}/wp-admin/install.php?step=2", admin_password="secret", admin_password2="secret", **form)
     assert "Success!" in page, page
