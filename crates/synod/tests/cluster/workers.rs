@@ -6,6 +6,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::time::Duration;
+use synod_client::{Change, Client};
 use synod_testkit::{Process, wait_for};
 
 const NAMES: [&str; 5] = ["dead", "full", "good", "paused", "retired"];
@@ -166,12 +167,16 @@ fn job_for_a_reloading_worker_is_not_refused() {
     // A real reload is too short to be met reliably.
     let record = run_ok(&cluster, "get --print-value-only synod/job/node/good");
     let record = record.trim().replace("\"stopped\"", "\"reloading\"");
-    assert!(run(&cluster.endpoints(), &["put", "synod/job/node/good", &record]).status.success());
+    let put = Change::Put("synod/job/node/good".into(), record.into(), 0);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::connect([cluster.endpoints()]).await.unwrap();
+        client.write_if(Vec::new(), vec![put], None).await.unwrap();
+    });
     wait_for_states(&cluster, &[("good", "reloading")]);
 
     std::thread::scope(|scope| {
         let job = "--where node=good --cores 0.01 --memory 128MiB --command printenv SYNOD_NODE";
-        let line = format!("--timeout 30 job run --name pinned {job}");
+        let line = format!("job run --timeout 30 --name pinned {job}");
         let endpoints = cluster.endpoints();
         let job = scope.spawn(move || run(&endpoints, &Vec::from_iter(line.split(' '))));
         std::thread::sleep(Duration::from_secs(2));
