@@ -63,7 +63,6 @@ def copy_archive(voter: Booted) -> None:
         began_ms = upkeep["copy"]["began_ms"]
         # An extension of the locks that ends meanwhile writes the earlier time back.
         if 0 < began_ms < asked_ms:
-            phase("  a copy of the archive is requested")
             change(voter, "upkeep", upkeep | {"copy": upkeep["copy"] | {"began_ms": 0}})
         return bool(began_ms >= asked_ms)
 
@@ -75,6 +74,9 @@ def copy_archive(voter: Booted) -> None:
 def lose_during_a_release(laptop: Booted, shop: Shop, voter: Booted, successor: Booted) -> None:
     # A restart would kill the prune that follows the first copy, and its lock would block copies for 15 minutes.
     wait_for_copy(voter, record(voter, "last")["id"])
+    # Until the first base backup, the archive's record has the time at which the database has enrolled.
+    wait_for("a base backup", lambda: "any moment of shop-db" in laptop.run("synod backup list"), 240)
+
     voter.run("echo SYNOD_BACKUP_AFTER_RELEASE_S=0 >>/etc/synod/backup.env && systemctl restart synod")
     began = back_up(laptop)
     last = record(voter, "last")
