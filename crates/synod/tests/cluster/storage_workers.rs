@@ -330,7 +330,7 @@ fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
         let status = zones.json("object status");
         // The reason depends on whether the worker has asked the old member or a new one.
         let reasons =
-            ["members must run the same release", "storage workers are not available yet"];
+            ["members must run the same version", "storage workers are not available yet"];
         if reasons.iter().any(|reason| log.contains(reason))
             && status.as_array().is_some_and(|items| items.len() == 3)
         {
