@@ -113,9 +113,19 @@ fn roll_forward(
         saved.iter().any(|(key, value)| key.ends_with("/initialize") && *value == id.to_string())
     };
     let windows = replay::windows(recovery.repository, cluster, job)?.into_iter();
-    let newer =
-        windows.filter(|one| is_saved(one.series.system_id) && one.mark.time_ms > copied_ms);
-    let Some(window) = newer.max_by_key(|one| one.mark.time_ms) else { return Ok(None) };
+    let saved_windows = windows.filter(|window| is_saved(window.series.system_id));
+    let Some(window) = saved_windows.max_by_key(|window| window.mark.time_ms) else {
+        recovery.context.warn(&format!(
+            "{} cannot roll forward, because this target has no WAL archive of it with a base backup. It will lack its commits after {}",
+            job.name,
+            iso(copied_ms)
+        ));
+        return Ok(None);
+    };
+    if window.mark.time_ms <= copied_ms {
+        return Ok(None);
+    }
+
     // If the archive has not advanced since the backup ended, it may have stalled before the copy.
     if window.mark.time_ms <= archived_until_ms(recovery.repository, copy.backup, &job.name)?
         && replicas::position(recovery.context, recovery.repository, copy)?

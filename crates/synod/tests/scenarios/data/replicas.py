@@ -14,6 +14,7 @@ from reference.push import Registry
 
 from scenarios.data.volumes import BACKUP, cluster, explained, refused, revive, volumes
 from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, run, start, synod, wait_for
+from scenarios.harness.cases import attempt
 from scenarios.harness.judge import build_images
 
 [ARCHIVE] = build_images("patroni")
@@ -138,7 +139,8 @@ def rebuild(machines: list[Machine]) -> None:
     wait_for("the new cluster", lambda: synod("job", "nodes").count("ready") == 3, 60)
     assert not volumes()
     install(machines)
-    synod("backup", "recover", "--volumes", "--replace", "--from", *BACKUP)
+    is_done, said = attempt("backup", "recover", "--volumes", "--replace", "--from", *BACKUP)
+    assert is_done and "shop-db cannot roll forward, because this target has no WAL archive" in said, said
     assert_rows(committed)
 
     synod("volume", "export", f"{VOLUME}/{seed}", "exported.tar")
