@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::time::Duration;
 use synod_client::{Change, Client};
-use synod_testkit::{Process, wait_for};
+use synod_testkit::{Process, scaled, wait_for};
 
 const NAMES: [&str; 5] = ["dead", "full", "good", "paused", "retired"];
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -179,10 +179,12 @@ fn job_for_a_reloading_worker_is_not_refused() {
         let line = format!("job run --timeout 30 --name pinned {job}");
         let endpoints = cluster.endpoints();
         let job = scope.spawn(move || run(&endpoints, &Vec::from_iter(line.split(' '))));
-        std::thread::sleep(Duration::from_secs(2));
+        std::thread::sleep(scaled(Duration::from_secs(4)));
         let _worker = start_worker(&cluster, "good", port);
 
         let output = job.join().unwrap();
-        assert_eq!(text(&output.stdout), "good\n", "{}", text(&output.stderr));
+        let errors = text(&output.stderr);
+        assert_eq!(text(&output.stdout), "good\n", "{errors}");
+        assert!(errors.contains("for node good, which reloads"), "{errors}");
     });
 }

@@ -48,6 +48,8 @@ pub use image_command::ImageArgs;
 #[cfg(feature = "server")]
 pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;
+#[cfg(feature = "server")]
+pub(crate) use ready::view_after_reloads;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;

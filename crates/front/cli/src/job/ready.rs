@@ -12,6 +12,8 @@ use synod_jobs_records::{JobError, JobSnapshot, NodeState};
 use tokio::time::{Instant, sleep};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Most reloads end sooner, and need no mention.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
 async fn may_be_starting(connect: &ConnectArgs) -> bool {
     // Without either, a refused connection most likely means that there is no cluster.
@@ -56,33 +58,44 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
 /// Reads a snapshot. A node answers requests shortly before it takes jobs, so this waits for the first
 /// offer, as well as for reloads.
 pub(super) async fn view(connect: &ConnectArgs, jobs: &JobClient) -> CliResult<JobSnapshot> {
-    view_when(connect, jobs, |view| !view.offers.is_empty() && !has_reloading_node(view)).await
+    view_when(connect, jobs, |view| !view.offers.is_empty()).await
 }
 
 /// Reads a snapshot. A worker has no offer while it reloads, which it does whenever a member joins, so
 /// a job that needs it would be refused.
-pub(super) async fn view_after_reloads(
+pub(crate) async fn view_after_reloads(
     connect: &ConnectArgs,
     jobs: &JobClient,
 ) -> CliResult<JobSnapshot> {
-    view_when(connect, jobs, |view| !has_reloading_node(view)).await
+    view_when(connect, jobs, |_| true).await
 }
 
-fn has_reloading_node(view: &JobSnapshot) -> bool {
-    view.node_statuses(now_ms()).iter().any(|node| node.state == NodeState::Reloading)
+fn reloading_node(view: &JobSnapshot) -> Option<String> {
+    let mut nodes = view.node_statuses(now_ms()).into_iter();
+    nodes.find(|status| status.state == NodeState::Reloading).map(|status| status.node)
 }
 
-/// After the timeout, returns the snapshot as it is.
+/// Waits until no node reloads and `is_ready` holds. After the timeout, returns the snapshot as it is.
 async fn view_when(
     connect: &ConnectArgs,
     jobs: &JobClient,
     is_ready: fn(&JobSnapshot) -> bool,
 ) -> CliResult<JobSnapshot> {
     let started = Instant::now();
+    let mut has_reported = false;
+
     loop {
         let view = with_timeout(connect, jobs.view()).await?;
-        if is_ready(&view) || started.elapsed().as_secs() >= connect.timeout {
+        let reloading = reloading_node(&view);
+        let is_done = reloading.is_none() && is_ready(&view);
+        if is_done || started.elapsed().as_secs() >= connect.timeout {
             return Ok(view);
+        }
+
+        if let Some(node) = reloading.filter(|_| !has_reported && started.elapsed() >= REPORT_DELAY)
+        {
+            note(&format!("waiting up to {} s for node {node}, which reloads", connect.timeout));
+            has_reported = true;
         }
         sleep(RETRY_DELAY).await;
     }

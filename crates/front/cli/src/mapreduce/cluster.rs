@@ -66,8 +66,6 @@ pub async fn run(
     job: &PreparedJob,
     screen: &Arc<Screen>,
 ) -> Result<JobOutcome, JobError> {
-    let timeout = connect.time_limit();
-    let timed_out = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
     let jobs = JobClient::new(connect.client().await.map_err(JobError::Io)?);
     let plan = &job.plan;
     // In the recommended setup, tasks run as a different user, who needs access.
@@ -84,8 +82,8 @@ pub async fn run(
     let first = run.round_job(0, 1).name;
     run.jobs = run.jobs.scoped(Scope::Prefix(first.trim_end_matches('0').to_owned()));
     let view = loop {
-        let view = tokio::time::timeout(timeout, run.jobs.view()).await.map_err(|_| timed_out())?;
-        let view = view.map_err(io_error)?;
+        let view =
+            crate::job::view_after_reloads(connect, &run.jobs).await.map_err(JobError::Io)?;
         // In a cluster that has just started, node offers arrive slightly later.
         if !view.offers.is_empty() || started.elapsed() > OFFERS_TIMEOUT {
             break view;
