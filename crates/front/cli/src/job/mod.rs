@@ -49,7 +49,7 @@ pub use image_command::ImageArgs;
 pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;
 #[cfg(feature = "server")]
-pub(crate) use ready::view_after_reloads;
+pub(crate) use ready::view_for_job;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
@@ -385,11 +385,11 @@ async fn submit(
     spec: JobSpecArgs,
     force: bool,
 ) -> CliResult<Job> {
-    let view = ready::view_after_reloads(connect, jobs).await?;
+    let view = with_timeout(connect, jobs.view()).await?;
     spec.check_like(&view)?;
     let job = locality::add_hints(spec.job(&view)?).await;
-    if !force {
-        check_placeable(&view, &job)?;
+    if !force && never_fits(&view, &job).is_some() {
+        check_placeable(&ready::view_for_job(connect, jobs, &job).await?, &job)?;
     }
     volumes::warn_of_older_nodes(&view, &job);
     volumes::warn_of_unmounted_volumes(connect, jobs, &job).await;

@@ -1,6 +1,6 @@
 //! Waits, within the command's timeout, for a cluster that is starting.
 
-use super::with_timeout;
+use super::{never_fits, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use synod_cli_base::connect::is_worth_waiting_for;
 use synod_cli_base::{access, note};
 use synod_client::Error;
 use synod_jobs_client::{JobClient, now_ms};
-use synod_jobs_records::{JobError, JobSnapshot, NodeState};
+use synod_jobs_records::{Job, JobError, JobSnapshot, NodeState};
 use tokio::time::{Instant, sleep};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -55,44 +55,47 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
     }
 }
 
-/// Reads a snapshot. A node answers requests shortly before it takes jobs, so this waits for the first
-/// offer, as well as for reloads.
+/// Reads a snapshot for a plan that depends on every node. A node answers requests shortly before it takes
+/// jobs, so this waits for the first offer, as well as for reloads.
 pub(super) async fn view(connect: &ConnectArgs, jobs: &JobClient) -> CliResult<JobSnapshot> {
-    view_when(connect, jobs, |view| !view.offers.is_empty()).await
+    view_when(connect, jobs, |view| !view.offers.is_empty() && reloading_node(view).is_none()).await
 }
 
-/// Reads a snapshot. A worker has no offer while it reloads, which it does whenever a member joins, so
-/// a job that needs it would be refused.
-pub(crate) async fn view_after_reloads(
+/// Reads a snapshot, and waits for reloads unless another node can run the job. A worker has no offer while
+/// it reloads, which it does whenever a member joins.
+pub(crate) async fn view_for_job(
     connect: &ConnectArgs,
     jobs: &JobClient,
+    job: &Job,
 ) -> CliResult<JobSnapshot> {
-    view_when(connect, jobs, |_| true).await
+    let is_ready =
+        |view: &JobSnapshot| reloading_node(view).is_none() || never_fits(view, job).is_none();
+    view_when(connect, jobs, is_ready).await
 }
 
 fn reloading_node(view: &JobSnapshot) -> Option<String> {
-    let mut nodes = view.node_statuses(now_ms()).into_iter();
-    nodes.find(|status| status.state == NodeState::Reloading).map(|status| status.node)
+    let mut statuses = view.node_statuses(now_ms()).into_iter();
+    statuses.find(|status| status.state == NodeState::Reloading).map(|status| status.node)
 }
 
-/// Waits until no node reloads and `is_ready` holds. After the timeout, returns the snapshot as it is.
+/// After the timeout, returns the snapshot as it is.
 async fn view_when(
     connect: &ConnectArgs,
     jobs: &JobClient,
-    is_ready: fn(&JobSnapshot) -> bool,
+    is_ready: impl Fn(&JobSnapshot) -> bool,
 ) -> CliResult<JobSnapshot> {
     let started = Instant::now();
     let mut has_reported = false;
 
     loop {
         let view = with_timeout(connect, jobs.view()).await?;
-        let reloading = reloading_node(&view);
-        let is_done = reloading.is_none() && is_ready(&view);
-        if is_done || started.elapsed().as_secs() >= connect.timeout {
+        if is_ready(&view) || started.elapsed().as_secs() >= connect.timeout {
             return Ok(view);
         }
 
-        if let Some(node) = reloading.filter(|_| !has_reported && started.elapsed() >= REPORT_DELAY)
+        if !has_reported
+            && started.elapsed() >= REPORT_DELAY
+            && let Some(node) = reloading_node(&view)
         {
             note(&format!("waiting up to {} s for node {node}, which reloads", connect.timeout));
             has_reported = true;

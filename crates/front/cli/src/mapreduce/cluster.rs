@@ -79,11 +79,11 @@ pub async fn run(
     let started = Instant::now();
     let mut run =
         ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
-    let first = run.round_job(0, 1).name;
-    run.jobs = run.jobs.scoped(Scope::Prefix(first.trim_end_matches('0').to_owned()));
+    let first = run.round_job(0, 1);
+    run.jobs = run.jobs.scoped(Scope::Prefix(first.name.trim_end_matches('0').to_owned()));
     let view = loop {
         let view =
-            crate::job::view_after_reloads(connect, &run.jobs).await.map_err(JobError::Io)?;
+            crate::job::view_for_job(connect, &run.jobs, &first).await.map_err(JobError::Io)?;
         // In a cluster that has just started, node offers arrive slightly later.
         if !view.offers.is_empty() || started.elapsed() > OFFERS_TIMEOUT {
             break view;
@@ -94,7 +94,7 @@ pub async fn run(
         let reason = "no node of the cluster runs jobs: start its nodes with --jobs";
         return Err(JobError::Settings(reason.into()));
     }
-    if let Some(reason) = crate::job::never_fits(&view, &run.round_job(0, 1)) {
+    if let Some(reason) = crate::job::never_fits(&view, &first) {
         return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
     let outcome = run.run_to_completion().await;
