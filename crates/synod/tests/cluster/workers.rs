@@ -175,7 +175,7 @@ fn job_for_a_reloading_worker_is_not_refused() {
     let _other = start_worker(&cluster, "other", free_ports(1)[0]);
     wait_for_states(&cluster, &[("good", "reloading"), ("other", "ready")]);
 
-    let line = "--timeout 30 job run --name anywhere --cores 0.01 --memory 128MiB --command true";
+    let line = "job run --timeout 30 --name anywhere --cores 0.01 --memory 128MiB --command true";
     let output = run(&cluster.endpoints(), &Vec::from_iter(line.split(' ')));
     let errors = text(&output.stderr);
     assert!(output.status.success() && !errors.contains("reloads"), "{errors}");
