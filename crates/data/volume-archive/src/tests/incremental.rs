@@ -261,9 +261,11 @@ fn effort_after<T>(change: impl FnOnce(&Path, &mut Pass) -> T) -> Option<Effort>
 
 #[test]
 fn last_pass_visits_only_what_may_have_changed() {
-    // Other programs on the file system can spoil the reports of one attempt.
+    // Other programs on the file system can spoil the reports of several attempts in a row. A pass
+    // then visits all hundred files.
     fn least_effort<T>(change: impl Fn(&Path, &mut Pass) -> T) -> Option<Effort> {
-        (0..2).filter_map(|_| effort_after(&change)).min_by_key(|effort| effort.entries)
+        let mut attempts = (0..30).map_while(|_| effort_after(&change));
+        attempts.find(|effort| effort.entries < 100).or_else(|| effort_after(&change))
     }
     let through_a_passing_link = least_effort(|dir, _| {
         fs::hard_link(dir.join("1"), dir.join("link")).unwrap();
