@@ -164,6 +164,10 @@ fn job_for_a_reloading_worker_is_not_refused() {
     wait_for_states(&cluster, &[("good", "stopped")]);
     drop(worker);
 
+    let refusal = command(&cluster, "job run --name refused --where node=good --command true");
+    let refusal = refusal.expect_err("no node is up");
+    assert!(refusal.contains("not considered: node good is down"), "{refusal}");
+
     // A real reload is too short to be met reliably.
     let record = run_ok(&cluster, "get --print-value-only synod/job/node/good");
     let record = record.trim().replace("\"stopped\"", "\"reloading\"");

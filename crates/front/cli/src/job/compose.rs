@@ -268,7 +268,8 @@ fn check_placeable(service: &Service, view: &JobSnapshot) -> CliResult {
 
     let reason = super::never_fits(view, job).filter(|_| !service.is_skipped);
     let Some(reason) = reason else { return Ok(()) };
-    let reason = Vec::from_iter(reason.to_string().lines().map(str::trim)).join("; ");
+    let reason = super::refusal_reason(view, &reason);
+    let reason = Vec::from_iter(reason.lines().map(str::trim)).join("; ");
     Err(format!("no node can run this service (pass --anyway to wait for one): {reason}"))
 }
 

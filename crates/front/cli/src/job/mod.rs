@@ -50,6 +50,7 @@ pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;
 #[cfg(feature = "server")]
 pub(crate) use ready::view_for_job;
+pub(crate) use show::refusal_reason;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
@@ -403,7 +404,8 @@ pub(crate) fn never_fits(view: &JobSnapshot, job: &Job) -> Option<Explanation> {
 }
 
 fn check_placeable(view: &JobSnapshot, job: &Job) -> CliResult {
-    never_fits(view, job).map_or(Ok(()), |reason| Err(show::unplaceable_message(job, &reason)))
+    never_fits(view, job)
+        .map_or(Ok(()), |reason| Err(show::unplaceable_message(view, job, &reason)))
 }
 
 fn find_job<'a>(view: &'a JobSnapshot, name: &str) -> CliResult<&'a Stored<JobRecord>> {

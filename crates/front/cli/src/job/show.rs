@@ -34,8 +34,20 @@ pub(super) fn pending_message(name: &str, reason: impl ToString) -> String {
     format!("{name} is pending\n{}", indent(&reason.to_string(), "  "))
 }
 
+/// Formats why no node fits, and names the nodes that are down, because one of them might.
+pub(crate) fn refusal_reason(view: &JobSnapshot, reason: &Explanation) -> String {
+    let down = Vec::from_iter(view.nodes.keys().filter(|node| !view.offers.contains_key(*node)));
+    let down = match down[..] {
+        [] => return reason.to_string(),
+        [node] => format!("node {node} is down"),
+        [node, ref others @ ..] => format!("node {node} and {} more are down", others.len()),
+    };
+
+    format!("{}\nnot considered: {down}", reason.to_string().trim_end())
+}
+
 /// Formats the error for a job that no node can run.
-pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
+pub(super) fn unplaceable_message(view: &JobSnapshot, job: &Job, reason: &Explanation) -> String {
     let tasks =
         if job.gang { format!("each of its {} tasks needs", job.count) } else { "it needs".into() };
     format!(
@@ -43,7 +55,7 @@ pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
          the job until a suitable node joins",
         job.name,
         job.resources(),
-        indent(&reason.to_string(), "  ")
+        indent(&refusal_reason(view, reason), "  ")
     )
 }
 

@@ -95,6 +95,7 @@ pub async fn run(
         return Err(JobError::Settings(reason.into()));
     }
     if let Some(reason) = crate::job::never_fits(&view, &first) {
+        let reason = crate::job::refusal_reason(&view, &reason);
         return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
     let outcome = run.run_to_completion().await;
