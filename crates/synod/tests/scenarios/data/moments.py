@@ -92,6 +92,20 @@ def gateway(method: str, path: str, body: str = "") -> str:
     return inside(primary(), "curl", *options, "-X", method, f"synod-etcd-0:2379/synod-archive/{path}")
 
 
+def stop_streaming_after_a_segment(replica: int) -> str:
+    """Ends a segment, and returns its name if the standbys will get no later WAL, which would make them queue it."""
+    caught_up = "(SELECT count(*) = 2 FROM pg_stat_replication WHERE flush_lsn >= pg_current_wal_lsn())"
+    sql("SELECT pg_switch_wal()")
+    wait_for("the standbys", lambda: sql(f"SELECT {caught_up}") == "t")
+
+    senders = sql("SELECT string_agg(pid::text, ' ') FROM pg_stat_replication")
+    inside(replica, "sh", "-c", f"kill -STOP {senders}")
+    name = sql(f"SELECT pg_walfile_name(lsn - 1) FROM pg_current_wal_lsn() lsn WHERE (lsn - '0/0') % (16 << 20) = 0 AND {caught_up}")
+    if not name:
+        inside(replica, "sh", "-c", f"kill -CONT {senders}")
+    return name
+
+
 class Site:
     def __init__(self) -> None:
         self.machines = [Machine(number + 1, is_apart=True) for number in REPLICAS]
@@ -234,10 +248,7 @@ class Site:
             sql("SELECT pg_switch_wal()")
             add(2)
             old = primary()
-            torn = is_torn and sql("SELECT pg_walfile_name(pg_switch_wal() - 1)")
-            if torn:
-                caught_up = "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn >= pg_current_wal_lsn()"
-                wait_for("the standbys", lambda: sql(caught_up) == "2")
+            torn = is_torn and wait_for("the end of a segment", lambda: stop_streaming_after_a_segment(old))
             lost = machine_of(self.machines, old)
             lost.lose()
             os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one.address}:2379" for one in self.machines if one != lost)
