@@ -26,7 +26,9 @@ type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
 pub(crate) enum RequestBody {
     Empty,
     Http1(server::Incoming),
-    Http2(Incoming),
+    Http2(Http2Upload),
+    /// Not drained, because a streaming call may never end its upload.
+    Grpc(Incoming),
     /// Buffered chunks to replay on a retry, followed by the remaining body.
     Replay(VecDeque<Bytes>, Box<RequestBody>),
     Limited(Box<LimitedBody>),
@@ -37,35 +39,38 @@ pub(crate) enum RequestBody {
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const DRAIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl RequestBody {
-    /// Drains the rest of the body in the background. HTTP/1.1 connections do this on their own.
-    fn drain(self) {
-        let mut body = match self {
-            RequestBody::Http2(body) if !body.is_end_stream() => body,
-            RequestBody::Replay(_, rest) => return rest.drain(),
-            RequestBody::Limited(limited) => return limited.body.drain(),
-            _ => return,
-        };
+/// An upload over HTTP/2, which is drained in the background if it is dropped early. Otherwise its
+/// stream would be reset, and some clients would discard the response. HTTP/1.1 connections drain
+/// their uploads on their own.
+pub(crate) struct Http2Upload(Option<Incoming>);
+
+impl Http2Upload {
+    pub(crate) fn new(body: Incoming) -> Http2Upload {
+        Http2Upload(Some(body))
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Polled {
+        let Some(body) = &mut self.0 else { return Poll::Ready(None) };
+        Pin::new(body).poll_frame(cx).map_err(io::Error::other)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+}
+
+impl Drop for Http2Upload {
+    fn drop(&mut self) {
+        let Some(mut body) = self.0.take_if(|body| !body.is_end_stream()) else { return };
         // During shutdown, requests may be dropped outside a runtime.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
         runtime.spawn(synod_task::boxed(async move {
             let drain = async {
                 while let Ok(Some(Ok(_))) = timeout(DRAIN_READ_TIMEOUT, body.frame()).await {}
             };
             let _ = timeout(DRAIN_TIMEOUT, drain).await;
         }));
-    }
-}
-
-/// The unsent part of a request body. It is drained on drop, even if the instance does not want it.
-#[derive(Default)]
-pub(crate) struct UnsentBody(pub Option<RequestBody>);
-
-impl Drop for UnsentBody {
-    fn drop(&mut self) {
-        if let Some(upload) = self.0.take() {
-            upload.drain();
-        }
     }
 }
 
@@ -77,7 +82,8 @@ impl Body for RequestBody {
         match &mut *self {
             RequestBody::Empty => Poll::Ready(None),
             RequestBody::Http1(body) => body.poll_frame(cx),
-            RequestBody::Http2(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
+            RequestBody::Http2(body) => body.poll_frame(cx),
+            RequestBody::Grpc(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
             RequestBody::Replay(chunks, rest) => match chunks.pop_front() {
                 Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
                 None => Pin::new(&mut **rest).poll_frame(cx),
@@ -91,6 +97,7 @@ impl Body for RequestBody {
             RequestBody::Empty => true,
             RequestBody::Http1(body) => body.is_end_stream(),
             RequestBody::Http2(body) => body.is_end_stream(),
+            RequestBody::Grpc(body) => body.is_end_stream(),
             RequestBody::Replay(chunks, rest) => chunks.is_empty() && rest.is_end_stream(),
             RequestBody::Limited(limited) => limited.body.is_end_stream(),
         }
@@ -100,10 +107,11 @@ impl Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             RequestBody::Empty => SizeHint::with_exact(0),
-            RequestBody::Http2(body) => body.size_hint(),
-            RequestBody::Http1(_) | RequestBody::Replay(..) | RequestBody::Limited(_) => {
-                SizeHint::default()
-            }
+            RequestBody::Grpc(body) => body.size_hint(),
+            RequestBody::Http1(_)
+            | RequestBody::Http2(_)
+            | RequestBody::Replay(..)
+            | RequestBody::Limited(_) => SizeHint::default(),
         }
     }
 }

@@ -1,11 +1,12 @@
 //! HTTP/2 through hyper: client connections, and gRPC calls to instances.
 
 use crate::batched_writes::BatchedWrites;
-use crate::body::{RequestBody, ResponseBody};
+use crate::body::{Http2Upload, RequestBody, ResponseBody};
 use crate::catalog::Catalog;
 use crate::downstream::{ClientConnection, ClientStream, RequestGuard};
 use crate::exchange::exchange;
 use crate::fields::{Fields, Name};
+use crate::headers::is_grpc;
 use crate::http1::HEAD_MAX;
 use crate::message::{Request, Response};
 use crate::stream_set::StreamSet;
@@ -87,7 +88,14 @@ async fn handle(
         method: parts.method,
         version: parts.version,
     };
-    let upload = if request.has_body() { RequestBody::Http2(body) } else { RequestBody::Empty };
+    let upload = if !request.has_body() {
+        RequestBody::Empty
+    } else if is_grpc(&request) {
+        RequestBody::Grpc(body)
+    } else {
+        RequestBody::Http2(Http2Upload::new(body))
+    };
+
     let is_head = request.method == Method::HEAD;
     let (mut response, mut body) = exchange(&catalog, &client, request, upload, None).await;
     guard.mark_answered();

@@ -1,7 +1,7 @@
 //! An HTTP/1.1 connection to an instance. It carries one request at a time and is driven by the
 //! requesting task.
 
-use crate::body::{RequestBody, UnsentBody};
+use crate::body::RequestBody;
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::http1::{MessageReader, MessageWriter};
@@ -46,7 +46,7 @@ struct RequestState {
     sent_before: u64,
     is_head: bool,
     /// The unsent body, its declared remaining length, and the time of its last progress.
-    upload: UnsentBody,
+    upload: Option<RequestBody>,
     remaining: u64,
     last_progress: Instant,
     /// Replay buffer and its size; `None` once the body cannot be replayed.
@@ -63,7 +63,7 @@ impl RequestState {
         RequestState {
             sent_before,
             is_head: false,
-            upload: UnsentBody(None),
+            upload: None,
             remaining: 0,
             last_progress: Instant::now(),
             replay: Some(Default::default()),
@@ -76,7 +76,7 @@ impl RequestState {
     /// Polls for the next request body frame. A truncated body must not look complete to the
     /// instance.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
-        let Some(upload) = &mut self.upload.0 else { return Poll::Ready(Ok(None)) };
+        let Some(upload) = &mut self.upload else { return Poll::Ready(Ok(None)) };
         let frame = match ready!(Pin::new(upload).poll_frame(cx)) {
             None if self.remaining > 0 => {
                 Err(Error::other("the request body is shorter than its Content-Length"))
@@ -86,7 +86,7 @@ impl RequestState {
         match &frame {
             Ok(Some(frame)) => self.buffer_for_replay(frame),
             ended => {
-                self.upload.0 = None;
+                self.upload = None;
                 self.lost_client = ended.is_err();
             }
         }
@@ -137,7 +137,7 @@ impl Http1Connection {
         self.writer.request(request);
         self.current = RequestState {
             is_head: request.method == Method::HEAD,
-            upload: UnsentBody(Some(body).filter(|_| request.has_body())),
+            upload: Some(body).filter(|_| request.has_body()),
             remaining: request.length.unwrap_or(0),
             ..RequestState::new(self.sent)
         };
@@ -181,7 +181,7 @@ impl Http1Connection {
         };
         let is_unread = self.stream.is_plain() && (self.sent == before || is_unacked());
         let (replay, _) = self.current.replay.take().filter(|_| is_unread)?;
-        let rest = self.current.upload.0.take().unwrap_or(RequestBody::Empty);
+        let rest = self.current.upload.take().unwrap_or(RequestBody::Empty);
         Some(if replay.is_empty() { rest } else { RequestBody::Replay(replay, Box::new(rest)) })
     }
 
@@ -189,7 +189,7 @@ impl Http1Connection {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         loop {
             let mut is_pending = false;
-            while !is_pending && self.current.upload.0.is_some() && self.writer.has_capacity() {
+            while !is_pending && self.current.upload.is_some() && self.writer.has_capacity() {
                 match self.current.poll_frame(cx)? {
                     Poll::Pending => is_pending = true,
                     Poll::Ready(Some(frame)) => self.writer.frame(frame),
@@ -199,7 +199,7 @@ impl Http1Connection {
             let flushed = self.writer.poll_flush(&mut self.stream, cx, &mut self.sent);
             self.is_flushing = flushed.is_pending();
             ready!(flushed).map_err(|e| self.record_reset(e))?;
-            match self.current.upload.0 {
+            match self.current.upload {
                 None => return Poll::Ready(Ok(())),
                 Some(_) if is_pending => return Poll::Pending,
                 Some(_) => {}
@@ -274,7 +274,7 @@ impl Http1Connection {
     }
 
     fn is_sent(&self) -> bool {
-        self.current.upload.0.is_none() && self.writer.is_empty() && !self.is_flushing
+        self.current.upload.is_none() && self.writer.is_empty() && !self.is_flushing
     }
 
     /// Returns whether the connection can take another request.

@@ -66,7 +66,7 @@ async fn answer(
 }
 
 /// A request body fed from a channel.
-struct Sent(mpsc::Receiver<Bytes>);
+pub struct Sent(pub mpsc::Receiver<Bytes>);
 
 impl Body for Sent {
     type Data = Bytes;

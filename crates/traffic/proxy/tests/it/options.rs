@@ -1,6 +1,7 @@
 //! The options of a route.
 
 use crate::backends::{LONG, Reply, Web, get, message, proxy, set_routes, split, wire};
+use crate::grpc::{Sent, connect};
 use crate::tunnels;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Empty};
@@ -14,7 +15,7 @@ use synod_proxy::{Catalog, Prober, Proxy, RouteTarget, Settings, Timeouts, check
 use synod_testkit::scaled;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 fn user(password: &str) -> String {
@@ -365,5 +366,29 @@ async fn own_answer_to_head_has_no_body_over_http2() {
 
         assert_eq!(response.status(), status);
         assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "");
+    }
+}
+
+/// curl 7.88 discards a complete response if the stream is reset during its upload.
+#[tokio::test]
+async fn own_answer_does_not_reset_an_upload_over_http2() {
+    let web = Web::start_ok("a").await;
+    let options = json!({ "max_body": 4 });
+    let (proxy, _) = start(Settings::default(), web.instance("web"), options).await;
+    let mut sender = connect(proxy.address()).await;
+    let chunk = bytes::Bytes::from(vec![b'x'; 64 << 10]);
+    let chunks = 16;
+
+    for (url, status) in [("http://web/", 413), ("http://other/", 404)] {
+        let (upload, body) = mpsc::channel(1);
+        let request = http::Request::post(url).header("content-length", chunks * chunk.len());
+        let response = sender.send_request(request.body(Sent(body)).unwrap()).await.unwrap();
+        assert_eq!(response.status(), status);
+        response.into_body().collect().await.unwrap();
+
+        // This exceeds the stream's window, so the proxy has to read it.
+        for _ in 0..chunks {
+            upload.send(chunk.clone()).await.expect("the stream is open");
+        }
     }
 }
