@@ -27,7 +27,7 @@ pub(crate) enum RequestBody {
     Empty,
     Http1(server::Incoming),
     Http2(Http2Upload),
-    /// Not drained, because a streaming call may never end its upload.
+    /// A call of unknown length. It is not drained, because it may never end.
     Grpc(Incoming),
     /// Buffered chunks to replay on a retry, followed by the remaining body.
     Replay(VecDeque<Bytes>, Box<RequestBody>),
@@ -107,11 +107,8 @@ impl Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             RequestBody::Empty => SizeHint::with_exact(0),
-            RequestBody::Grpc(body) => body.size_hint(),
-            RequestBody::Http1(_)
-            | RequestBody::Http2(_)
-            | RequestBody::Replay(..)
-            | RequestBody::Limited(_) => SizeHint::default(),
+            RequestBody::Http2(Http2Upload(Some(body))) => body.size_hint(),
+            _ => SizeHint::default(),
         }
     }
 }

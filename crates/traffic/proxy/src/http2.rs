@@ -90,7 +90,7 @@ async fn handle(
     };
     let upload = if !request.has_body() {
         RequestBody::Empty
-    } else if is_grpc(&request) {
+    } else if is_grpc(&request) && request.length.is_none() {
         RequestBody::Grpc(body)
     } else {
         RequestBody::Http2(Http2Upload::new(body))

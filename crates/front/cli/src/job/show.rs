@@ -16,6 +16,8 @@ use synod_jobs_records::{
 const TASKS_SHOWN: u32 = 50;
 /// Maximum number of earlier runs listed per service instance.
 const RUNS_SHOWN: usize = 3;
+/// Maximum number of nodes that a refusal names as down.
+const DOWN_NODES_SHOWN: usize = 10;
 
 /// Indents each line and escapes control characters, since the text may contain user input.
 pub(super) fn indent(text: &str, prefix: &str) -> String {
@@ -36,11 +38,15 @@ pub(super) fn pending_message(name: &str, reason: impl ToString) -> String {
 
 /// Formats why no node fits, and names the nodes that are down, because one of them might.
 pub(crate) fn refusal_reason(view: &JobSnapshot, reason: &Explanation) -> String {
-    let down = Vec::from_iter(view.nodes.keys().filter(|node| !view.offers.contains_key(*node)));
-    let down = match down[..] {
-        [] => return reason.to_string(),
-        [node] => format!("node {node} is down"),
-        [node, ref others @ ..] => format!("node {node} and {} more are down", others.len()),
+    let absent = view.nodes.keys().filter(|node| !view.offers.contains_key(*node));
+    let names = Vec::from_iter(absent.map(String::as_str));
+    let down = match names.len() {
+        0 => return reason.to_string(),
+        1 => format!("node {} is down", names[0]),
+        2..=DOWN_NODES_SHOWN => format!("nodes {} are down", names.join(", ")),
+        count => {
+            format!("{count} nodes are down, such as {}", names[..DOWN_NODES_SHOWN].join(", "))
+        }
     };
 
     format!("{}\nnot considered: {down}", reason.to_string().trim_end())

@@ -90,7 +90,7 @@ pub async fn run(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    if view.offers.is_empty() {
+    if view.offers.is_empty() && view.nodes.is_empty() {
         let reason = "no node of the cluster runs jobs: start its nodes with --jobs";
         return Err(JobError::Settings(reason.into()));
     }

@@ -379,9 +379,15 @@ async fn own_answer_does_not_reset_an_upload_over_http2() {
     let chunk = bytes::Bytes::from(vec![b'x'; 64 << 10]);
     let chunks = 16;
 
-    for (url, status) in [("http://web/", 413), ("http://other/", 404)] {
+    for (url, kind, status) in [
+        ("http://web/", "text/plain", 413),
+        ("http://other/", "text/plain", 404),
+        ("http://other/", "application/grpc-web", 200),
+    ] {
         let (upload, body) = mpsc::channel(1);
-        let request = http::Request::post(url).header("content-length", chunks * chunk.len());
+        let request = http::Request::post(url)
+            .header("content-type", kind)
+            .header("content-length", chunks * chunk.len());
         let response = sender.send_request(request.body(Sent(body)).unwrap()).await.unwrap();
         assert_eq!(response.status(), status);
         response.into_body().collect().await.unwrap();
