@@ -36,6 +36,7 @@ cargo xtask <command>
                    passed tests) and `--strict` (a skipped test fails)
   test --all [PARTS]  everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours.
                    docs/internals/testing.md lists the parts
+  costs [WORDS]    list the tests and suites that took the most wall and CPU time when they last passed
   year --seed N    operate real applications on three machines through random events; `--help` has more
   verify           the gate: format, linters, clippy, `test` and `test --searches`
   tidy             layers, banned calls, the map, links, licences (also a part of the tests)
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         ["test", "--searches", rest @ ..] => levels::searches(rest),
         ["test", "-p", name] => test_selection::run(&root(), name),
         ["test", rest @ ..] => levels::quick(rest),
+        ["costs", words @ ..] => runner::costs::print(&root(), words),
         ["year", rest @ ..] => year::run(rest),
         ["verify", rest @ ..] => verify(rest),
         ["tidy"] => tidy::run(&root()),

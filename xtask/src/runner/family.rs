@@ -1,15 +1,39 @@
-//! Finds and kills the processes of a test.
+//! Finds the processes of a test, to measure or kill them.
 //!
 //! A process group would not do: Ctrl-C would no longer reach the test, and servers start sessions
 //! of their own. So a test's processes are those that have inherited its mark, and their descendants.
 
 use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 const MARK_ENV: &str = "TEST_PROCESS_FAMILY";
+
+/// The unit of the times in `/proc`, which Linux fixes on every architecture that Synod builds for.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+#[derive(Clone, Copy)]
+pub struct ProcessStat {
+    pub parent: i32,
+    /// The CPU time of the process, and of the children that it has waited for.
+    pub cpu: Duration,
+}
+
+impl ProcessStat {
+    /// Returns `None` if the process is gone.
+    pub fn read(pid: i32) -> Option<ProcessStat> {
+        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The program's name comes before, and may contain anything.
+        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+
+        let times = fields.get(11..15)?.iter().map(|ticks| ticks.parse::<u32>().ok());
+        let ticks = times.sum::<Option<u32>>()?;
+        Some(ProcessStat { parent: fields[1].parse().ok()?, cpu: CLOCK_TICK * ticks })
+    }
+}
 
 pub struct ProcessFamily {
     /// The variable, as `/proc/PID/environ` lists it.
@@ -26,23 +50,35 @@ impl ProcessFamily {
         Self { mark: format!("{MARK_ENV}={id}") }
     }
 
+    /// Returns the live members by process ID. `root` counts even as a zombie, which shows no mark.
+    pub fn members(&self, root: Option<i32>) -> BTreeMap<i32, ProcessStat> {
+        let all = processes().filter_map(|pid| Some((pid, ProcessStat::read(pid)?)));
+        let (mut members, mut others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            all.partition(|(pid, _)| root == Some(*pid) || self.has_mark(*pid));
+
+        loop {
+            let children = others.extract_if(.., |_, stat| members.contains_key(&stat.parent));
+            let children: Vec<_> = children.collect();
+            if children.is_empty() {
+                return members;
+            }
+            members.extend(children);
+        }
+    }
+
     /// Stops all members first, so that none forks or loses its parent during the search.
     pub fn kill(&self) {
-        let mut members = BTreeSet::new();
+        let mut stopped = BTreeSet::new();
         loop {
-            let is_new = |pid: &i32| {
-                !members.contains(pid)
-                    && (parent(*pid).is_some_and(|parent| members.contains(&parent))
-                        || self.has_mark(*pid))
-            };
-            let found: Vec<i32> = processes().filter(is_new).collect();
+            let mut found: Vec<i32> = self.members(None).into_keys().collect();
+            found.retain(|pid| !stopped.contains(pid));
             if found.is_empty() {
                 break;
             }
             found.iter().for_each(|pid| signal(*pid, Signal::STOP));
-            members.extend(found);
+            stopped.extend(found);
         }
-        members.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+        stopped.into_iter().for_each(|pid| signal(pid, Signal::KILL));
     }
 
     fn has_mark(&self, pid: i32) -> bool {
@@ -54,11 +90,6 @@ impl ProcessFamily {
 fn processes() -> impl Iterator<Item = i32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-fn parent(pid: i32) -> Option<i32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
 }
 
 fn signal(pid: i32, signal: Signal) {

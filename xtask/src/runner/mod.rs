@@ -4,24 +4,31 @@
 //! wake up. Tests of pure code only compute, so they run beside the others at the lowest priority.
 
 mod admission;
+pub mod costs;
+mod cpu_meter;
 mod discover;
 mod family;
 mod outcome;
 
 pub use discover::{ALL_TARGETS, OPTIMIZED, Test, check_schedule, discover, test_targets};
 
-use family::ProcessFamily;
+use costs::{Cost, Costs};
+use cpu_meter::CpuMeter;
+use family::{ProcessFamily, ProcessStat};
 use outcome::Outcome;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use std::io::{Read, Seek};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-const SLOWEST_LISTED: usize = 10;
+const COSTLIEST_LISTED: usize = 10;
 /// A test that runs this long is reported at this interval, so that a hang is visible.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The interval at which a test's processes are searched for their CPU time.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options for one run of tests.
 #[derive(Clone, Copy, Default)]
@@ -37,7 +44,7 @@ pub struct Runner<'a> {
 struct Finished<'a> {
     test: &'a Test,
     outcome: Outcome,
-    duration: Duration,
+    cost: Cost,
 }
 
 impl Runner<'_> {
@@ -58,6 +65,12 @@ impl Runner<'_> {
             finished
         });
         finished.extend(self.run_pool(&exclusive, 1));
+
+        // A test that was skipped or has failed did not do all of its work.
+        let passed = finished.iter().filter(|test| test.outcome == Outcome::Passed);
+        if let Err(error) = costs_of(passed).record(&crate::root()) {
+            eprintln!("the tests' costs are not recorded: {error}");
+        }
         self.summarize(finished, started.elapsed())
     }
 
@@ -89,18 +102,29 @@ impl Runner<'_> {
 
     fn run_one<'t>(&self, test: &'t Test) -> Finished<'t> {
         let started = Instant::now();
+        let mut meter = CpuMeter::default();
         let (outcome, output) = time_limit(test)
-            .and_then(|limit| self.execute(test, limit).map_err(|error| error.to_string()))
+            .and_then(|limit| self.execute(test, limit, &mut meter).map_err(|e| e.to_string()))
             .unwrap_or_else(|error| (Outcome::Failed, format!("cannot run the test: {error}\n")));
-        let duration = started.elapsed();
+        let cost = Cost { wall: started.elapsed(), cpu: meter.total() };
+
         let visible_output =
             if self.show_output || outcome == Outcome::Failed { &*output } else { "" };
-        println!("{visible_output}{:<7} {:6.1} s  {test}", outcome.label(), duration.as_secs_f64());
-        Finished { test, outcome, duration }
+        println!(
+            "{visible_output}{:<7} {:6.1} s  {test}",
+            outcome.label(),
+            cost.wall.as_secs_f64()
+        );
+        Finished { test, outcome, cost }
     }
 
     /// Returns the test's outcome, and what it printed. At the limit, it kills the test's processes.
-    fn execute(&self, test: &Test, limit: Duration) -> std::io::Result<(Outcome, String)> {
+    fn execute(
+        &self,
+        test: &Test,
+        limit: Duration,
+        meter: &mut CpuMeter,
+    ) -> std::io::Result<(Outcome, String)> {
         // A pipe would stay open for as long as any process that the test has left behind.
         let mut log = tempfile::tempfile()?;
         let mut command = Command::new("nice");
@@ -117,24 +141,8 @@ impl Runner<'_> {
             .stdout(log.try_clone()?)
             .stderr(log.try_clone()?)
             .spawn()?;
-        let started = Instant::now();
-        let mut reminder = REMINDER_INTERVAL;
-        let status = loop {
-            if let Some(status) = child.try_wait()? {
-                break Some(status);
-            }
-            if started.elapsed() > limit {
-                family.kill();
-                child.kill()?;
-                child.wait()?;
-                break None;
-            }
-            if started.elapsed() > reminder {
-                println!("running {:6.1} s  {test}", reminder.as_secs_f64());
-                reminder += REMINDER_INTERVAL;
-            }
-            std::thread::sleep(POLL_INTERVAL.max(started.elapsed() / 100));
-        };
+        let status = supervise(test, &mut child, &family, limit, meter)?;
+
         let mut output = Vec::new();
         log.rewind()?;
         log.read_to_end(&mut output)?;
@@ -149,12 +157,10 @@ impl Runner<'_> {
         Ok((Outcome::from_output(status.success(), &output), output))
     }
 
-    fn summarize(&self, mut finished: Vec<Finished>, elapsed: Duration) -> Result<(), String> {
-        finished.sort_by_key(|one| std::cmp::Reverse(one.duration));
-        println!("\nslowest tests ({:.0} s in all):", elapsed.as_secs_f64());
-        for one in finished.iter().take(SLOWEST_LISTED) {
-            println!("  {:6.1} s  {}", one.duration.as_secs_f64(), one.test);
-        }
+    fn summarize(&self, finished: Vec<Finished>, elapsed: Duration) -> Result<(), String> {
+        print!("\n{}", costs_of(finished.iter()).table("tests", COSTLIEST_LISTED));
+        println!("the run took {:.0} s", elapsed.as_secs_f64());
+
         let mut skipped = Vec::new();
         let mut failed = Vec::new();
         for Finished { test, outcome, .. } in &finished {
@@ -174,6 +180,54 @@ impl Runner<'_> {
         println!("\n{passed} passed, {} failed, {} skipped", failed.len(), skipped.len());
         if failed.is_empty() { Ok(()) } else { Err(format!("failed:\n  {}", failed.join("\n  "))) }
     }
+}
+
+fn costs_of<'a>(finished: impl Iterator<Item = &'a Finished<'a>>) -> Costs {
+    Costs(finished.map(|Finished { test, cost, .. }| (test.to_string(), *cost)).collect())
+}
+
+/// Measures a test until it ends, and returns its status. Returns `None` if it was killed at the limit.
+fn supervise(
+    test: &Test,
+    child: &mut Child,
+    family: &ProcessFamily,
+    limit: Duration,
+    meter: &mut CpuMeter,
+) -> std::io::Result<Option<ExitStatus>> {
+    let pid = Pid::from_child(child);
+    let root = pid.as_raw_pid();
+    let started = Instant::now();
+    let mut next_reminder = REMINDER_INTERVAL;
+    let mut next_sample = SAMPLE_INTERVAL;
+
+    // The process stays a zombie, because its times vanish once it is reaped.
+    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    while waitid(WaitId::Pid(pid), peek)?.is_none() {
+        let elapsed = started.elapsed();
+        if elapsed > next_sample {
+            meter.sample(family.members(Some(root)));
+            next_sample = elapsed + SAMPLE_INTERVAL;
+        }
+        if elapsed > limit {
+            family.kill();
+            child.kill()?;
+            child.wait()?;
+            return Ok(None);
+        }
+        if elapsed > next_reminder {
+            println!("running {:6.1} s  {test}", next_reminder.as_secs_f64());
+            next_reminder += REMINDER_INTERVAL;
+        }
+        std::thread::sleep(POLL_INTERVAL.max(elapsed / 100).min(SAMPLE_INTERVAL));
+    }
+
+    // Searching all processes would cost more than most short tests do.
+    if started.elapsed() > SAMPLE_INTERVAL {
+        meter.sample(family.members(Some(root)));
+    } else {
+        meter.sample(ProcessStat::read(root).map(|stat| (root, stat)).into_iter().collect());
+    }
+    child.wait().map(Some)
 }
 
 fn time_limit(test: &Test) -> Result<Duration, String> {
@@ -205,7 +259,7 @@ mod tests {
     fn skip_fails_only_a_strict_run() {
         let test = Test::example("synod", "cluster", "a::b");
         let summary = |strict, outcome| {
-            let finished = Finished { test: &test, outcome, duration: Duration::ZERO };
+            let finished = Finished { test: &test, outcome, cost: Cost::default() };
             Runner { strict, ..Runner::default() }.summarize(vec![finished], Duration::ZERO)
         };
         assert_eq!(summary(false, Outcome::Skipped("needs root".into())), Ok(()));
@@ -215,18 +269,34 @@ mod tests {
         assert!(summary(false, Outcome::Failed).is_err());
     }
 
-    #[test]
-    fn endless_test_fails_at_its_limit() {
+    /// Runs a shell script as a test, and returns its outcome, its output and its CPU time.
+    fn run_script(script: &str, limit: Duration) -> (Outcome, String, Duration) {
         let dir = tempfile::tempdir().unwrap();
         // A file that this process has just written could be busy in another thread's child.
-        let create = "printf '#!/bin/sh\\nexec sleep infinity' >test && chmod +x test";
-        crate::run(dir.path(), "sh", &["-c", create]).unwrap();
+        let create = "printf '#!/bin/sh\\n%s' \"$0\" >test && chmod +x test";
+        crate::run(dir.path(), "sh", &["-c", create, script]).unwrap();
+
         let package_dir = dir.path().to_owned();
         let executable = dir.path().join("test");
         let test = Test { package_dir, executable, ..Test::example("synod", "cluster", "a::b") };
-        let (outcome, output) = Runner::default().execute(&test, Duration::ZERO).unwrap();
+        let mut meter = CpuMeter::default();
+        let (outcome, output) = Runner::default().execute(&test, limit, &mut meter).unwrap();
+        (outcome, output, meter.total())
+    }
+
+    #[test]
+    fn endless_test_fails_at_its_limit() {
+        let (outcome, output, _) = run_script("exec sleep infinity", Duration::ZERO);
         assert_eq!(outcome, Outcome::Failed);
         assert!(output.contains("killed at its time limit"), "{output}");
+    }
+
+    #[test]
+    fn cpu_time_includes_children() {
+        // The kernel ends the loop after one second of CPU time, however busy the machine is.
+        let script = "sh -c 'ulimit -t 1; while :; do :; done'; :";
+        let (_, _, cpu) = run_script(script, Duration::MAX);
+        assert!((0.8..1.8).contains(&cpu.as_secs_f64()), "{cpu:?}");
     }
 
     #[test]
