@@ -73,16 +73,6 @@ _BY_KIND: dict[str, tuple[type[Error], str]] = {
     "no_parent": (Refused, "pass parents=True"),
 }
 
-#: The words of nodes up to version 0.4, which send no kind.
-_OLDER_KINDS = (
-    ("the sequencer is stale", "stale_sequencer"),
-    ("there is no session", "session_over"),
-    ("is of generation", "file_changed"),
-    ("ask for parents", "no_parent"),
-    ("there is no node", "no_file"),
-    ("in the cells", "spans_cells"),
-)
-
 #: Server messages, with their exception and advice. Many share a status code, so match on the text.
 _BY_PHRASE: tuple[tuple[str, type[Error], str], ...] = (
     ("etcdserver: no leader", NotDone, "start a majority of the nodes"),
@@ -118,7 +108,7 @@ def of_status(code: int, message: str, sent_kind: str = "") -> Error:
     text = message.removeprefix("synod: ")
     own = text.split(_QUOTE, 1)[0] + text.rsplit(_QUOTE, 1)[-1]
     known = ((kind, advice) for words, kind, advice in _BY_PHRASE if words in own)
-    name = sent_kind or next((older for words, older in _OLDER_KINDS if words in own), "")
+    name = sent_kind or ""
     kind, advice = _BY_KIND.get(name) or next(known, _BY_CODE.get(code, (Refused, "")))
     if own.startswith("context "):
         # etcd timed out waiting for its own log, whichever code it reports.

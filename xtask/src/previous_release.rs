@@ -12,16 +12,10 @@ struct Release {
     tests: &'static [&'static str],
 }
 
-/// The releases that users upgrade from. Add each new one.
-const RELEASES: [Release; 4] = [
-    Release {
-        commit: "ce5ef93",
-        variable: "SYNOD_OLDER",
-        tests: &["from_0_1", "node_without_the_job_api", "last_member_of_an_upgrade"],
-    },
-    Release { commit: "d573db51", variable: "SYNOD_0_2", tests: &["from_0_2"] },
-    Release { commit: "048b08df", variable: "SYNOD_0_3", tests: &["from_0_3"] },
-    Release { commit: "f3ed1979", variable: "SYNOD_0_4", tests: &["from_0_4"] },
+/// The previous version, which takes part in rolling upgrades, and the one before it, which must not.
+const RELEASES: [Release; 2] = [
+    Release { commit: "e8fd7f81", variable: "SYNOD_PREVIOUS", tests: &["previous_version"] },
+    Release { commit: "f3ed1979", variable: "SYNOD_OLDER", tests: &["older_version"] },
 ];
 
 /// Returns the variables that these tests need and that are not set, with the binaries' paths.

@@ -105,6 +105,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
             "synod-jobs",
             "synod-jobs-output",
             "synod-jobs-secrets",
+            "synod-migrations",
             "synod-remedies",
             "synod-s3",
             "synod-s3-client",
@@ -154,6 +155,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-oci", 1, &[]),
     ("synod-s3-client", 4, &["synod-client"]),
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
+    ("synod-migrations", 4, &["synod-api-records", "synod-jobs-records"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     (
         "synod-backup-service",

@@ -1,7 +1,7 @@
 //! Client errors.
 
 use std::fmt;
-use synod_facts::{ErrorKind, KIND_HEADER, legacy};
+use synod_facts::{ErrorKind, KIND_HEADER};
 use tonic::{Code, Status};
 
 /// An error from a client call.
@@ -113,7 +113,7 @@ pub fn status_kind(status: &Status) -> ErrorKind {
 
     match status.metadata().get(KIND_HEADER).and_then(|name| name.to_str().ok()) {
         Some(name) => ErrorKind::from_name(name),
-        None => legacy::status_kind(status.code() as i32, status.message()),
+        None => ErrorKind::Other,
     }
 }
 

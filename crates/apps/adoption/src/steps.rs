@@ -13,7 +13,6 @@
 use crate::{Ending, Tier};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use synod_base::feature_level;
 use synod_jobs_records::JobSnapshot;
 
 /// The name of a volume, and the creation time of its directory.
@@ -87,9 +86,6 @@ impl Cluster {
         let target = view.targets.get(application).map(|stored| &stored.record);
         let release = target.and_then(|target| target.release.as_ref());
 
-        // An older node does not keep visitors away.
-        let can_close = view.feature_level() >= feature_level::REMEDIES;
-
         let mut volumes = Vec::from_iter(view.volumes.iter().map(|(key, it)| (&key.0, &it.record)));
         volumes.retain(|(name, it)| targets.contains(name) || it.application_name() == application);
         let foreign = volumes.iter().filter(|(_, it)| it.application_name() != application);
@@ -100,7 +96,7 @@ impl Cluster {
             is_releasing: release.is_some_and(|run| run.state.is_active()),
             revision: jobs.iter().map(|stored| stored.modified).max().unwrap_or(0),
             healthy_release: target.and_then(|target| target.last_success()).unwrap_or(0),
-            is_closed: can_close && target.is_some_and(|target| target.is_closed),
+            is_closed: target.is_some_and(|target| target.is_closed),
             volumes: volumes.iter().map(|(name, it)| (name.to_string(), it.created_ms)).collect(),
             foreign_volumes: foreign.map(|(name, _)| name.to_string()).collect(),
             lost_node: lost.clone().next().map(|(_, it)| it.node.clone()),

@@ -37,9 +37,6 @@ const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// How long a used ticket is remembered. It exceeds a ticket's lifetime, even with clock skew.
 const USED_RETENTION: Duration = Duration::from_secs(600);
 
-/// How long an issuer waits to learn the other members' versions.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Parses a request, and returns it with its job and task.
 fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
     if json.len() > REQUEST_BYTES_MAX {
@@ -104,7 +101,7 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
     let mut signers = signer.with_earlier_secrets(keyspace);
     let claims = signers.find_map(|signer| Claims::verified(&signer.for_commands(), json, ticket));
     let Some(claims) = claims else { return Some(true) };
-    // In a cluster with older members, a ticket names no user, and any change may concern it.
+    // A ticket without a user is a member's own, and any change may concern it.
     let Some(user) = claims.user else { return Some(users.revision > revision) };
     let caller = Caller {
         identity: Principal::User(user),
@@ -191,7 +188,7 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         let reason = format!("task {task} of job {job} is not running in this cluster\n");
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
-    let Some(ticket) = sign(keyspace, &signer, caller, json).await else { return sealed() };
+    let Some(ticket) = sign(&signer, caller, json) else { return sealed() };
     let user = caller.identity.user().map(|user| &**user);
     let address = caller.address.ip();
     let command = format!("{:?}", request.command);
@@ -217,20 +214,8 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
 }
 
 /// Returns a ticket that names the caller, or `None` if this node lacks the key.
-async fn sign(
-    keyspace: &Keyspace,
-    signer: &TicketSigner,
-    caller: &Caller,
-    json: &str,
-) -> Option<String> {
-    let outdated =
-        tokio::time::timeout(VERSION_TIMEOUT, keyspace.handle().outdated_for_named_tickets());
+fn sign(signer: &TicketSigner, caller: &Caller, json: &str) -> Option<String> {
     let named = match &caller.identity {
-        Principal::User(_)
-            if outdated.await.is_ok_and(|members| members.iter().any(|m| m.is_old)) =>
-        {
-            None
-        }
         Principal::User(user) => Some(user),
         _ => None,
     };
@@ -277,7 +262,7 @@ async fn issue_for_volumes(
         );
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
-    let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
+    let Some(ticket) = sign(signer, caller, json) else { return sealed() };
     let user = caller.identity.user().map(|user| &**user);
     let address = caller.address.ip();
     let command = format!("{:?}", describe(request));
@@ -298,7 +283,7 @@ async fn issue_for_shells(
         let reason = "permission denied: listing and ending shells needs WRITE on all jobs";
         return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
     }
-    let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
+    let Some(ticket) = sign(signer, caller, json) else { return sealed() };
     if let ShellsRequest::End { id } = request {
         let user = caller.identity.user().map(|user| &**user);
         let address = caller.address.ip();

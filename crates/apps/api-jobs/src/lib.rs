@@ -50,6 +50,7 @@ mod spec;
 pub mod status;
 pub mod tickets;
 mod unreadable;
+mod upgrade;
 pub mod what_if;
 pub mod worker_guard;
 mod workers;

@@ -10,7 +10,6 @@ use synod_api_records::console::{HOST_KEY, check_route};
 use synod_api_records::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
 use synod_api_records::routes::{ROUTES, RouteTarget, StoredRoutes, read_route, route_key};
 use synod_http::Caller;
-use synod_jobs::api::RouteRequest;
 use synod_jobs::model::releases::{Cluster, Submission};
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
@@ -214,16 +213,6 @@ impl JobApi {
         Ok(json!(ports))
     }
 
-    /// Sets or removes a route.
-    pub(super) async fn change_route(
-        &self,
-        RouteRequest { route, target }: RouteRequest<RouteTarget>,
-        caller: &Caller,
-    ) -> Result<Value, JobError> {
-        let request = RouteChanges { targets: [(route, target)].into(), ..Default::default() };
-        self.change_routes(request, caller).await
-    }
-
     /// Sets or removes routes, all or none.
     pub(super) async fn change_routes(
         &self,
@@ -256,14 +245,6 @@ impl JobApi {
                 Some(target) => {
                     check_service_name("service", &target.service).map_err(JobError::Invalid)?;
                     target.validate(route).map_err(JobError::Invalid)?;
-                    if !target.options.is_empty() || host_of(route).starts_with("*.") {
-                        let route = route.clone();
-                        let needs_current = target.options.needs_current_balancer();
-                        self.with_balancers(caller, move |cluster| {
-                            cluster.check_balancers(&route, needs_current)
-                        })
-                        .await?;
-                    }
                     services.push(target.service.clone());
                     txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
                 }

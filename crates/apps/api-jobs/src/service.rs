@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
-use synod_facts::{ErrorKind, legacy};
+use synod_facts::ErrorKind;
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
@@ -155,6 +155,10 @@ impl JobApi {
         let specs = services.into_iter().flatten().filter_map(|service| service.get_mut("spec"));
         specs.filter(|spec| !spec.is_null()).try_for_each(complete_spec)?;
         self.keyspace.barrier().await.map_err(job_error)?;
+        if matches!(method, "deploy" | "revert") {
+            self.await_upgrade().await?;
+        }
+
         let response = match method {
             "ping" => {
                 let permissions =
@@ -194,9 +198,8 @@ impl JobApi {
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),
-            "route" => self.change_route(parse(request)?, caller).await?,
             _ => {
-                let reason = format!("{} {method:?}", legacy::UNKNOWN_METHOD);
+                let reason = format!("the job API has no method {method:?}");
                 return Err(JobError::refused(ErrorKind::UnknownMethod, reason));
             }
         };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_api_records::console;
 use synod_api_records::routes::{
@@ -10,12 +10,9 @@ use synod_api_records::routes::{
     check_changes, host_of,
 };
 use synod_client::{Change, Client, Condition, Entry};
-use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_facts::{Error, ErrorKind};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobError;
-use synod_jobs_records::api::RouteRequest;
-use synod_jobs_records::releases::probes::balancer_serves;
 
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,15 +50,11 @@ pub async fn set_maintenance(
     if changes.targets.is_empty() {
         return Err(format!("{subject} has no route; see `synod route list`").into());
     }
-    if retry_after_s.is_some() {
-        check_balancers(client, false).await?;
-    }
     store(client, &changes).await?;
     Ok(Maintenance { routes: changes.targets.into_keys().collect(), notices })
 }
 
-/// Waits until the public balancers use the stored routes. Returns a notice if the node is too old to
-/// tell, or the user may not ask.
+/// Waits until the public balancers use the stored routes. Returns a notice if the user may not ask.
 pub async fn wait_for_balancers(
     client: &Client,
     routes: &[String],
@@ -73,13 +66,13 @@ pub async fn wait_for_balancers(
 
     loop {
         let problem = match jobs.call::<Vec<String>>("lagging-balancers", &request, None).await {
-            Ok(Some(names)) if names.is_empty() => return Ok(None),
-            Ok(None) | Err(JobError::Denied(_)) => {
+            Ok(names) if names.is_empty() => return Ok(None),
+            Err(JobError::Denied(_)) => {
                 return Ok(Some(
                     "the balancers' reports cannot be read, so they may not obey yet".into(),
                 ));
             }
-            Ok(Some(names)) => {
+            Ok(names) => {
                 format!("these balancers have not confirmed it: {}", names.join(", "))
             }
             Err(error) => format!("the balancers' reports cannot be read: {error}"),
@@ -92,35 +85,10 @@ pub async fn wait_for_balancers(
     }
 }
 
-/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
-/// has options. Returns false if the user may not see the balancers. The job API then checks them for
-/// a route with options.
-/// With `needs_current`, a balancer of version 0.4 is too old as well.
-pub async fn check_balancers(client: &Client, needs_current: bool) -> Result<bool, Error> {
-    if is_confined(client).await {
-        return Ok(false);
-    }
-
-    let entries = match client.read_all(BALANCER_REPORTS).await {
-        Ok((_, entries)) => entries,
-        Err(error) if is_denied(&error) => return Ok(false),
-        Err(error) => return Err(error.into()),
-    };
-    let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
-    let probes = probes.filter(|(_, entry)| balancer_serves(&entry.value, needs_current));
-    let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
-    let reason = "a balancer runs an older version, which would stop serving a route with --probe or other options: upgrade it first";
-    entries
-        .values()
-        .all(|entry| probing.contains(&entry.session))
-        .then_some(true)
-        .ok_or(reason.into())
-}
-
 /// Stores the changes. For a team, the job API does that.
 pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
-    if is_confined(client).await && store_through_api(client, changes).await? {
-        return Ok(());
+    if is_confined(client).await {
+        return store_through_api(client, changes).await;
     }
 
     for _ in 0..CHANGE_ATTEMPTS_MAX {
@@ -182,24 +150,16 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Erro
         }
         None => client.write_if(conditions, writes, None).await,
     };
-    let denial = match written {
-        Ok(revision) => return Ok(revision.is_some()),
-        Err(error) if is_denied(&error) => error,
-        Err(error) => return Err(error.into()),
-    };
-    store_through_api(client, changes).await?.then_some(true).ok_or_else(|| denial.into())
+    match written {
+        Ok(revision) => Ok(revision.is_some()),
+        Err(error) if is_denied(&error) => store_through_api(client, changes).await.map(|()| true),
+        Err(error) => Err(error.into()),
+    }
 }
 
-/// Returns false if the node is too old.
-async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bool, Error> {
-    let jobs = JobClient::new(client.clone());
-    let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
-    // Release 0.3 changes only one route at a time.
-    if let (Ok(None), [(route, target)]) = (&result, &Vec::from_iter(&changes.targets)[..]) {
-        let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
-        result = jobs.call_once("route", &json!(request)).await;
-    }
-    Ok(result?.is_some())
+async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
+    JobClient::new(client.clone()).call_once::<Value>("set-routes", &json!(changes)).await?;
+    Ok(())
 }
 
 /// See [`JobClient::is_confined`].
@@ -231,8 +191,8 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>,
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
     let visible_routes = match visible_routes {
-        Ok(Some(routes)) => routes,
-        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(denial)),
+        Ok(routes) => routes,
+        Err(JobError::Denied(_)) => return Ok(Err(denial)),
         Err(other) => return Err(other.into()),
     };
     let pair = |(route, target): (&String, &Value)| {

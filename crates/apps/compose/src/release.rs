@@ -74,7 +74,6 @@ impl Project {
     /// host paths.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         self.name_nodes(view);
-        self.drop_unsupported_restart_limits(view);
         self.keep_bind_volumes(view);
         self.keep_nesting(view);
         self.gather_local_ports(view);

@@ -2,7 +2,7 @@
 
 use crate::findings::Section;
 use crate::syntax::{count, scalar};
-use crate::{Findings, Project, Service};
+use crate::{Findings, Service};
 use synod_jobs_records::JobSnapshot;
 
 const UNLIMITED: u32 = u32::MAX;
@@ -118,19 +118,6 @@ impl Service {
             }
             Some(_) => {
                 findings.ignore(&path, "the service runs to completion and is not restarted")
-            }
-        }
-    }
-}
-
-impl Project {
-    /// Keeps a file deployable while some nodes run a release without restart limits.
-    pub(crate) fn drop_unsupported_restart_limits(&mut self, view: &JobSnapshot) {
-        let Some(node) = view.node_without_host_support() else { return };
-        for service in &mut self.services {
-            if service.job.restart_limit.take().is_some() && service.restart.is_some() {
-                let message = format!("not obeyed until {node} is upgraded");
-                self.findings.ignore(&format!("{}.restart", service.path()), message);
             }
         }
     }

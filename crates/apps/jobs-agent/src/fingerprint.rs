@@ -111,7 +111,7 @@ pub(crate) async fn build_offer(
     };
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
-    let level = synod_base::feature_level::CURRENT.to_string();
+    let level = synod_base::Version::CURRENT.to_string();
     let builtin = BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([
         SERVICES_ATTRIBUTE,
         VOLUMES_ATTRIBUTE,

@@ -1,8 +1,6 @@
 //! The agent's handle to a shim, either newly started or adopted.
 
 use crate::shim::{PROCESS_NAME, ShimCommand, ShimReport};
-use rustix::io::retry_on_intr;
-use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsFd;
@@ -92,10 +90,6 @@ impl ShimHandle {
             }
             stream => Some(stream?),
         };
-        if stream.is_none() {
-            // After a reload by `exec`, a shim of version 0.4 is still our child and must be reaped.
-            let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
-        }
         let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
         Ok((shim.is_connected() || shim.final_report().is_some()).then_some(shim))
     }
@@ -138,10 +132,6 @@ impl ShimHandle {
         self.send(&ShimCommand::Deadline(0)).await;
         let Some(mut stream) = self.stream else { return };
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        // Only a shim of version 0.4 can be our child.
-        let Some(pid) = Pid::from_raw(self.pid) else { return };
-        let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
-        let _ = synod_task::spawn_blocking(wait).await;
     }
 }
 

@@ -1,7 +1,6 @@
 //! The client for jobs.
 //!
-//! It calls the nodes' job API. Nodes of older versions lack that API or some of its
-//! methods, so the client then reads and writes the keys directly, following the same rules.
+//! It calls the nodes' job API. Only a snapshot of all jobs is read from the keys themselves.
 
 use crate::images::pin_image;
 use crate::now_ms;
@@ -81,31 +80,32 @@ impl JobClient {
         self.client.clone()
     }
 
-    /// Calls a method of the job API, and returns `None` if the node has no such method. With a
-    /// timeout, the request is sent once; without, it is retried on other endpoints.
+    /// Calls a method of the job API. With a timeout, the request is sent once; without, it is
+    /// retried on other endpoints.
     pub async fn call<R: DeserializeOwned>(
         &self,
         method: &str,
         request: &(impl Serialize + Sync),
         timeout: Option<Duration>,
-    ) -> Result<Option<R>, JobError> {
+    ) -> Result<R, JobError> {
         let path = format!("{JOB_API_PATH}{method}");
         let json = serde_json::to_string(request).map_err(|e| JobError::Invalid(e.to_string()))?;
         let reply = self.post_method(method, &json, timeout).await?;
         if reply.status == 200 {
             let invalid = |e: serde_json::Error| format!("invalid response to {path}: {e}");
             let response = serde_json::from_slice(&reply.body).map_err(invalid);
-            return response.map(Some).map_err(JobError::Invalid);
+            return response.map_err(JobError::Invalid);
         }
         match serde_json::from_slice::<ErrorResponse>(&reply.body).map(JobError::from) {
-            Ok(error) if error.kind() == ErrorKind::UnknownMethod => Ok(None),
             Ok(error) => Err(error),
-            // Older nodes return 404 for an unknown path only to root.
-            Err(_) if matches!(reply.status, 403..=405 | 501) => Ok(None),
             Err(_) => {
                 let json: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
                 let text = String::from_utf8_lossy(&reply.body);
-                Err(JobError::Invalid(json["message"].as_str().unwrap_or(text.trim()).to_owned()))
+                let message = json["message"].as_str().unwrap_or(text.trim()).to_owned();
+                match reply.status {
+                    403 => Err(JobError::Denied(message)),
+                    _ => Err(JobError::Invalid(message)),
+                }
             }
         }
     }
@@ -146,12 +146,10 @@ impl JobClient {
         &self,
         method: &str,
         request: &(impl Serialize + Sync),
-    ) -> Result<Option<R>, JobError> {
+    ) -> Result<R, JobError> {
         // Find a node that has a quorum first, since the write cannot be retried on another.
-        match self.ping().await? {
-            Some(_) => self.call(method, request, Some(CHANGE_TIMEOUT)).await,
-            None => Ok(None),
-        }
+        self.ping().await?;
+        self.call(method, request, Some(CHANGE_TIMEOUT)).await
     }
 
     /// Reads a snapshot of this client's scope. It may hold other jobs too.
@@ -168,7 +166,7 @@ impl JobClient {
         Box::pin(async move {
             let request = ReadRequest { scope, explain, ..ReadRequest::default() };
             if request.scope != Scope::All
-                && let Some(response) = self.call::<ReadResponse>("read", &request, None).await?
+                && let response = self.call::<ReadResponse>("read", &request, None).await?
                 && let Some(entries) = response.complete(&Entries::new())
             {
                 return Ok(response.into_snapshot(&entries));
@@ -208,38 +206,27 @@ impl JobClient {
 
     /// Runs the scheduler for a job without writing anything.
     pub async fn plan(&self, job: &Job) -> Result<DryRun, JobError> {
-        match self.call("plan", &PlanRequest { job: job.clone() }, None).await? {
-            Some(plan) => Ok(plan),
-            None => Ok(dry_run(&self.read(Scope::All, false).await?, job, Visibility::All)),
-        }
+        self.call("plan", &PlanRequest { job: job.clone() }, None).await
     }
 
     /// Makes any change, and returns the service's version.
     pub async fn change(&self, mut change: JobChange) -> Result<u64, JobError> {
-        let mut pinned = Ok(());
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
             *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
             // If the user may not read the registry, the node pins the image instead.
-            pinned = pin_image(&self.client, job.clone(), None).await.map(|found| *job = found);
-        }
-        let tagged = json!(change);
-        if let Some((method, request)) = tagged.as_object().and_then(|object| object.iter().next())
-            // An older node ignores the query, but would refuse another field.
-            && let method = format!("{method}?batch={}", self.batch)
-            && let Some(done) = self.call_once::<ChangeResponse>(&method, request).await?
-        {
-            return Ok(done.version);
-        }
-        pinned?;
-        for _ in 0..ATTEMPTS_MAX {
-            let write = self.read(Scope::All, false).await?.prepare(&change, now_ms())?;
-            let version = write.version();
-            if write.changes.is_empty() || self.commit(write).await? {
-                return Ok(version);
+            if let Ok(pinned) = pin_image(&self.client, job.clone(), None).await {
+                *job = pinned;
             }
         }
-        Err(JobError::Contended(change.name().to_owned()))
+
+        // A change is serialized as an object with one field, which is named after its method.
+        let tagged = json!(change);
+        let field = tagged.as_object().and_then(|object| object.iter().next());
+        let (method, request) = field.expect("every kind of change has fields");
+
+        let method = format!("{method}?batch={}", self.batch);
+        Ok(self.call_once::<ChangeResponse>(&method, request).await?.version)
     }
 
     /// Submits a job, replacing a finished or a scheduled job of the same name.
@@ -368,13 +355,13 @@ impl JobClient {
 
     /// Returns whether the user may read every image, and so can pin images without a node.
     pub async fn reads_all_images(&self) -> Result<bool, JobError> {
-        Ok(self.ping().await?.is_none_or(|response| response.reads_all_images != Some(false)))
+        Ok(self.ping().await?.reads_all_images != Some(false))
     }
 
     /// Returns whether a node says that the user reaches routes only through the job API. An attempt
     /// on their keys would leave a denial in the audit log.
     pub async fn is_confined(&self) -> bool {
-        matches!(self.ping().await, Ok(Some(response)) if response.is_confined)
+        matches!(self.ping().await, Ok(response) if response.is_confined)
     }
 
     /// Fails unless a node with a quorum answers.
@@ -382,7 +369,7 @@ impl JobClient {
         self.ping().await.map(drop)
     }
 
-    async fn ping(&self) -> Result<Option<PingResponse>, JobError> {
+    async fn ping(&self) -> Result<PingResponse, JobError> {
         self.call("ping", &json!({}), None).await
     }
 
@@ -393,26 +380,23 @@ impl JobClient {
     ) -> Result<Vec<ApplicationStatus>, JobError> {
         let request = ApplicationsRequest { name: name.map(str::to_owned) };
         let response = self.call::<ApplicationsResponse>("applications", &request, None).await?;
-        let too_old =
-            || JobError::Invalid("this node is too old to report applications: upgrade it".into());
-        Ok(response.ok_or_else(too_old)?.applications)
+        Ok(response.applications)
     }
 
-    /// Asks for a release, or for other work on a whole application. Returns `None` if the node is too
-    /// old.
+    /// Asks for a release, or for other work on a whole application.
     pub async fn release(
         &self,
         application: &str,
         intent: Intent,
         dry_run: bool,
-    ) -> Result<Option<Plan>, JobError> {
+    ) -> Result<Plan, JobError> {
         let application = application.to_owned();
         let id = self.as_one_batch().batch;
         self.send_release(ReleaseRequest { application, id, dry_run, intent, seen: None }).await
     }
 
     /// Like [`JobClient::release`], for a caller that chooses the request's ID or its condition.
-    pub async fn send_release(&self, request: ReleaseRequest) -> Result<Option<Plan>, JobError> {
+    pub async fn send_release(&self, request: ReleaseRequest) -> Result<Plan, JobError> {
         let mut attempts = 1..=3;
         loop {
             // Its ID keeps a repetition from taking effect twice.
@@ -428,19 +412,16 @@ impl JobClient {
         &self,
         request: &ReleasesRequest,
     ) -> Result<Vec<ReleaseStatus>, JobError> {
-        let too_old = || {
-            JobError::Invalid("this node is too old to keep releases: run `synod upgrade`".into())
-        };
-        self.call("releases", request, None).await?.ok_or_else(too_old)
+        self.call("releases", request, None).await
     }
 
-    /// Reads the history of applications. Returns `None` if the node is too old.
-    pub async fn history(&self, query: &history::Query) -> Result<Option<history::Page>, JobError> {
+    /// Reads the history of applications.
+    pub async fn history(&self, query: &history::Query) -> Result<history::Page, JobError> {
         self.call("history", query, None).await
     }
 
-    /// Looks up an image through a node. Returns `None` if the node is too old.
-    pub async fn image(&self, name: &str) -> Result<Option<ImageResponse>, JobError> {
+    /// Looks up an image through a node.
+    pub async fn image(&self, name: &str) -> Result<ImageResponse, JobError> {
         self.call("image", &ImageRequest { name: name.into() }, None).await
     }
 }

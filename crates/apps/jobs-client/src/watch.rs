@@ -38,12 +38,7 @@ impl Watcher {
             }
             let timeout = Duration::from_millis(self.request.wait_ms) + RESPONSE_TIMEOUT;
             let timeout = self.request.fingerprint.is_some().then_some(timeout);
-            let response: Option<ReadResponse> =
-                self.jobs.call("read", &self.request, timeout).await?;
-            let Some(response) = response else {
-                self.mirror = Some(self.jobs.follow());
-                continue;
-            };
+            let response: ReadResponse = self.jobs.call("read", &self.request, timeout).await?;
             let Some(entries) = response.complete(&self.entries) else {
                 self.request.since = 0;
                 continue;

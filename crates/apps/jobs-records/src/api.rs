@@ -5,7 +5,7 @@ use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::Entry;
-use synod_facts::{ErrorKind, legacy};
+use synod_facts::ErrorKind;
 
 /// The path of the API. The method's name follows.
 pub const JOB_API_PATH: &str = "/synod/v1/job/";
@@ -158,15 +158,6 @@ pub struct ImageRequest {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RouteRequest<T> {
-    /// `HOST/PATH`.
-    pub route: String,
-    /// The new target, or `None` to remove the route.
-    pub target: Option<T>,
-}
-
-#[derive(Serialize, Deserialize)]
 pub struct PingResponse {
     pub reads_all_images: Option<bool>,
     /// Whether the keys of routes and balancers are closed to the caller.
@@ -294,10 +285,7 @@ impl ErrorResponse {
 
 impl From<ErrorResponse> for JobError {
     fn from(ErrorResponse { message, kind, detail, cause, .. }: ErrorResponse) -> JobError {
-        let cause = match cause {
-            Some(name) => ErrorKind::from_name(&name),
-            None => legacy::job_api_kind(&message),
-        };
+        let cause = cause.map_or(ErrorKind::Invalid, |name| ErrorKind::from_name(&name));
 
         match &*kind {
             "still_active" => JobError::StillActive(detail),
@@ -324,15 +312,5 @@ mod tests {
 
         assert_eq!((status, response.kind.as_str()), (400, "invalid"));
         assert_eq!(JobError::from(response).kind(), ErrorKind::OldMembers);
-    }
-
-    #[test]
-    fn words_count_only_from_a_node_that_sends_no_cause() {
-        let sent = JobError::Invalid("the job API has no method x".into());
-        let (_, current) = ErrorResponse::new(&sent);
-        let older = ErrorResponse { cause: None, ..current.clone() };
-
-        assert_eq!(JobError::from(current).kind(), ErrorKind::Invalid);
-        assert_eq!(JobError::from(older).kind(), ErrorKind::UnknownMethod);
     }
 }

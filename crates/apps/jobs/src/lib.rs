@@ -16,11 +16,9 @@
 //!
 //! **Must not know**: consensus, how the keyspace is stored, how a task runs.
 
-mod aliases;
 pub mod model;
 
 #[doc(hidden)]
-pub use aliases::*;
 pub use synod_jobs_client::*;
 pub use synod_jobs_logs as logs;
 pub use synod_jobs_records::*;

@@ -92,8 +92,8 @@ async fn submit_successor(
     };
 
     match with_timeout(context, jobs.call::<bool>("operate", &request, None)).await? {
-        Some(true) => Ok(()),
-        _ => Err("the cluster has not taken it".into()),
+        true => Ok(()),
+        false => Err("the cluster has not taken it".into()),
     }
 }
 

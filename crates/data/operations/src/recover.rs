@@ -28,8 +28,7 @@ use synod_jobs_records::VolumeKey;
 use synod_jobs_records::volumes::operations::{Approval, BackupRecover, Step};
 use tokio::runtime::Runtime;
 
-/// Begins the error with which a stored recovery asks its user. The backup's ID follows. Clients up to
-/// version 0.4 look for these words.
+/// Begins the error with which a stored recovery asks its user. The backup's ID follows.
 const UNAPPROVED: &str =
     "nothing was changed, because the user must first approve the plan for backup ";
 

@@ -122,8 +122,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, String> {
 /// Returns the backup whose plan the user must approve, if that is why a recovery has ended.
 fn unapproved_backup(operation: &Operation) -> Option<&str> {
     let status = &operation.status;
-    let error = status.error.as_deref()?;
-    status.steps.unapproved.as_deref().or_else(|| synod_facts::legacy::unapproved_backup(error))
+    status.error.as_ref().and(status.steps.unapproved.as_deref())
 }
 
 impl RecoverArgs {

@@ -53,7 +53,7 @@ pub async fn move_volume(
     submit(connect, jobs, PlannedMove { request, application }, None).await.map(drop)
 }
 
-/// Moves the volumes off a node. The cluster submits each move after the first, unless its nodes are too old.
+/// Moves the volumes off a node. The cluster submits each move after the first.
 pub async fn evacuate(
     connect: &ConnectArgs,
     jobs: &JobClient,
@@ -67,9 +67,8 @@ pub async fn evacuate(
     let mut last: Option<OperationRequest> = None;
 
     loop {
-        // A node that lacks the method has no operations.
         let listing = jobs.call::<Vec<Operation>>("operations", &query, None);
-        let operations = with_timeout(connect, listing).await?.unwrap_or_default();
+        let operations = with_timeout(connect, listing).await?;
 
         if let Some(known) = evacuation.move_to_watch(&operations, last.as_ref()) {
             stored::outcome(&stored::follow(connect, jobs, &known.request).await?)?;

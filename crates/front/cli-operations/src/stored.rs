@@ -18,7 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// The time for which an operation waits before a watch says why.
 const NOTICE_DELAY: Duration = Duration::from_secs(5);
-const TOO_OLD: &str = "the node is too old for stored operations: upgrade it";
 
 /// Runs a command in the cluster, and prints its output. Returns false if the cluster has not taken it, so
 /// that it must run here.
@@ -54,8 +53,8 @@ pub(crate) async fn submit_request(
     let advice = || synod_advice::backup_operation(&id);
     let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
     match connect.await_quorum(jobs.call("operate", &request, None)).await.map_err(unknown)? {
-        Ok(Some(true)) => {}
-        Ok(_) => return Ok(None),
+        Ok(true) => {}
+        Ok(false) => return Ok(None),
         Err(e @ JobError::Cluster(_)) => return Err(unknown(e.to_string())),
         Err(e) => return Err(e.to_string()),
     }
@@ -119,7 +118,7 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
     loop {
         let answer = jobs.call::<[Operation; 1]>("operations", &query, None);
         match tokio::time::timeout(OUTAGE_MAX, answer).await {
-            Ok(Ok(Some([one]))) => {
+            Ok(Ok([one])) => {
                 let output = &one.status.output;
                 if prints {
                     has_gap |= output.skipped > query.after && one.request.json;
@@ -206,18 +205,15 @@ impl OperationsArgs {
         let OperationsArgs { id, cancel, scheduled, connect } = self;
         let jobs = JobClient::new(synod_cli_base::access::connect(&connect.endpoints).await?);
         let query = OperationQuery { id: id.clone(), after: usize::MAX, scheduled: *scheduled };
-        let found = with_timeout(connect, jobs.call("operations", &query, None)).await?;
-        let found: Vec<Operation> = found.ok_or(TOO_OLD)?;
+        let found: Vec<Operation> =
+            with_timeout(connect, jobs.call("operations", &query, None)).await?;
         let Some(id) = id else {
-            if found.iter().any(|operation| operation.is_scheduled != *scheduled) {
-                return Err("the node is too old to list scheduled operations: upgrade it".into());
-            }
             list(connect, &found);
             return Ok(());
         };
         if *cancel {
             let asked = jobs.call::<bool>("cancel-operation", &query, None);
-            with_timeout(connect, asked).await?.ok_or(TOO_OLD)?;
+            with_timeout(connect, asked).await?;
         }
         let one = watch(&jobs, id, !cancel && !connect.is_json()).await?;
         if connect.is_json() {

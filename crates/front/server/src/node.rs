@@ -366,6 +366,7 @@ async fn start_apis(
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
     route_backups(&mut router, context);
+    synod_migrations::start(&mut router, keyspace);
     router.register_metrics(synod_public_dns_service::write_metrics);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);

@@ -339,9 +339,6 @@ pub async fn start(
     }
 }
 
-/// Marker key, written once all members support encrypted objects, so that later requests need not
-/// contact every member.
-const ENCRYPTION_ENABLED: &str = "synod/s3/_encryption";
 /// The name under which object encryption keys are sealed.
 const OBJECT_KEY: &[u8] = b"the key of an object";
 
@@ -409,31 +406,6 @@ impl Keyspace for MemberKeyspace {
                 (other, _) => {
                     Err(KeyspaceError::Corrupt(format!("unexpected transaction result: {other:?}")))
                 }
-            }
-        })
-    }
-
-    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
-        Box::pin(async {
-            if self.get(ENCRYPTION_ENABLED.into()).await?.is_some() {
-                return Ok(());
-            }
-            if let Some(member) = self.0.handle().outdated_for_encryption().await.first() {
-                let reason = format!("encryption is not available yet: {member}");
-                return Err(KeyspaceError::Unavailable(reason));
-            }
-            let puts = vec![(ENCRYPTION_ENABLED.into(), Vec::new())];
-            self.commit(WriteBatch { puts, ..WriteBatch::default() }).await.map(drop)
-        })
-    }
-
-    fn check_support_for_workers(&self) -> KeyspaceFuture<'_, ()> {
-        Box::pin(async {
-            match self.0.handle().outdated_for_storage_workers().await.first() {
-                None => Ok(()),
-                Some(member) => Err(KeyspaceError::Unavailable(format!(
-                    "storage workers are not available yet: {member}"
-                ))),
             }
         })
     }

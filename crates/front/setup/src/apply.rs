@@ -370,10 +370,7 @@ pub async fn balancer_is_current() -> Attempt<()> {
     let state = page.lines().next().unwrap_or_default();
 
     let name = format!("{}: ", synod_api_records::routes::SERVING_HEADER);
-    let serves = match headers.lines().find_map(|line| line.strip_prefix(name.as_str())) {
-        Some(value) => value == "1",
-        None => synod_facts::legacy::balancer_serves(state),
-    };
+    let serves = headers.lines().find_map(|line| line.strip_prefix(name.as_str())) == Some("1");
     if serves { Ok(()) } else { Err(format!("the balancer says: {state}")) }
 }
 

@@ -4,7 +4,6 @@ use crate::diagnosis::{Warning, reporting};
 use crate::signals::{Node, Signals};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_facts::legacy;
 
 /// The key prefix of [`CertificateRecord`]s; the host name follows.
 pub const CERTIFICATES: &str = "synod/acme/host/";
@@ -219,8 +218,6 @@ fn problems(signals: &Signals) -> impl Iterator<Item = (&String, CertificateReme
         let remedy = match signals.certificate_remedies.get(index) {
             Some(remedy) => *remedy,
             None if signals.throttled_certificates.contains(report) => CertificateRemedy::Wait,
-            None if legacy::is_own_certificate(report) => CertificateRemedy::Replace,
-            None if legacy::is_wildcard_certificate(report) => CertificateRemedy::CheckDnsProvider,
             None => CertificateRemedy::CheckHost,
         };
         (report, remedy)

@@ -30,7 +30,7 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 const FREE_RATIO_MIN: f64 = 0.03;
 const FREE_RATIO_WARN: f64 = 0.15;
 /// The exit reason of a node that was stopped gracefully.
-pub const GRACEFUL_STOP: &str = synod_facts::legacy::GRACEFUL_STOP;
+pub const GRACEFUL_STOP: &str = synod_facts::previous::GRACEFUL_STOP;
 /// How long an unexpected exit is reported after the restart.
 const WARNING_TTL_MS: u64 = 3_600_000;
 /// The warning period before a certificate expires.

@@ -13,7 +13,7 @@ const OLD_RATIO: f64 = 0.3;
 const INODES_MIN: u64 = 1_000;
 const INODES_RATIO: f64 = 0.02;
 /// The suffix of a node's exit reason when it ran out of inodes.
-pub const NO_INODES: &str = synod_facts::legacy::NO_INODES;
+pub const NO_INODES: &str = synod_facts::previous::NO_INODES;
 
 /// Reports inode exhaustion, which prevents new files even if space is free.
 pub(crate) fn inodes(node: &Node) -> Option<Incident> {

@@ -54,7 +54,7 @@ pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
 fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<String>) -> Incident {
     let name = &node.name;
     let ago = exit.ago_ms / 1_000;
-    if synod_facts::legacy::lacked_inodes(&exit.reason) {
+    if synod_facts::previous::lacked_inodes(&exit.reason) {
         let summary = format!("{name} exited: its disk has no inodes left");
         return exhaustion::inode_incident(
             name,

@@ -118,7 +118,7 @@ pub struct ChangeEvent {
     /// readers need no right to see jobs.
     #[serde(skip)]
     pub settings: Vec<String>,
-    /// Whether an observed object has appeared with this change. Older nodes do not say.
+    /// Whether an observed object has appeared with this change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_new: Option<bool>,
 }
@@ -127,9 +127,7 @@ impl ChangeEvent {
     /// Returns whether this is the first appearance of a service or deployment.
     pub(crate) fn is_first_release(&self) -> bool {
         matches!(self.kind, ChangeKind::Service | ChangeKind::Deployment)
-            && self.is_new.unwrap_or_else(|| {
-                synod_facts::legacy::is_first_appearance(&self.summary, &self.object)
-            })
+            && self.is_new == Some(true)
     }
 }
 

@@ -625,7 +625,6 @@ impl Connection<'_> {
         &self,
         requests: Vec<Vec<ZnodeOp>>,
     ) -> io::Result<Result<Vec<synod_kv_state::ZnodeResponse>, i32>> {
-        let has_ttl = requests.iter().flatten().any(ZnodeOp::has_ttl);
         match znode::write(&self.server.cell, &self.session, requests).await {
             Ok(answers) => Ok(Ok(answers)),
             Err(err) => match err.kind() {
@@ -633,10 +632,6 @@ impl Connection<'_> {
                 ErrorCode::ResourceExhausted => Ok(Err(code::SYSTEM)),
                 // Larger than the server's request limit.
                 ErrorCode::InvalidArgument => Ok(Err(code::BAD_ARGUMENTS)),
-                ErrorCode::FailedPrecondition if has_ttl => {
-                    self.server.record_unsupported("createTTL before all members are upgraded");
-                    Ok(Err(code::UNIMPLEMENTED))
-                }
                 _ => Err(to_io_error(err)),
             },
         }

@@ -26,6 +26,7 @@ use crate::storage::restore::is_half_restored;
 use crate::storage::succession::{mark_superseded, refuse_superseded};
 use crate::throttle::ThrottleTracker;
 use crate::ticks::{STATUS_INTERVAL, TickSchedule};
+use crate::version;
 use crate::wire::{Handshake, HandshakeResponse, PeerInfo};
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -35,7 +36,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
-use synod_base::{NodeId, Tick};
+use synod_base::{NodeId, Tick, Version};
 use synod_consensus::{LiveRecords, Membership, Protocol, Recovered, SnapshotMeta};
 use synod_kv_replica::{CellLimits, Replica, WriteRequest};
 use synod_kv_state::{Command, FIRST_CELL, MemberInfo, StateLimits, StateMachine, Store};
@@ -212,6 +213,9 @@ async fn prepare(
     let dir = config.data_dir.clone();
     let lock = lock_dir(&dir)?;
     refuse_superseded(&dir)?;
+    if cell == FIRST_CELL {
+        version::refuse_old_peers(&config).await?;
+    }
     let mut rebuild_reason = rebuild::prepare(&config)?;
     let rebuilding = rebuild_reason.is_some();
     crate::peer::server::listen(&config, &registry).await?;
@@ -253,11 +257,10 @@ async fn prepare(
         rebuild::remove_marker(&dir)?;
         data = open(&config, &mut identity)?;
     }
-    let is_founder = !identity.voters.is_empty();
     let rebuild_reason = rebuild_reason.unwrap_or_default();
     let core = assemble(&config, &identity, data, cell, registry.clone(), rebuild_reason)?;
     registry.register(core.handle.clone());
-    tokio::task::spawn_local(publish_self(core.handle.clone(), config, is_founder));
+    tokio::task::spawn_local(publish_self(core.handle.clone(), config, identity));
     Ok((core, lock))
 }
 
@@ -305,7 +308,9 @@ async fn find_identity(
         }
         if !data_lost && config.cluster_state == ClusterState::New && responses.len() + 1 >= quorum
         {
-            return Ok(fresh);
+            // Only the first cell has a version. A new cluster begins with its founders'.
+            let format = if cell == FIRST_CELL { Version::CURRENT.0 } else { fresh.format };
+            return Ok(MemberIdentity { format, ..fresh });
         }
         if last_logged.elapsed() > Duration::from_secs(5) {
             last_logged = Instant::now();
@@ -623,7 +628,11 @@ fn assemble(
 /// Publishes this member's name and addresses, retrying until the cluster has them. Only an initial
 /// member adds itself. A joiner is already registered, even if its local state does not show that
 /// yet.
-async fn publish_self(handle: MemberHandle, config: MemberConfig, is_founder: bool) {
+async fn publish_self(handle: MemberHandle, config: MemberConfig, identity: MemberIdentity) {
+    // A node is not ready until its addresses are known, so its clients find the version stored.
+    version::found(&handle, identity.version()).await;
+
+    let is_founder = !identity.voters.is_empty();
     let me = MemberInfo {
         id: handle.id(),
         name: config.name,

@@ -14,10 +14,9 @@ use crate::wire::{Handshake, HandshakeResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, RwLock};
+use std::sync::RwLock;
 use std::time::Duration;
-use synod_base::NodeId;
-use synod_base::feature_level;
+use synod_base::{NodeId, Version};
 use synod_consensus::{Change, Membership};
 use synod_kv_replica::WriteRequest;
 use synod_kv_state::{AuthChange, CellInfo, Command, FIRST_CELL, MemberInfo};
@@ -29,8 +28,6 @@ const LEFT_MARKER: &str = "left";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of polls between membership reconciliations with the first cell.
 const RECONCILE_POLLS: u64 = 10;
-/// The number of polls between queries to members whose feature level is unknown.
-const FEATURE_QUERY_POLLS: u64 = 100;
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 const CELL_START_TIMEOUT: Duration = Duration::from_secs(20);
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,17 +38,11 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct CellRegistry {
     handles: RwLock<BTreeMap<u32, MemberHandle>>,
     data_dir: PathBuf,
-    /// The feature levels that other members reported (see [`feature_level`]). Levels never decrease.
-    levels: Mutex<BTreeMap<NodeId, u32>>,
 }
 
 impl CellRegistry {
     pub fn new(data_dir: &Path) -> CellRegistry {
-        CellRegistry {
-            handles: RwLock::default(),
-            data_dir: data_dir.to_owned(),
-            levels: Mutex::default(),
-        }
+        CellRegistry { handles: RwLock::default(), data_dir: data_dir.to_owned() }
     }
 
     /// Returns whether this node was a member of the cell, even if its data is not open yet. It
@@ -92,6 +83,7 @@ pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
     let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
     let mut quotas = BTreeMap::new();
     let mut polls = 0;
+    let mut marked = Version::UNRECORDED;
     while first.0.stopped.borrow().is_none() {
         let cells = first.published().cells().clone();
         for cell in cells.iter() {
@@ -128,9 +120,13 @@ pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
         if polls % RECONCILE_POLLS == 0 {
             reconcile_all(&first).await;
         }
-        if polls % FEATURE_QUERY_POLLS == 0 {
-            let first = first.clone();
-            synod_task::spawn(async move { first.outdated_for_cells().await });
+        let version = first.cluster_version().version;
+        if version > marked {
+            // The state refuses an older program too, so the next start may repeat a failed attempt.
+            marked = version;
+            if let Err(e) = crate::version::mark_directory(&config, version) {
+                tracing::warn!(error = %e, "cannot record the cluster's version in member.json");
+            }
         }
         crate::sleep_aligned(POLL_INTERVAL).await;
     }
@@ -476,105 +472,6 @@ impl MemberHandle {
         }
         let all_started = async { while waiting.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(PROPAGATION_TIMEOUT, all_started).await;
-    }
-
-    /// Returns the members that may not support users and multiple cells, and would stop at the
-    /// first such command. Positive responses are cached.
-    pub async fn outdated_for_cells(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::CELLS).await
-    }
-
-    /// Returns the members that may not support ZooKeeper znodes.
-    pub async fn outdated_for_znodes(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::ZNODES).await
-    }
-
-    /// Returns the members that may not support znodes with a time to live.
-    pub async fn outdated_for_znode_ttl(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::ZNODE_TTL).await
-    }
-
-    /// Returns the members that may not support encrypted objects.
-    pub async fn outdated_for_encryption(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::ENCRYPTION).await
-    }
-
-    /// Returns the members that may not support storage workers and zones.
-    pub async fn outdated_for_storage_workers(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::STORAGE_WORKERS).await
-    }
-
-    /// Returns the members that may not support sealed secrets.
-    pub async fn outdated_for_sealing(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::SEALING).await
-    }
-
-    /// Returns the members that may reject a ticket that names its user.
-    pub async fn outdated_for_named_tickets(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::NAMED_TICKETS).await
-    }
-
-    /// Returns the members that may not carry out the releases of applications.
-    pub async fn outdated_for_releases(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(feature_level::RELEASES).await
-    }
-
-    async fn members_below_level(&self, needed: u32) -> Vec<OutdatedMember> {
-        let mut lagging = Vec::new();
-        for member in self.published().members().values().filter(|m| m.id != self.id()) {
-            let levels = || self.0.registry.levels.lock().unwrap_or_else(PoisonError::into_inner);
-            if levels().get(&member.id).is_some_and(|level| *level >= needed) {
-                continue;
-            }
-            let mut outdated = OutdatedMember {
-                // A member that was added but never started has no name.
-                member: [&member.name, &member.peer_urls.join(",")]
-                    .into_iter()
-                    .find(|name| !name.is_empty())
-                    .cloned()
-                    .unwrap_or_default(),
-                reason: "the member has no address".into(),
-                is_old: false,
-            };
-            let mut is_supported = false;
-            for url in &member.peer_urls {
-                let tls = self.0.tls.as_deref();
-                match query_peer(url, &Handshake::Info { cell: 0 }, PEER_REQUEST_TIMEOUT, tls).await
-                {
-                    Ok(HandshakeResponse::Info { feature_level: level, .. }) => {
-                        is_supported = level >= needed;
-                        levels().insert(member.id, level);
-                        outdated.reason =
-                            "the member's version is too old for this operation: upgrade it first"
-                                .into();
-                        outdated.is_old = true;
-                    }
-                    Ok(_) => outdated.reason = "the member has not joined yet".into(),
-                    Err(e) => outdated.reason = e.to_string(),
-                }
-            }
-            if !is_supported {
-                lagging.push(outdated);
-            }
-        }
-        lagging
-    }
-}
-
-/// A member that is not known to support a feature.
-#[derive(Clone, Debug)]
-pub struct OutdatedMember {
-    /// The member's name.
-    pub member: String,
-    /// Its response, or the reason why it did not respond.
-    pub reason: String,
-    /// Whether it is confirmed to run an older version. Otherwise its version is unknown.
-    pub is_old: bool,
-}
-
-impl std::fmt::Display for OutdatedMember {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "member {}: {}", self.member, self.reason)
     }
 }
 

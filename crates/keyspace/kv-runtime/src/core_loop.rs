@@ -73,7 +73,7 @@ impl MemberFailure {
             MemberFailure::Removed => {
                 "this member was removed from the cluster; to rejoin, add it as a new member with an empty data directory"
             }
-            MemberFailure::Superseded => synod_facts::legacy::SUPERSEDED,
+            MemberFailure::Superseded => synod_facts::previous::SUPERSEDED,
             MemberFailure::Other(reason) => reason,
         }
     }

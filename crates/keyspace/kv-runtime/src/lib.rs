@@ -17,6 +17,7 @@
 //! - `bootstrap.rs`: startup. `storage/succession.rs` continues from a last survivor.
 //! - `storage/`: the data directory and the journal's thread.
 //! - `peer/`: the connections between members.
+//! - `version.rs`: refuses programs that are too old.
 //!
 //! **Must not know**: protobuf, HTTP, the client APIs.
 
@@ -38,10 +39,10 @@ mod storage;
 mod throttle;
 mod ticks;
 mod timers;
+mod version;
 pub mod wire;
 
 pub use bootstrap::{ClusterState, MemberConfig, StartError, start};
-pub use cells::OutdatedMember;
 pub use handle::{HostView, LoggedEvent, MemberHandle, RequestError};
 pub use metrics_export::METRICS;
 pub use panics::{contain_panics, panics_are_contained};

@@ -48,6 +48,9 @@ pub(crate) enum Handshake {
         #[serde(default)]
         #[serde(rename = "held")]
         startup_state: WireDurableState,
+        /// The [`synod_base::Version`] of the caller's program.
+        #[serde(default)]
+        version: Option<u32>,
     },
     /// Requests the durable state that the receiver has observed for `member`.
     Recall { cluster: u64, member: u64 },
@@ -95,10 +98,10 @@ pub(crate) enum HandshakeResponse {
         id: u64,
         protocol: String,
         members: Vec<PeerInfo>,
-        /// See [`synod_base::feature_level`].
+        /// The [`synod_base::Version`] of the member's program.
         #[serde(default)]
         #[serde(rename = "knows")]
-        feature_level: u32,
+        version: u32,
     },
 }
 

@@ -191,11 +191,6 @@ pub async fn create(
     disk_space: &NodeDiskSpace,
 ) -> Result<CellStatus> {
     disk_space.check()?;
-    // If a second cell already exists, all members support cells.
-    let is_first = cell.handle().published().cells().is_empty();
-    if is_first && let Some(behind) = cell.handle().outdated_for_cells().await.first() {
-        return Err(Error::Precondition(format!("the cell was not created: {behind}")));
-    }
     let port_offset = check_offset(r.port_offset)?;
     check_ports(cell, &r.name, port_offset)?;
     let members = cell.handle().published().members().clone();

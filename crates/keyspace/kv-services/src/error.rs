@@ -61,8 +61,7 @@ pub enum Error {
     Corrupt(String),
     /// An error with etcd's exact message, which clients match on.
     Etcd(ErrorCode, &'static str),
-    /// An error that clients tell from the others with its code. Clients up to version 0.4 do so by
-    /// the phrases in [`synod_facts::legacy`], which its message must keep.
+    /// An error that clients tell from the others with its code by its kind.
     Specific(ErrorCode, ErrorKind, String),
     /// A transaction spans the named cells.
     SpansCells(String),

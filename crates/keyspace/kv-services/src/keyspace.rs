@@ -8,6 +8,7 @@ use crate::file::{FileMetrics, FileQuotas};
 use crate::history::Historian;
 use crate::key_quota::{self, KeyQuotas};
 use crate::lease::RenewalBatcher;
+use crate::put_guard::PutGuard;
 use crate::queue_reads::QueueReads;
 use crate::rare_writes::{RareWrites, current_author};
 use crate::sealing::{MasterKeys, Sealer};
@@ -79,6 +80,7 @@ struct Inner {
     rare_writes: Arc<RareWrites>,
     historian: OnceLock<Historian>,
     worker_scope: OnceLock<WorkerScope>,
+    put_guard: OnceLock<PutGuard>,
     disk_guard: Arc<DiskGuard>,
     file_quotas: FileQuotas,
     key_quotas: KeyQuotas,
@@ -138,6 +140,7 @@ impl Keyspace {
             rare_writes,
             historian: OnceLock::new(),
             worker_scope: OnceLock::new(),
+            put_guard: OnceLock::new(),
             disk_guard,
             file_quotas: FileQuotas::default(),
             key_quotas: KeyQuotas::default(),
@@ -199,6 +202,11 @@ impl Keyspace {
     /// Has this cell's commits record the applications' histories. Only the first call has an effect.
     pub fn set_historian(&self, historian: Historian) {
         let _ = self.0.historian.set(historian);
+    }
+
+    /// Has this cell's commits ask `guard` about each put. Only the first call has an effect.
+    pub fn set_put_guard(&self, guard: PutGuard) {
+        let _ = self.0.put_guard.set(guard);
     }
 
     pub(crate) fn worker_scope(&self) -> Option<WorkerScope> {
@@ -331,6 +339,9 @@ impl Keyspace {
         let mut encoded = self.authorize_and_encode(command, &permit)?;
         if encoded.len() > max_bytes {
             return Err(Error::TooLarge);
+        }
+        if let Some(guard) = self.0.put_guard.get() {
+            guard.check(self, command)?;
         }
         self.0.disk_guard.admit(|| command_bytes(command))?;
         let charges = key_quota::charges(command);

@@ -51,6 +51,7 @@ mod lock_queue;
 pub mod login;
 pub mod members;
 mod metrics;
+pub mod put_guard;
 mod queue_reads;
 mod rare_writes;
 mod read;

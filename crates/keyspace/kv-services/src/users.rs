@@ -11,12 +11,6 @@ use synod_kv_state::{AuthChange, Command, PublishedState, ROOT};
 
 /// Applies a change, and returns once no cell accepts commands authorized before it.
 pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta> {
-    let is_first_change = !cell.handle().published().users().was_modified();
-    if is_first_change
-        && let Some(old) = cell.handle().outdated_for_cells().await.iter().find(|m| m.is_old)
-    {
-        return Err(Error::Precondition(format!("nothing was changed: {old}")));
-    }
     match &change {
         AuthChange::AddUser(name, _) => void_earlier_grants(cell, name).await?,
         AuthChange::DeleteUser(name) => record_deletion(cell, name).await?,

@@ -20,10 +20,10 @@ use synod_kv_coordination::txn::{change_if, mod_revision_eq, put, single_key};
 use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_state::{
     Acl, AuthId, Command, Compare, KeyPermission, KeyRange, KeyValue, NewZnode, Op, Outcome,
-    PublishedState, RangeRequest, StoreError, StoredAcl, ZNODE_TTL_IN_USE, Znode, ZnodeOp,
-    ZnodeResponse, ZnodeStat, ZnodeWrites, encode_ids, join_path, znode_acl_key, znode_children,
-    znode_counts_key, znode_descendants, znode_ids_key, znode_key, znode_of_key, znode_range,
-    znode_session_key, znode_stat,
+    PublishedState, RangeRequest, StoreError, StoredAcl, Znode, ZnodeOp, ZnodeResponse, ZnodeStat,
+    ZnodeWrites, encode_ids, join_path, znode_acl_key, znode_children, znode_counts_key,
+    znode_descendants, znode_ids_key, znode_key, znode_of_key, znode_range, znode_session_key,
+    znode_stat,
 };
 
 /// The prefix of the placeholder keys on which users are granted permissions.
@@ -142,7 +142,7 @@ pub async fn open(cell: &Keyspace, timeout_ms: u32, ids: &[AuthId]) -> Result<(S
     cell.delegate(RequiredPermissions::new(), 0, opened).await
 }
 
-/// Creates the tree for the first session, once all members support znodes.
+/// Creates the tree for the first session.
 async fn ensure_tree(cell: &Keyspace) -> Result<()> {
     let tree_exists = |cell: &Keyspace| -> Result<bool> {
         Ok(TreeView::current(cell).pair(znode_key(b"/"))?.is_some())
@@ -153,12 +153,6 @@ async fn ensure_tree(cell: &Keyspace) -> Result<()> {
     cell.barrier().await?;
     if tree_exists(cell)? {
         return Ok(());
-    }
-    // A member would halt on a command that it does not know.
-    if let Some(behind) = cell.handle().outdated_for_znodes().await.first() {
-        return Err(Error::Precondition(format!(
-            "the ZooKeeper API is not available yet: {behind}"
-        )));
     }
     let empty_writes = ZnodeWrites { at_ms: unix_ms(), ..ZnodeWrites::default() };
     cell.commit(&Command::Znodes(empty_writes)).await.map(drop)
@@ -245,13 +239,6 @@ pub async fn write(
     session: &Session,
     requests: Vec<Vec<ZnodeOp>>,
 ) -> Result<Vec<ZnodeResponse>> {
-    // A member would halt on a command that it does not know.
-    if requests.iter().flatten().any(ZnodeOp::has_ttl)
-        && TreeView::current(cell).pair(ZNODE_TTL_IN_USE.into())?.is_none()
-        && let Some(behind) = cell.handle().outdated_for_znode_ttl().await.first()
-    {
-        return Err(Error::Precondition(format!("TTL znodes are not available yet: {behind}")));
-    }
     let permissions = requests.iter().flatten().map(|op| match op {
         ZnodeOp::Create(NewZnode { path, .. })
         | ZnodeOp::Delete { path, .. }

@@ -12,6 +12,7 @@ use crate::cells;
 use crate::meta;
 use crate::twophase::prepared::{self, TwoPhaseStep};
 use crate::types::*;
+use crate::version::VersionChange;
 use crate::znode::layout;
 use bytes::Bytes;
 use synod_base::NodeId;
@@ -30,6 +31,10 @@ const TWO_PHASE_LAST: u8 = 21;
 
 /// The kind of [`Command::Znodes`].
 const ZNODES: u8 = 22;
+
+/// The range of kinds used by [`VersionChange`].
+const VERSION_FIRST: u8 = 23;
+const VERSION_LAST: u8 = VERSION_FIRST + VersionChange::KINDS - 1;
 
 /// Maximum nesting depth of transactions.
 pub const TXN_DEPTH_MAX: usize = 64;
@@ -94,6 +99,7 @@ impl Command {
                 out.push(ZNODES);
                 layout::put_writes(out, writes);
             }
+            Command::Version(change) => change.write_to(out, VERSION_FIRST),
             Command::Checked { revision, command } => {
                 out.push(CHECKED);
                 out.extend_from_slice(&revision.to_le_bytes());
@@ -162,6 +168,9 @@ impl Command {
                 Command::TwoPhase(TwoPhaseStep::read_from(kind - TWO_PHASE_FIRST, &mut r, total)?)
             }
             ZNODES => Command::Znodes(layout::read_writes(&mut r, total)?),
+            kind @ VERSION_FIRST..=VERSION_LAST => {
+                Command::Version(VersionChange::read_from(kind - VERSION_FIRST, &mut r)?)
+            }
             CHECKED if !checked => {
                 let revision = r.u64("auth revision")?;
                 let command = Box::new(Command::decode_one(r.rest(), true)?);

@@ -15,6 +15,7 @@
 //! - `watch/`: the dispatch of events to watches.
 //! - `znode/`: ZooKeeper's tree.
 //! - `snapshot.rs`: the snapshot format.
+//! - `version.rs`: the cluster's version.
 //!
 //! **Must not know**: consensus, protobuf, files, clocks. Lease time is a number that the leader
 //! stamps into commands ([`Command::LeaseRenew`]).
@@ -35,6 +36,7 @@ mod state;
 mod storage;
 mod twophase;
 mod types;
+mod version;
 mod watch;
 mod znode;
 
@@ -68,6 +70,7 @@ pub use twophase::prepared::{
     PREPARED_MAX, PreparedTxns, TwoPhaseOutcome, TwoPhaseStep, TxnDecision, TxnId, TxnPart,
 };
 pub use types::*;
+pub use version::{ClusterVersion, VersionChange};
 pub use watch::dispatcher::{SyncedWatcher, WatchDispatcher, WatchKey, WatchSink};
 pub use watch::index::WatchIndex;
 pub use watch::recent::{RecentRevisions, RevisionBatch};

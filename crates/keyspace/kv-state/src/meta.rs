@@ -5,10 +5,11 @@
 
 use crate::storage::interface::StoreError;
 use crate::types::{AlarmKind, MemberInfo};
+use crate::version::ClusterVersion;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::NodeId;
 use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
+use synod_base::{NodeId, Version};
 
 /// Key of [`Meta`].
 pub(crate) const META: &[u8] = b"meta";
@@ -26,6 +27,8 @@ pub(crate) const BOUNDARY: &[u8] = b"boundary";
 
 /// Version of the record formats in all spaces.
 const FORMAT_VERSION: u64 = 2;
+/// The same, once [`Meta`] has a cluster version. A program that knows none must not read such a state.
+const VERSIONED_FORMAT: u64 = 3;
 
 /// A compaction sweep in progress. The events from `cursor` through revision `target` remain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +56,7 @@ pub(crate) struct Meta {
     pub(crate) tombstone_bytes: u64,
     /// Bytes freed by compactions, whether swept or not.
     pub(crate) freed: u64,
+    pub(crate) cluster: ClusterVersion,
 }
 
 impl Default for Meta {
@@ -69,6 +73,7 @@ impl Default for Meta {
             garbage: 0,
             tombstone_bytes: 0,
             freed: 0,
+            cluster: ClusterVersion::default(),
         }
     }
 }
@@ -77,8 +82,9 @@ impl Meta {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64);
         let sweep = self.sweep.unwrap_or(Sweep { target: 0, cursor: (0, 0) });
+        let format = if self.cluster.is_recorded() { VERSIONED_FORMAT } else { FORMAT_VERSION };
         for field in [
-            FORMAT_VERSION,
+            format,
             self.applied,
             self.term,
             self.revision as u64,
@@ -95,15 +101,18 @@ impl Meta {
         ] {
             put_varint(&mut out, field);
         }
+        if self.cluster.is_recorded() {
+            self.cluster.write_to(&mut out);
+        }
         out.into()
     }
 
     pub(crate) fn decode(record: Bytes) -> Result<Meta, StoreError> {
         let mut r = Reader::new(record);
         let format = r.varint("format of the state")?;
-        if format != FORMAT_VERSION {
+        if format != FORMAT_VERSION && format != VERSIONED_FORMAT {
             return Err(StoreError::corrupt(format!(
-                "the state has format {format}, but this version reads format {FORMAT_VERSION}"
+                "the state has format {format}, but this version reads format {VERSIONED_FORMAT}"
             )));
         }
         let mut meta = Meta {
@@ -122,6 +131,17 @@ impl Meta {
         meta.garbage = r.varint("garbage bytes")?;
         meta.tombstone_bytes = r.varint("deletion bytes")?;
         meta.freed = r.varint("freed bytes")?;
+        if format == VERSIONED_FORMAT {
+            meta.cluster = ClusterVersion::read_from(&mut r)?;
+        }
+        // Such a state is not corrupt, so nothing may set it aside.
+        if meta.cluster.version > Version::CURRENT {
+            return Err(StoreError::io(format!(
+                "the data has cluster version {}, but this program supports up to {}: use a newer program",
+                meta.cluster.version,
+                Version::CURRENT
+            )));
+        }
         r.end("end of the meta record")?;
         if meta.revision < 1 || meta.compacted > meta.revision || meta.freed > meta.written {
             return Err(StoreError::corrupt("the meta record is inconsistent"));

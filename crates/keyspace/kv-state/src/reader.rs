@@ -11,6 +11,7 @@ use crate::storage::interface::{Space, StoreError, StoreView};
 use crate::storage::records::{self, LeaseTimes};
 use crate::twophase::prepared::PreparedTxns;
 use crate::types::*;
+use crate::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use synod_base::NodeId;
@@ -36,6 +37,7 @@ pub struct PublishedState<V> {
     pub(crate) applied: u64,
     pub(crate) applied_term: u64,
     pub(crate) lease_clock: u64,
+    pub(crate) cluster_version: ClusterVersion,
     pub(crate) logical_size: u64,
     pub(crate) reclaimable_size: u64,
     pub(crate) members: Arc<BTreeMap<NodeId, MemberInfo>>,
@@ -82,6 +84,11 @@ impl<V> PublishedState<V> {
     /// Returns the lease clock in milliseconds.
     pub fn lease_clock(&self) -> u64 {
         self.lease_clock
+    }
+
+    /// Returns the cluster's version, if this is the first cell.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.cluster_version
     }
 
     /// Returns the logical bytes that a compaction at the current revision would free.

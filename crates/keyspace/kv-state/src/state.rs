@@ -346,6 +346,10 @@ impl<S: Store> StateMachine<S> {
                 self.set_alarm(*raise, *member, *kind);
                 Ok(Ok(Outcome::Done))
             }
+            Command::Version(change) => {
+                self.meta.cluster.apply(*change);
+                Ok(Ok(Outcome::Done))
+            }
             Command::MemberSet(member) => {
                 self.set_member(member.clone());
                 Ok(Ok(Outcome::Done))
@@ -528,6 +532,7 @@ fn build_published<V>(
         applied: meta.applied,
         applied_term: meta.term,
         lease_clock: meta.lease_clock,
+        cluster_version: meta.cluster,
         logical_size: meta.logical_size(),
         reclaimable_size: meta.garbage.saturating_sub(meta.freed),
         members: Arc::clone(shared.members),

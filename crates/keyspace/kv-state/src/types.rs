@@ -300,6 +300,8 @@ pub enum Command {
     MemberRemove(NodeId),
     /// Updates a member's addresses, unless the member has been removed in the meantime.
     MemberUpdate(MemberInfo),
+    /// Changes the cluster's version.
+    Version(crate::VersionChange),
 }
 
 /// The result of a command.

@@ -7,6 +7,7 @@
 //! - `routes/front_proxy.rs`: the proxy in front of the balancers.
 //! - `dashboard.rs`, `dashboard_store.rs`: Grafana's dashboards.
 //! - `usage.rs`, `zones.rs`: the reports on services and zones.
+//! - `upgrade.rs`: the cluster's version.
 //!
 //! **Must not know**: any server.
 
@@ -15,5 +16,6 @@ pub mod dashboard;
 pub mod dashboard_store;
 pub mod routes;
 pub mod sealing;
+pub mod upgrade;
 pub mod usage;
 pub mod zones;

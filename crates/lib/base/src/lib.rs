@@ -8,7 +8,7 @@
 //!
 //! **Where to look**
 //! - `id.rs`, `rng.rs`, `checksum.rs`, `codec.rs`, `dates.rs`, `text.rs`: the utilities.
-//! - `feature_level.rs`: numbers what each version of Synod can do.
+//! - `version.rs`: the cluster versions that this program supports.
 //!
 //! **Must not know**: any other crate of the workspace.
 
@@ -16,12 +16,12 @@ mod checksum;
 pub mod codec;
 mod dates;
 mod escape;
-pub mod feature_level;
 mod hexadecimal;
 mod id;
 mod planted_bugs;
 mod rng;
 mod text;
+mod version;
 
 pub use checksum::{crc_digest, crc32c, crc32c_concat, hash64};
 pub use dates::{
@@ -35,3 +35,4 @@ pub use planted_bugs::is_planted;
 pub use planted_bugs::plant;
 pub use rng::Rng;
 pub use text::{EncodingError, decode_text, describe_type, explain_serde_error, hidden_mistake};
+pub use version::Version;

@@ -10,7 +10,7 @@ use crate::{Error, ErrorKind};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::fmt::{self, Display};
-use synod_base::feature_level;
+use synod_base::Version;
 
 /// The result of reading a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,7 +96,7 @@ pub fn if_readable<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
     serde_json::from_slice(supported_json(value)?).ok()
 }
 
-/// Marks a record as unreadable for the versions below a feature level. The mark is not JSON, so it
+/// Marks a record as unreadable for programs below the [`Version`] `level`. The mark is not JSON, so it
 /// also stops the versions that know no marks.
 pub fn with_level(level: u32, json: &[u8]) -> Vec<u8> {
     [format!("v{level}:").as_bytes(), json].concat()
@@ -111,7 +111,7 @@ fn split_level(value: &[u8]) -> Option<(u32, &[u8])> {
 
 fn supported_json(value: &[u8]) -> Option<&[u8]> {
     let (level, json) = split_level(value).unwrap_or((0, value));
-    (level <= feature_level::CURRENT).then_some(json)
+    (level <= Version::CURRENT.0).then_some(json)
 }
 
 /// Changes some fields of a record of any version, and keeps its level and its other fields. Returns
@@ -148,11 +148,11 @@ mod tests {
 
     #[test]
     fn level_keeps_older_readers_out() {
-        let current = with_level(feature_level::CURRENT, b"7");
+        let current = with_level(Version::CURRENT.0, b"7");
         assert_eq!(decode::<u32>(b"k", &current), Ok(7));
         assert!(serde_json::from_slice::<Value>(&current).is_err());
 
-        let newer = with_level(feature_level::CURRENT + 1, b"7");
+        let newer = with_level(Version::CURRENT.0 + 1, b"7");
         assert!(decode::<u32>(b"k", &newer).unwrap_err().is_newer);
     }
 

@@ -139,10 +139,8 @@ impl StoreContext {
         self.put_if_absent(keys::KEY_PAIR_KEY, &KeyPair { access_key, secret_key }).await?;
         self.put_if_absent(keys::SECRET_KEY, &ClusterSecret { secret: hex(&random::<32>()) })
             .await?;
-        let mut node = NodeRecord { url: url.to_owned(), ..NodeRecord::default() };
-        if *location != node.location && self.check_support_for_workers().await.is_ok() {
-            node.location = location.clone();
-        }
+        let node =
+            NodeRecord { url: url.to_owned(), location: location.clone(), ..NodeRecord::default() };
         let stored_node = self.keys.get(keys::node(&self.name)).await?;
         if stored_node.and_then(|pair| keys::decode(&pair).ok()) != Some(node.clone()) {
             let mut change = WriteBatch::default();

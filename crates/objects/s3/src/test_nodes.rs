@@ -109,9 +109,6 @@ impl Keyspace for MemoryKeyspace {
             Ok(self.0.lock().expect("the lock is not poisoned").0.get_key_value(&key).map(pair))
         })
     }
-    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
-        Box::pin(async { Ok(()) })
-    }
     fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
         Ok([&b"sealed"[..], key].concat())
     }

@@ -1,4 +1,4 @@
-//! Applications and the job API: what a team's role can do, what commands read, and older nodes.
+//! Applications and the job API: what a team's role can do, and what commands read.
 
 use crate::common::http::try_http;
 use crate::common::shell::{synod, text, until};
@@ -9,12 +9,10 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use synod_client::{Change, Client};
 use synod_jobs::{Job, JobConstraint};
-use synod_testkit::skip;
 
 /// Runs commands as one user, whose password is its name. An empty name means no user.
 pub struct User<'a> {
@@ -512,36 +510,4 @@ fn commands_read_no_more_with_5000_other_jobs_than_with_50() {
         "{small_cost:?} {large_cost:?}"
     );
     assert_eq!(user.ok("job list --timeout 60").lines().count(), 5_002);
-}
-
-#[test]
-fn commands_work_against_a_node_without_the_job_api() {
-    let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
-        skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
-    };
-    let mut cluster = Cluster::prepare(1, &["--jobs", "--bcrypt-cost", "4"]);
-    cluster.program = Some(previous);
-    cluster.start_all();
-    let endpoints = cluster.endpoints();
-    let [admin, ann] = ["", "ann"].map(|name| User { endpoints: &endpoints, name });
-    wait_for_node(&admin);
-    assert!(admin.ok("job run --name once --cores 0.1 --command echo hello").contains("hello"));
-    admin.fails("job run --application shop --cores 0.1 --command true", "older version");
-    for line in [
-        "user add root:root",
-        "user add ann:ann",
-        "role add jobs",
-        "role grant-permission jobs readwrite synod/job/ --prefix",
-        "user grant-role ann jobs",
-        "auth enable",
-    ] {
-        let words: Vec<&str> =
-            ["--endpoints", &endpoints].into_iter().chain(line.split(' ')).collect();
-        assert!(output(&etcdctl(), &words).0, "{line}");
-    }
-    ann.ok("deploy web --detach --command sleep 600");
-    assert!(ann.ok("job plan --cores 0.1 --command true").contains("would"));
-    ann.ok("job stop web");
-    let listed = ann.ok("job list");
-    assert!(listed.contains("once") && listed.contains("web"), "{listed}");
 }

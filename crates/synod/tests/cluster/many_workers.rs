@@ -6,6 +6,7 @@ use crate::console::{require_browser, scenario};
 use serde_json::{Value, json};
 use std::process::Command;
 use synod_client::{Change, Client};
+use synod_jobs::model::spec::features::LEVEL_ATTRIBUTE;
 use synod_jobs::{NodeOffer, NodeRecord, NodeState, now_ms};
 use synod_testkit::require_program;
 
@@ -22,6 +23,7 @@ fn worker(number: usize) -> Vec<Change> {
     let mut offer = NodeOffer { cores_milli: 8_000, memory: 32 << 30, ..NodeOffer::default() };
     offer.machine.clone_from(&name);
     offer.attributes.insert("zone".into(), zone.into());
+    offer.attributes.insert(LEVEL_ATTRIBUTE.into(), synod_base::Version::CURRENT.to_string());
     if state == NodeState::Full {
         offer.attributes.insert("synod.disk-full".into(), "1".into());
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_s3::KeyPair;
 use synod_s3_client::{S3Account, S3Client, S3Url};
-use synod_testkit::{Process, scaled, skip};
+use synod_testkit::{Process, scaled};
 
 const ZONES: [&str; 3] = ["a", "b", "c"];
 /// A worker's name starts with its zone.
@@ -316,39 +316,4 @@ fn workers_that_outlive_a_restore_regain_redundancy_and_list_newer_objects() {
         let list = zones.json("object quarantine list").to_string();
         if list.contains(&format!("\"{}\"", OBJECTS + 1)) { Ok(()) } else { Err(list) }
     });
-}
-
-#[test]
-fn workers_and_zones_wait_for_the_last_member_of_an_upgrade() {
-    let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
-        skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
-    };
-    let mut zones = start_members(Some(previous));
-    zones.start_worker(2);
-    zones.until("the worker is told to wait", || {
-        let log = std::fs::read_to_string(zones.cluster.dir().join("b1.log")).unwrap_or_default();
-        let status = zones.json("object status");
-        // The reason depends on whether the worker has asked the old member or a new one.
-        let reasons =
-            ["members must run the same version", "storage workers are not available yet"];
-        if reasons.iter().any(|reason| log.contains(reason))
-            && status.as_array().is_some_and(|items| items.len() == 3)
-        {
-            Ok(())
-        } else {
-            Err(log)
-        }
-    });
-    let records = zones.as_root("get synod/s3/node/ --prefix");
-    assert!(records.contains("n1") && !records.contains("zone"), "{records}");
-    let client = zones.client();
-    create_bucket(&client);
-    for number in 0..OBJECTS {
-        client.put(&object(number), content(number)).unwrap();
-    }
-
-    zones.cluster.kill(0);
-    zones.start_member(0);
-    until_registered(&zones, 4);
-    read_all(&client);
 }

@@ -1,5 +1,7 @@
 //! Rolling restarts and upgrades under load, as `docs/operate/upgrade.md` describes them.
 
+mod versions;
+
 use crate::common;
 use crate::common::SYNOD;
 use crate::compose::scripts;
@@ -17,6 +19,9 @@ use std::time::Duration;
 use synod_testkit::{Process, require_program, skip, wait_until};
 
 const CURRENT: &str = SYNOD;
+/// The variables with the binaries of the previous version, and of the one before it.
+const PREVIOUS: &str = "SYNOD_PREVIOUS";
+const OLDER: &str = "SYNOD_OLDER";
 
 /// The `rolling.py` client workload, running against a cluster.
 struct Clients(Child, BufReader<std::process::ChildStdout>);
@@ -112,90 +117,46 @@ fn release(variable: &str) -> String {
 
 fn run_with_containers(scenario: &str, needs: &[&str], args: &[String]) {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     scripts::run(scenario, &[&["deb/runc", "deb/busybox-static"], needs].concat(), args);
 }
 
 #[test]
-fn compose_application_keeps_serving_in_an_upgrade_from_0_2() {
-    run_with_containers("machines.upgrade", &[], &[release("SYNOD_0_2")]);
+fn compose_application_keeps_serving_in_an_upgrade_from_the_previous_version() {
+    run_with_containers("machines.upgrade", &[], &[release(PREVIOUS)]);
 }
 
 #[test]
-fn compose_application_keeps_serving_in_an_upgrade_from_0_3() {
-    run_with_containers("machines.upgrade", &[], &[release("SYNOD_0_3")]);
+fn stored_operations_survive_an_upgrade_from_the_previous_version() {
+    scripts::run("data.records", &[], &["new_binary".into(), release(PREVIOUS)]);
 }
 
 #[test]
-fn stored_operations_survive_an_upgrade_from_0_4() {
-    scripts::run("data.records", &[], &["new_binary".into(), release("SYNOD_0_4")]);
+fn nginx_loses_no_request_in_an_upgrade_from_the_previous_version() {
+    run_with_containers("containers.nginx", &["deb/nginx"], &[release(PREVIOUS)]);
 }
 
 #[test]
-fn nginx_loses_no_request_in_an_upgrade_from_0_4() {
-    run_with_containers("containers.nginx", &["deb/nginx"], &[release("SYNOD_0_4")]);
-}
-
-#[test]
-fn backup_from_0_3_restores_its_newest_replica() {
-    run_with_containers("data.replicas", &[], &["unmarked".into(), release("SYNOD_0_3")]);
-}
-
-#[test]
-fn shop_and_its_postgres_lose_nothing_in_synod_upgrade_from_0_3() {
-    require_program("systemd-nspawn", "apt-get install systemd-container");
-    require_program("ssh", "apt-get install openssh-client");
-    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/tini"];
-    run_with_containers("machines.upgrade_shop", &needs, &[release("SYNOD_0_3")]);
-}
-
-#[test]
-fn releases_incidents_standbys_and_archives_outlive_synod_upgrade_from_0_4() {
+fn releases_incidents_standbys_and_archives_outlive_synod_upgrade_from_the_previous_version() {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("mmdebstrap", "apt-get install mmdebstrap");
     require_program("ssh", "apt-get install openssh-client");
     require_program("zstd", "apt-get install zstd");
     let needs = ["deb/openssh-server", "deb/libwrap0", "deb/tini"];
-    run_with_containers("machines.upgrade_history", &needs, &[release("SYNOD_0_4")]);
+    run_with_containers("machines.upgrade_history", &needs, &[release(PREVIOUS)]);
 }
 
 #[test]
-fn recovery_file_and_wal_archive_from_0_4_restore() {
+fn recovery_file_and_wal_archive_from_an_older_version_restore() {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("ssh", "apt-get install openssh-client");
     let needs = ["deb/openssh-server", "deb/libwrap0"];
-    run_with_containers("machines.older_backups", &needs, &[release("SYNOD_0_4")]);
+    run_with_containers("machines.older_backups", &needs, &[release(OLDER)]);
 }
 
+/// Voters, worker, balancer and service all start on the previous version.
 #[test]
-fn wordpress_and_its_backup_outlive_synod_upgrade_from_0_3() {
-    require_program("systemd-nspawn", "apt-get install systemd-container");
-    require_program("mmdebstrap", "apt-get install mmdebstrap");
-    require_program("ssh", "apt-get install openssh-client");
-    require_program("zstd", "apt-get install zstd");
-    let steps = "deploy blog; backup; upgrade; rollback blog; reboot blog/db; restore blog";
-    let args = [format!("--start-with={}", release("SYNOD_0_3")), format!("--replay={steps}")];
-    run_with_containers("year", &["deb/openssh-server", "deb/libwrap0", "deb/tini"], &args);
-}
-
-#[test]
-fn rolling_upgrade_from_0_1_loses_no_writes_or_requests() {
-    rolling_upgrade("SYNOD_OLDER");
-}
-
-#[test]
-fn rolling_upgrade_from_0_2_loses_no_writes_or_requests() {
-    rolling_upgrade("SYNOD_0_2");
-}
-
-#[test]
-fn rolling_upgrade_from_0_3_loses_no_writes_or_requests() {
-    rolling_upgrade("SYNOD_0_3");
-}
-
-/// Voters, worker, balancer and service all start on the release in this variable.
-fn rolling_upgrade(variable: &str) {
-    let previous = PathBuf::from(release(variable));
+fn rolling_upgrade_from_the_previous_version_loses_no_writes_or_requests() {
+    let previous = PathBuf::from(release(PREVIOUS));
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.program = Some(previous.clone());
     cluster.start_all();

@@ -1,5 +1,5 @@
-//! Released clients recognise some errors by a phrase in the server's message. This provokes each
-//! of them on a real node, and checks both the phrase and the client's error for it.
+//! Clients recognise some errors by their kind. This provokes each of them on a real node, and checks
+//! both the message and the client's error for it.
 
 use crate::common::{Cluster, block_on};
 use std::fmt::Debug;
@@ -16,12 +16,11 @@ use tonic::transport::Channel;
 /// Asserts that a call failed with `phrase`, and converts its status as the client does.
 fn client_error<T: Debug>(result: Result<T, Status>, phrase: &str) -> Error {
     let status = result.expect_err(phrase);
-    assert!(status.message().contains(phrase), "released clients need {phrase:?}: {status:?}");
+    assert!(status.message().contains(phrase), "{phrase:?}: {status:?}");
 
-    // The current client must not need the words.
-    let older = Status::new(status.code(), status.message());
+    // The client must not need the words.
     let reworded = Status::with_metadata(status.code(), "reworded", status.metadata().clone());
-    assert_eq!(Error::from(reworded).kind(), Error::from(older).kind(), "{phrase}");
+    assert_eq!(Error::from(reworded).kind(), Error::from(status.clone()).kind(), "{phrase}");
 
     status.into()
 }

@@ -36,6 +36,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/objects/key", "*"),
     ("GET", "/synod/secrets", "*"),
     ("GET", "/synod/rights", "*"),
+    ("GET", "/synod/upgrade", "*"),
     ("GET", "/synod/login", "*"),
     ("POST", "/synod-archive/a/1-1/?enroll", "*"),
     ("GET", "/synod/console", "*"),

@@ -5,7 +5,8 @@ use crate::common::{free_ports, output};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_base::Version;
+use synod_testkit::{scaled, wait_until};
 
 /// The time of the last write, in Unix seconds.
 const WRITTEN: i64 = 1_797_803_853;
@@ -57,6 +58,13 @@ fn data_from_first_release_opens_intact() {
         assert_eq!(run(&["file", "get", "notes/a"]), "hello\n", "{protocol}");
         let leases = run(&["lease", "list"]);
         assert_eq!((run(&["get", "leased"]), leases.lines().count()), ("yes\n".into(), 1));
+
+        // The data is migrated, but only after a snapshot.
+        wait_until("the migrations", || !run(&["status"]).contains("upgrade is not finished"));
+        let upgrade = output(Path::new("curl"), &["-s", &format!("http://{at}/synod/upgrade")]).1;
+        assert!(upgrade.contains(&format!(r#""migrated":{}"#, Version::CURRENT)), "{upgrade}");
+        assert!(dir.path().join(protocol).join("before-upgrade/main.db").exists(), "{protocol}");
+
         let samples = |before: i64| {
             let time = WRITTEN - before;
             let query = "query=count_over_time(queue_depth%5B50s%5D)";

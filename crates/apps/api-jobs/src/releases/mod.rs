@@ -21,7 +21,6 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_client::Change;
-use synod_facts::{ErrorKind, legacy};
 use synod_http::Caller;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs::model::releases::{
@@ -41,20 +40,6 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl JobApi {
-    /// Fails if a member that may become the leader would not carry out a release.
-    async fn check_members(&self) -> Result<(), JobError> {
-        let outdated = self.keyspace.handle().outdated_for_releases().await;
-        let old =
-            Vec::from_iter(outdated.iter().filter(|one| one.is_old).map(|one| one.member.as_str()));
-        match old.is_empty() {
-            true => Ok(()),
-            false => Err(JobError::refused(
-                ErrorKind::OldMembers,
-                format!("{}: {}", legacy::OLD_MEMBERS, old.join(", ")),
-            )),
-        }
-    }
-
     /// Completes a deployment's specs and routes, and returns the Compose files to store.
     async fn complete(
         &self,
@@ -101,7 +86,13 @@ impl JobApi {
         let admit =
             |permissions: Permissions<'_>| Submitter::new(permissions, &application).map(drop);
         admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
-        self.check_members().await?;
+        if matches!(
+            request.intent,
+            Intent::Deploy(_) | Intent::Rollback { .. } | Intent::SetVariables { .. }
+        ) {
+            self.await_upgrade().await?;
+        }
+
         let mut source = None;
         let mut notices = Vec::<String>::new();
         let mut own_certificates = Vec::<certificates::CertificateChange>::new();

@@ -16,9 +16,6 @@ const MAX_BODY: &str = "max_body";
 /// The options that decide who gets in. [`AUTH_PATHS`] means something only together with the users.
 pub const ACCESS_OPTIONS: [&str; 4] = [ALLOW, BASIC_AUTH, MAINTENANCE, STAFF];
 const LIMITS: [&str; 2] = [RATE_LIMIT, MAX_BODY];
-/// The options that a balancer of version 0.4 does not know.
-const LATER_OPTIONS: [&str; 6] =
-    ["policy", "sticky", "response_headers", AUTH_PATHS, MAX_BODY, STAFF];
 /// The longest list that a balancer accepts.
 const ENTRIES_MAX: usize = 100;
 
@@ -40,10 +37,6 @@ impl std::fmt::Display for RouteNote {
             route => write!(f, "{prefix}route {route}: {}", self.text),
         }
     }
-}
-
-pub fn needs_current_balancer(options: &RouteOptions) -> bool {
-    LATER_OPTIONS.iter().any(|option| options.contains_key(*option))
 }
 
 fn entries(list: &Value) -> Vec<&str> {

@@ -8,7 +8,7 @@ use super::record::{fingerprint, put_target};
 use super::{
     Action, Content, Intent, ReleaseRequest, RestorePoint, Run, RunState, Target, keep_ports_closed,
 };
-use crate::releases::points::{nodes_without_points, point_report};
+use crate::releases::points::point_report;
 use crate::releases::progress::has_completed;
 use crate::state::keys;
 use crate::volumes::operations::DataRollback;
@@ -160,9 +160,6 @@ impl DataReturn {
         let application = &self.application;
         view.check_target_readable(application)?;
         view.check_jobs_readable(application)?;
-        if let Some(node) = nodes_without_points(&view.offers).first() {
-            return Err(format!("a rollback with data needs {node} to be upgraded"));
-        }
 
         let target = view.targets.get(application).map(|stored| &stored.record);
         let is_as_seen = |target: &&Target| {

@@ -104,7 +104,6 @@ impl RestorePoint {
     /// Chooses the directories to copy. Another choice gets another ID, so that no earlier report counts.
     pub fn choose_parts(&mut self, view: &JobSnapshot) {
         let earlier = std::mem::take(&mut self.parts);
-        let old_nodes = nodes_without_points(&view.offers);
         self.gaps.clear();
 
         for (key, stored) in &view.volumes {
@@ -118,9 +117,6 @@ impl RestorePoint {
                 Some(Some((number, _))) if number != key.1 => continue,
                 Some(None) => "its database has no primary".to_owned(),
                 _ if !view.offers.contains_key(&record.node) => format!("{} is down", record.node),
-                _ if old_nodes.contains(&record.node.as_str()) => {
-                    format!("{} is not upgraded", record.node)
-                }
                 _ if is_out_of_reach(view, key) || view.pending_loads.contains_key(key) => {
                     "its data is missing".to_owned()
                 }
@@ -221,12 +217,6 @@ pub fn point_report<'a>(offers: &'a OfferTable, node: &str, id: u64) -> Option<&
 pub fn has_point(offers: &OfferTable, point: &RestorePoint) -> bool {
     !point.parts.is_empty()
         && point.parts.keys().all(|node| point_report(offers, node, point.id).is_some())
-}
-
-pub fn nodes_without_points(offers: &OfferTable) -> Vec<&str> {
-    let offers = offers.iter();
-    let old = offers.filter(|(_, offer)| !offer.record.attributes.contains_key(POINTS_ATTRIBUTE.0));
-    old.map(|(node, _)| node.as_str()).collect()
 }
 
 /// Returns the words that follow the advice to undo an application's last change. There are none unless

@@ -1,7 +1,6 @@
 //! The stored progress of a release's check of its routes.
 
 use super::Run;
-use crate::state::records::decode;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,28 +42,5 @@ impl Run {
     /// Returns the new routes that do not work yet, each with the reason.
     pub fn unanswered_routes(&self) -> &BTreeMap<String, String> {
         &self.verification.unanswered
-    }
-}
-
-/// Returns whether the balancer that has written this report of its probes serves a route with options.
-/// Version 0.4 lacks `applied_revision`, and serves none that `needs_current` for its later options.
-pub fn balancer_serves(report: &[u8], needs_current: bool) -> bool {
-    !needs_current
-        || decode::<serde_json::Value>(report)
-            .is_some_and(|report| report["applied_revision"].is_i64())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sticky_sessions_need_a_current_balancer() {
-        let old = br#"{"balancer":"a","revision":7}"#;
-        let current = br#"{"balancer":"a","revision":7,"applied_revision":0}"#;
-
-        assert!(!balancer_serves(old, true));
-        assert!(balancer_serves(current, true));
-        assert!(balancer_serves(old, false));
     }
 }

@@ -89,8 +89,6 @@ pub struct Versions<'a> {
     pub read: ReadFile<'a>,
     /// The generation of the next new version.
     pub next: i64,
-    /// Whether all nodes that run jobs know versions. If not, a secret's own file changes at once.
-    pub is_supported: bool,
     pub writes: Vec<(String, Bytes)>,
 }
 
@@ -115,9 +113,8 @@ impl Versions<'_> {
         value: &Bytes,
         known: &[i64],
     ) -> Result<i64, JobError> {
-        let own = (self.read)(file)?;
-        let is_written = own.is_none_or(|own| !self.is_supported && own.value != value);
-        if is_written || synod_base::is_planted("releases: a secret changes at once") {
+        let is_new = (self.read)(file)?.is_none();
+        if is_new || synod_base::is_planted("releases: a secret changes at once") {
             self.writes.push((file.to_owned(), value.clone()));
         }
         for generation in known {

@@ -1,8 +1,7 @@
-//! What the machines of a cluster can do. A new feature raises the [`feature_level`]. The earlier ones
-//! are stored as constraints, so that only nodes that know them run the job.
+//! The attributes in which a node states what it can do, and the constraints that ask for them.
 
-use crate::{Job, JobConstraint, JobSnapshot};
-use synod_base::feature_level;
+use crate::{Job, JobConstraint, JobSnapshot, NodeOffer};
+use synod_base::Version;
 use synod_oci::Content;
 
 /// The attribute by which a node advertises support for [`Job::is_attached`].
@@ -19,32 +18,22 @@ const UPLOAD_VARIABLE: &str = "SYNOD_UPLOAD";
 /// The variable that marks the jobs with which a backup is tested.
 pub const TRIAL_VARIABLE: &str = "SYNOD_BACKUP_TRIAL";
 
-/// The attribute in which a node that runs jobs states its feature level.
+/// The attribute in which a node that runs jobs states the [`Version`] of its program.
 pub const LEVEL_ATTRIBUTE: &str = "synod.level";
 
 fn requiring((name, value): (&str, &str)) -> JobConstraint {
     JobConstraint { attribute: name.into(), equals: true, value: value.into() }
 }
 
+impl NodeOffer {
+    /// Returns the version of the node's program.
+    pub fn version(&self) -> Version {
+        let stated = self.attributes.get(LEVEL_ATTRIBUTE).and_then(|number| number.parse().ok());
+        Version(stated.unwrap_or(0))
+    }
+}
+
 impl JobSnapshot {
-    /// Returns the lowest level among the nodes that run jobs.
-    pub fn feature_level(&self) -> u32 {
-        let stated = self.offers.values().map(|offer| offer.record.attributes.get(LEVEL_ATTRIBUTE));
-        let levels = stated.map(|level| level.and_then(|level| level.parse().ok()).unwrap_or(0));
-        levels.min().unwrap_or(feature_level::CURRENT)
-    }
-
-    /// Fails if a node of an older version could become the scheduler, and drop what the job asks for.
-    pub(crate) fn admit_remedies(&self, job: &Job) -> Result<(), String> {
-        let metric = job.scaling.as_ref().and_then(|policy| policy.metric.as_ref());
-        let is_new =
-            !job.remedies.is_empty() || metric.is_some_and(|metric| metric.queue.is_some());
-        if is_new && self.feature_level() < feature_level::REMEDIES {
-            return Err("remedies and scaling by a queue need every job node to be upgraded".into());
-        }
-        Ok(())
-    }
-
     /// Returns whether there are nodes, and none of them runs a container without isolation.
     pub fn requires_isolation(&self) -> bool {
         let mut offers = self.offers.values().map(|offer| &offer.record.attributes);

@@ -63,7 +63,7 @@ impl Job {
     }
 
     /// Returns whether the job may run only on nodes with [`HOST_ATTRIBUTE`].
-    pub(crate) fn needs_v4_record(&self) -> bool {
+    pub(crate) fn needs_host_support(&self) -> bool {
         self.uses_host()
             || self.restart_limit.is_some()
             || self.is_replicated()
@@ -89,22 +89,8 @@ impl Job {
 }
 
 impl JobSnapshot {
-    /// Returns a node whose release knows neither host resources nor restart limits.
-    pub fn node_without_host_support(&self) -> Option<&str> {
-        let mut offers = self.offers.iter();
-        let old = offers.find(|(_, offer)| !offer.record.attributes.contains_key(HOST_ATTRIBUTE.0));
-        old.map(|(node, _)| node.as_str())
-    }
-
-    /// Checks that the cluster can give a job its host resources and its restart limit.
+    /// Checks that a job with host resources names the node that has them.
     pub fn admit_host_resources(&self, job: &Job) -> Result<(), String> {
-        // Any node may become the scheduler, and an older one would stop the job.
-        if let Some(node) = self.node_without_host_support().filter(|_| job.needs_v4_record()) {
-            return Err(format!(
-                "host paths, devices, the host network, restart limits, sizes of volumes and the settings of \
-                 replicated databases need every job node to be upgraded, and {node:?} runs an older version"
-            ));
-        }
         match job.host_resources().next() {
             Some(resource) if job.named_node().is_none() && !job.every_node => Err(format!(
                 "job {:?} uses {resource}, so it must name its node: add the constraint node=NAME",

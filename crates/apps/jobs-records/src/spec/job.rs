@@ -472,8 +472,7 @@ impl Job {
         }
     }
 
-    /// Returns the job in its stored form, with constraints that exclude nodes lacking support for
-    /// services, images or volumes. An older node would run a service only once.
+    /// Returns the job in its stored form, with constraints that name what its node must support.
     pub fn to_stored(&self) -> Job {
         let mut job = self.clone();
         for ((name, value), is_needed) in [
@@ -481,7 +480,7 @@ impl Job {
             (IMAGES_ATTRIBUTE, job.image.is_some()),
             (VOLUMES_ATTRIBUTE, job.needs_volume_support() || job.needs_lifecycle_support()),
             (SHARING_ATTRIBUTE, job.shares_volumes()),
-            (HOST_ATTRIBUTE, job.needs_v4_record()),
+            (HOST_ATTRIBUTE, job.needs_host_support()),
         ] {
             let supports =
                 JobConstraint { attribute: name.into(), equals: true, value: value.into() };

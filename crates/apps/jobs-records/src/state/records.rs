@@ -94,7 +94,7 @@ pub struct LicencePool {
 /// A stored job.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct JobRecord {
-    /// The job spec.
+    /// The job spec. Version 0.5 chooses among six names for it.
     #[serde(
         alias = "job_v2",
         alias = "job_v3",
@@ -117,27 +117,10 @@ pub struct JobRecord {
 }
 
 impl Serialize for JobRecord {
-    /// Stores a job with volumes, a user, isolation, host resources or a restart limit under another
-    /// field name, so that older versions skip the record. They would otherwise drop those settings
-    /// when they rewrite it, and the job would run without them. These names are complete: a later
-    /// setting uses [`synod_facts::with_level`].
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
-        let field = if self.specs().any(Job::has_failover) {
-            "job_v6"
-        } else if self.specs().any(Job::has_standby) {
-            "job_v5"
-        } else if self.specs().any(Job::needs_v4_record) {
-            "job_v4"
-        } else if self.specs().any(Job::shares_volumes) {
-            "job_v3"
-        } else if self.specs().any(Job::needs_v2_record) {
-            "job_v2"
-        } else {
-            "job"
-        };
         let mut record = serializer.serialize_struct("JobRecord", 5)?;
-        record.serialize_field(field, job)?;
+        record.serialize_field("job", job)?;
         record.serialize_field("submitted_ms", submitted_ms)?;
         record.serialize_field("stopped", stopped)?;
         if !rollout.is_none() {
@@ -318,7 +301,7 @@ impl RunEnd {
 
     /// Describes a run that its node has killed, in a form that older versions can read.
     pub fn killed(reason: &str, is_own_limit: bool) -> RunEnd {
-        let error = format!("{}{reason}", synod_facts::legacy::KILLED);
+        let error = format!("{}{reason}", synod_facts::previous::KILLED);
         RunEnd::Unhealthy { error, is_own_limit }
     }
 
@@ -328,7 +311,7 @@ impl RunEnd {
     }
 
     fn is_killed(&self) -> bool {
-        matches!(self, RunEnd::Unhealthy { error, .. } if synod_facts::legacy::is_kill(error))
+        matches!(self, RunEnd::Unhealthy { error, .. } if synod_facts::previous::is_kill(error))
     }
 
     /// Returns whether the task exited with code 0.

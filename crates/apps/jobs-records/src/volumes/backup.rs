@@ -4,7 +4,7 @@ use crate::state::keys::{Key, parse};
 use crate::state::snapshot::VolumeTable;
 use crate::volumes::load::running_instance;
 use crate::volumes::orphans::{check_volume_readable, orphaned_volumes};
-use crate::volumes::placement::{lacks_volume_data, supports_sharing, volume_user};
+use crate::volumes::placement::{lacks_volume_data, volume_user};
 use crate::volumes::postgres_major::former_major;
 use crate::volumes::switch::volume_group;
 use crate::volumes::trial::is_trial_volume;
@@ -180,8 +180,6 @@ fn obstacle_to_copy(view: &JobSnapshot, key: &VolumeKey) -> Option<DumpAction> {
         skip("it has never been used".into())
     } else if !view.offers.contains_key(node) {
         Some(DumpAction::Fail(format!("its node {node} is down")))
-    } else if !supports_sharing(&view.offers, node) {
-        skip(format!("it has no dump command, and {node} runs a release that cannot copy files"))
     } else if lacks_volume_data(view, "", key) {
         Some(DumpAction::Fail(format!("its directory on {node} is missing")))
     } else {

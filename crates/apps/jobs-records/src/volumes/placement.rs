@@ -12,13 +12,10 @@
 use crate::spec::job::is_zero;
 use crate::state::keys;
 use crate::state::records::encode;
-use crate::state::snapshot::{
-    GrantKey, GrantTable, JobTable, OfferTable, PendingLoadTable, VolumeTable,
-};
+use crate::state::snapshot::{GrantKey, GrantTable, JobTable, PendingLoadTable, VolumeTable};
 use crate::state::transaction::Transaction;
 use crate::volumes::pairing::is_application_held;
 use crate::volumes::postgres_major::check_postgres_major;
-use crate::volumes::standby::admit_standbys;
 use crate::volumes::standby::failover::awaits_disarming;
 use crate::volumes::standby::upkeep::release_standbys;
 use crate::volumes::stateful::awaits_peers;
@@ -117,15 +114,6 @@ impl VolumeRecord {
 }
 
 impl Job {
-    /// Returns whether the job has settings that it must never run without, and that an older version
-    /// would drop from its record.
-    pub(crate) fn needs_v2_record(&self) -> bool {
-        self.needs_volume_support()
-            || self.needs_lifecycle_support()
-            || self.isolation.is_some()
-            || !self.stored_application().is_empty()
-    }
-
     /// Returns whether the job has a schedule or a release step, runs on every node, or is
     /// restarted when it hangs.
     pub(crate) fn needs_lifecycle_support(&self) -> bool {
@@ -278,12 +266,12 @@ pub fn lacks_volume_data(view: &JobSnapshot, job: &str, key: &VolumeKey) -> bool
     {
         return missing.iter().any(|id| id.is(key, record));
     }
-    // A node of an older version says so only when the instance fails to start.
+    // Until the node has looked, only the instance's failed start says so.
     let (volume, number) = key;
     let task = view.task(job, *number).filter(|task| task.state == TaskState::Waiting);
     let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
     let Some(RunEnd::NotStarted { error }) = end else { return false };
-    synod_facts::legacy::is_data_missing(error, volume, *number)
+    synod_facts::previous::is_data_missing(error, volume, *number)
 }
 
 /// Removes the pending tasks that are blocked by their volumes. Keeps only one task that has no
@@ -367,50 +355,12 @@ pub fn volumes_on(
     node_volumes.map(|((name, number), _)| format!("{name}/{number}")).collect()
 }
 
-/// Returns the nodes whose release does not support volumes, users, or stop and check settings.
-pub fn nodes_without_volume_support(offers: &OfferTable) -> Vec<&str> {
-    let offers = offers.iter();
-    let old =
-        offers.filter(|(_, offer)| !offer.record.attributes.contains_key(VOLUMES_ATTRIBUTE.0));
-    old.map(|(node, _)| node.as_str()).collect()
-}
-
-/// Returns whether a node is up, and can share and copy volumes.
-pub(crate) fn supports_sharing(offers: &OfferTable, node: &str) -> bool {
-    offers.get(node).is_some_and(|o| o.record.attributes.contains_key(SHARING_ATTRIBUTE.0))
-}
-
-/// Fails if a node of an older version could become the scheduler.
-pub(crate) fn require_sharing_support(offers: &OfferTable, feature: &str) -> Result<(), String> {
-    match offers.keys().find(|node| !supports_sharing(offers, node)) {
-        Some(node) => Err(format!(
-            "{feature} need every job node to be upgraded, and {node:?} runs an older version"
-        )),
-        None => Ok(()),
-    }
-}
-
 /// Checks that the cluster can give a job its volumes, its user and its isolation.
 pub fn admit(view: &JobSnapshot, job: &Job) -> Result<(), String> {
     view.admit_host_resources(job)?;
-    admit_standbys(view, job)?;
-    view.admit_remedies(job)?;
     check_postgres_major(view, job)?;
-    if !job.needs_v2_record() {
-        return Ok(());
-    }
     if job.schedule.as_ref().is_some_and(crate::Schedule::lacks_zone_rules) {
         return Err("the rules of the schedule's time zone are missing".into());
-    }
-    // Any node may become the scheduler, and an older one would stop the job.
-    if let Some(node) = nodes_without_volume_support(&view.offers).first() {
-        return Err(format!(
-            "applications, volumes, schedules, release commands, isolated containers, --run-as, \
-             --every-node and --restart-unhealthy need every job node to be upgraded, and {node:?} runs an older version"
-        ));
-    }
-    if job.shares_volumes() {
-        require_sharing_support(&view.offers, "shared volumes")?;
     }
     for mount in &job.volumes {
         let key = mount.key(0);

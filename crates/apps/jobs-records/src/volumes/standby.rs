@@ -20,7 +20,6 @@ use crate::{Job, JobSnapshot, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use synod_base::feature_level;
 
 pub const DEFAULT_INTERVAL_MS: u64 = 60_000;
 const INTERVALS_MS: RangeInclusive<u64> = 1_000..=86_400_000;
@@ -149,14 +148,6 @@ impl JobSnapshot {
         }
         statuses
     }
-}
-
-/// Fails if a node of an older version could get the job's volumes, or become the scheduler.
-pub(crate) fn admit_standbys(view: &JobSnapshot, job: &Job) -> Result<(), String> {
-    if job.has_standby() && view.feature_level() < feature_level::RELEASES {
-        return Err("standbys of volumes need every job node to be upgraded".into());
-    }
-    Ok(())
 }
 
 /// Returns the groups of volumes that are to have a standby, each with its shortest interval.

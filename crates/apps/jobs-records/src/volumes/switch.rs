@@ -16,8 +16,7 @@ use crate::volumes::load::VOLUME_PREEMPTOR;
 use crate::volumes::orphans::{check_volume_readable, is_assigned};
 use crate::volumes::pairing::{grants_of_held_applications, pair, unstopped_job};
 use crate::volumes::placement::{
-    grants_with, lacks_volume_data, own_volumes_of, require_sharing_support, volume_records,
-    volumes_on,
+    grants_with, lacks_volume_data, own_volumes_of, volume_records, volumes_on,
 };
 use crate::volumes::standby::planned::plan_move_to_standby;
 use crate::{
@@ -169,7 +168,6 @@ pub fn plan_switch(
             "node {node:?} is down or does not run jobs; see `synod machine list`"
         ));
     };
-    require_sharing_support(&view.offers, "copies of volumes")?;
     let current = |key: &VolumeKey| view.volumes.get(key).map(|stored| &stored.record);
     let replaced: BTreeMap<_, _> =
         records.keys().map(|key| (key.clone(), current(key).map(|r| r.created_ms))).collect();

@@ -176,11 +176,7 @@ pub fn plan_trial(
 ) -> Result<TrialSite, String> {
     check_volume_quota(view, needs.application, needs.disk_bytes)?;
     needs.jobs.iter().try_for_each(|job| view.check_planned_quotas(job))?;
-    // An older version says only what was free at its start, so its nodes serve only if all have it.
-    let has_newer = view.offers.values().any(|offer| offer.record.disk_space.is_some());
-    let (older, usable): (Vec<_>, Vec<_>) =
-        view.offers.iter().partition(|(_, offer)| has_newer && offer.record.disk_space.is_none());
-    let disks = usable.into_iter().map(|(node, offer)| {
+    let disks = view.offers.iter().map(|(node, offer)| {
         (offer.record.disk_space.unwrap_or((offer.record.disk, offer.record.disk)), node)
     });
     let mut reasons = Vec::new();
@@ -197,7 +193,6 @@ pub fn plan_trial(
         }
     }
     reasons.truncate(REASONS_MAX);
-    reasons.extend(older.first().map(|(node, _)| format!("{node} runs an older version")));
     Err(if reasons.is_empty() { "no node runs jobs".into() } else { reasons.join("; ") })
 }
 
@@ -306,8 +301,7 @@ mod tests {
     }
 
     fn cluster(free: u64) -> JobSnapshot {
-        let attributes = [("synod.sharing".into(), "1".into())].into();
-        let offer = NodeOffer { disk_space: Some((free, 800)), attributes, ..NodeOffer::default() };
+        let offer = NodeOffer { disk_space: Some((free, 800)), ..NodeOffer::default() };
         JobSnapshot { offers: [("a".into(), stored(offer))].into(), ..JobSnapshot::default() }
     }
 
@@ -332,19 +326,6 @@ mod tests {
         view.applications
             .insert("shop".into(), stored(Application { quota, ..Default::default() }));
         assert!(site(&view).unwrap_err().contains("quota"));
-    }
-
-    #[test]
-    fn trial_avoids_a_node_of_an_older_release() {
-        let mixed = |free| {
-            let mut view = cluster(free);
-            let old =
-                NodeOffer { disk: 9_000, disk_space: None, ..view.offers["a"].record.clone() };
-            view.offers.insert("old".into(), stored(old));
-            site(&view)
-        };
-        assert_eq!(mixed(150).unwrap().node, "a");
-        assert!(mixed(149).unwrap_err().ends_with("old runs an older version"));
     }
 
     #[test]

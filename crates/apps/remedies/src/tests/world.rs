@@ -57,7 +57,7 @@ pub struct World {
 impl World {
     pub fn new() -> World {
         let mut world = World { now_ms: 1_000_000, ..World::default() };
-        let level = synod_base::feature_level::CURRENT.to_string();
+        let level = synod_base::Version::CURRENT.to_string();
         let attributes = [
             SERVICES_ATTRIBUTE,
             VOLUMES_ATTRIBUTE,

@@ -4,7 +4,6 @@ use rustix::process::{Signal, getpid, kill_process};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
@@ -70,21 +69,15 @@ fn obey_node() -> CliResult<mpsc::Receiver<()>> {
 /// Reads the operation, and binds this process to its claim.
 pub(super) fn attach() -> CliResult<(Operation, Journal)> {
     let record = read_line().ok_or("the node has sent no operation")?;
-    let mut operation: Operation = serde_json::from_str(&record).map_err(|e| e.to_string())?;
+    let operation: Operation = serde_json::from_str(&record).map_err(|e| e.to_string())?;
     let confirmations = obey_node()?;
 
     let failed = |e: io::Error| format!("cannot reach the node through stdin: {e}");
     let socket = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(failed)?);
 
-    // During an upgrade, an older node may start this program. It gives it a pipe, and stores no steps.
-    let stores_steps = socket.metadata().map_err(failed)?.file_type().is_socket();
-    operation.status.steps.has_gap |= !stores_steps && operation.status.attempts > 1;
-
     let link = Mutex::new(Link { socket, confirmations });
-    let send = move |report: &Report| match stores_steps {
-        true => link.lock().unwrap_or_else(PoisonError::into_inner).send(report),
-        false => Ok(()),
-    };
+    let send =
+        move |report: &Report| link.lock().unwrap_or_else(PoisonError::into_inner).send(report);
     let journal = Journal::new(&operation, Arc::new(send));
     Ok((operation, journal))
 }

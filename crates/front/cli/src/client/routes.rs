@@ -16,7 +16,7 @@ use synod_api_records::routes::{
     host_of, read_route, route_key,
 };
 pub(crate) use synod_changes::routes::is_denied;
-use synod_changes::routes::{check_balancers, is_confined, list, store, visible_routes};
+use synod_changes::routes::{is_confined, list, store, visible_routes};
 use synod_cli_base::note;
 use synod_client::Client;
 
@@ -115,14 +115,6 @@ impl RouteCommand {
                 let own = own.check(client, route, service).await?;
                 let all_paths = options.all_paths;
                 let options = options.apply(route, seen.clone())?;
-                let is_plain = options.is_empty() && !route.starts_with("*.");
-                if !is_plain {
-                    check_balancers(client, options.needs_current_balancer()).await?;
-                } else if probe.is_some() && !check_balancers(client, false).await? {
-                    note(
-                        "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
-                    );
-                }
                 let target = RouteTarget {
                     service: service.clone(),
                     strip,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
 use synod_cli_base::line;
 
 /// Arguments of `synod status`.
@@ -64,6 +65,9 @@ impl StatusArgs {
             members.iter().for_each(|member| println!("{}", member_json(member, last_index)));
         } else {
             summary_lines(diagnosis.as_ref(), &members).iter().for_each(|text| line!("{text}"));
+            if let Some(progress) = upgrade_progress(&members).await {
+                line!("An upgrade is not finished: {progress}.");
+            }
             members.iter().for_each(|member| print(member, last_index));
             print_peers(&members);
         }
@@ -87,6 +91,19 @@ fn summary_lines(found: Option<&DiagnosisView>, members: &[MemberStatus]) -> Vec
     };
     let warnings = found.warnings.iter().map(|warning| format!("Warning: {}.", warning.summary));
     [found.summary.clone()].into_iter().chain(warnings).collect()
+}
+
+/// Asks the members in turn, because only those that are upgraded report it.
+async fn upgrade_progress(members: &[MemberStatus]) -> Option<String> {
+    let answering = members.iter().filter(|member| member.status.is_some());
+    for url in answering.flat_map(|member| &member.member.client_ur_ls) {
+        if let Some(body) = get_body(url, UPGRADE_PATH).await
+            && let Ok(status) = serde_json::from_str::<UpgradeStatus>(&body)
+        {
+            return status.progress();
+        }
+    }
+    None
 }
 
 async fn fetch_status(member: pb::Member) -> MemberStatus {

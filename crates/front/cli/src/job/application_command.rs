@@ -292,14 +292,11 @@ async fn forget_releases(connect: &ConnectArgs, jobs: &JobClient, name: &str) ->
     let subject = format!("the releases of {name}");
 
     match with_timeout(connect, jobs.call_once::<bool>("forget-releases", &request)).await? {
-        Some(true) => {
+        true => {
             connect.print(json!({ "deleted": subject }), format!("deleted {subject}"));
             Ok(())
         }
-        Some(false) => Err(format!("{subject} were changed concurrently; try again")),
-        None => Err(format!(
-            "the node is too old to delete {subject}: upgrade it, or remove the application"
-        )),
+        false => Err(format!("{subject} were changed concurrently; try again")),
     }
 }
 
@@ -316,16 +313,11 @@ async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResul
 
     let request = json!(DiscardRequest { key: key.to_owned() });
     match with_timeout(connect, jobs.call_once::<bool>("discard-record", &request)).await? {
-        Some(true) => {
+        true => {
             connect.print(json!({ "deleted": key }), format!("deleted {key}"));
             Ok(())
         }
-        Some(false) => {
-            Err(format!("the record {key:?} does not exist, or this version can read it"))
-        }
-        None => Err(format!(
-            "{key:?} is no unreadable record of a job, and the node is too old to discard others"
-        )),
+        false => Err(format!("the record {key:?} does not exist, or this version can read it")),
     }
 }
 

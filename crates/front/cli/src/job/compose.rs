@@ -248,7 +248,7 @@ fn refuse_services(project: &mut Project, check: impl Fn(&Service) -> CliResult)
     }
 }
 
-/// Refuses host resources while a node runs an older version, before any service is changed.
+/// Checks host resources before any service is changed.
 fn check_host_resources(Service { job, .. }: &Service, view: &JobSnapshot) -> CliResult {
     let is_pinned = job.named_node().is_some() || job.every_node;
     if is_pinned { view.admit_host_resources(job) } else { Ok(()) }
@@ -447,9 +447,7 @@ async fn down(application: Application<'_>, project: &Project, dry_run: bool) ->
     lines.extend(names.is_empty().then(|| format!("{name}: nothing is running")));
     let plan = json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept_volumes });
     connect.print_lines(plan, lines);
-    match application.try_submit(Intent::Stop(None), dry_run).await? {
-        _ if dry_run => Ok(()),
-        Some(plan) => application.follow(&plan, false).await,
-        None => super::everyday::stop_at_once(connect, application.jobs, &names).await,
-    }
+
+    let plan = application.submit(Intent::Stop(None), dry_run).await?;
+    if dry_run { Ok(()) } else { application.follow(&plan, false).await }
 }

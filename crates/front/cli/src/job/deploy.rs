@@ -251,7 +251,6 @@ impl DeployArgs {
             upload::apply(&mut job, files.as_ref());
             Ok(Job { image: pinned.clone().or(job.image.clone()), ..job })
         };
-        volumes::warn_of_older_nodes(&view, &job);
         volumes::warn_of_unmounted_volumes(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
             note(&format!(

@@ -21,8 +21,6 @@ mod session;
 mod target;
 mod verdicts;
 
-pub(super) use changes::stop_at_once;
-
 use super::exec::ExecArgs;
 use super::exec_output::Printer;
 use super::{variables, with_timeout};

@@ -8,7 +8,6 @@ use crate::client::ConnectArgs;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_cli_base::{note, printable, scoped};
-use synod_facts::ErrorKind;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target, awaited_seeder,
@@ -61,22 +60,10 @@ pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option
 }
 
 impl Application<'_> {
-    /// Returns `None` if the cluster is too old for releases.
-    pub async fn try_submit(&self, intent: Intent, dry_run: bool) -> CliResult<Option<Plan>> {
+    pub async fn submit(&self, intent: Intent, dry_run: bool) -> CliResult<Plan> {
         // The client has a longer timeout of its own for a change.
         with_timeout(self.connect, self.jobs.check_ready()).await?;
-        match self.jobs.release(self.name, intent, dry_run).await {
-            Err(error) if error.kind() == ErrorKind::OldMembers => {
-                note(&printable(&error.to_string()));
-                Ok(None)
-            }
-            answer => answer.map_err(|e| e.to_string()),
-        }
-    }
-
-    pub async fn submit(&self, intent: Intent, dry_run: bool) -> CliResult<Plan> {
-        let too_old = "the cluster is too old for this client's releases: run `synod upgrade`, or use a client of the cluster's version";
-        Ok(self.try_submit(intent, dry_run).await?.ok_or(too_old)?)
+        self.jobs.release(self.name, intent, dry_run).await.map_err(|e| e.to_string())
     }
 
     /// Reports the progress of a plan until it has succeeded. With `prints_states`, also reports the

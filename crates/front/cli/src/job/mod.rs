@@ -392,7 +392,6 @@ async fn submit(
     if !force && never_fits(&view, &job).is_some() {
         check_placeable(&ready::view_for_job(connect, jobs, &job).await?, &job)?;
     }
-    volumes::warn_of_older_nodes(&view, &job);
     volumes::warn_of_unmounted_volumes(connect, jobs, &job).await;
     with_timeout(connect, jobs.submit(&job)).await?;
     Ok(job)

@@ -9,7 +9,6 @@ use synod_base::format_timestamp;
 use synod_cli_base::{line, note, printable};
 use synod_jobs_client::JobClient;
 
-const TOO_OLD: &str = "this node is too old for forecasts and remedies: run `synod upgrade`";
 const RESUME: &str = "`synod application remedies --resume`";
 
 #[derive(Args)]
@@ -34,8 +33,7 @@ fn items<'a>(item: &'a Value, field: &str) -> &'a [Value] {
 
 async fn fetch(connect: &ConnectArgs, jobs: &JobClient, name: Option<&str>) -> CliResult<Value> {
     let request = json!({ "application": name });
-    let report = with_timeout(connect, jobs.call::<Value>("remedies", &request, None)).await?;
-    Ok(report.ok_or(TOO_OLD)?)
+    with_timeout(connect, jobs.call("remedies", &request, None)).await
 }
 
 pub(super) async fn print_forecasts(
@@ -63,7 +61,7 @@ impl RemediesArgs {
     async fn set_switch(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         let request = json!({ "is_paused": self.pause });
         let switch = jobs.call_once::<Value>("pause-remedies", &request);
-        let switch = with_timeout(connect, switch).await?.ok_or(TOO_OLD)?;
+        let switch = with_timeout(connect, switch).await?;
 
         if connect.is_json() {
             println!("{switch}");

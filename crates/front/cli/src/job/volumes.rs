@@ -1,27 +1,13 @@
-//! Warns about data that is not stored on a volume, and about settings that older nodes ignore.
+//! Warns about data that is not stored on a volume.
 
 use crate::client::ConnectArgs;
 use std::path::Path;
 use synod_cli_base::{note, printable};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::volumes::placement::nodes_without_volume_support;
-use synod_jobs_records::{Job, JobSnapshot, Registry};
+use synod_jobs_records::{Job, Registry};
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;
-
-/// Warns if the job has settings that some nodes would ignore.
-pub(super) fn warn_of_older_nodes(view: &JobSnapshot, job: &Job) {
-    let has_settings =
-        job.tcp || job.stop_first || !job.stop.is_default() || !job.check.is_default();
-    if let Some(node) = nodes_without_volume_support(&view.offers).first().filter(|_| has_settings)
-    {
-        note(&format!(
-            "warning: node {node:?} runs an older version, which ignores the stop and health \
-             check settings: deploy again when all nodes are upgraded"
-        ));
-    }
-}
 
 /// Warns if the job's image declares a `VOLUME` that no volume covers. It never fails: an image that
 /// cannot be read is reported when the job is submitted or started.

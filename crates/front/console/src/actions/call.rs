@@ -147,8 +147,6 @@ impl Call {
         let request =
             ReleaseRequest { application: application.into(), id, dry_run: false, intent, seen };
         let plan = self.jobs.send_release(request).await?;
-        let plan =
-            plan.ok_or_else(|| Refusal::conflict("this node is too old to keep releases"))?;
         let receipt = plan.run.map(|run| match run.kind {
             RunKind::Release(number) => Receipt::for_release(application, number),
             _ => Receipt::following(json!({ "name": application, "run": run.id.to_string() })),

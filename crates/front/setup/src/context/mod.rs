@@ -15,7 +15,7 @@ pub(crate) use command::{log_in_after_init, log_in_to_rehearsal};
 pub(crate) use inventory::Inventory;
 pub(crate) use select::{
     add_endpoint, change_inventory, default_hosts, login_for, machines_without_destination,
-    refresh_active, refresh_machines, selected_hosts, stored_hosts,
+    refresh_machines, selected_hosts, stored_hosts,
 };
 pub use select::{default_cluster, has_fallback_cluster};
 pub(crate) use store::{check_name, config_dir};

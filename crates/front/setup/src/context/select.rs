@@ -281,7 +281,7 @@ pub fn stored_hosts(dry_run: bool) -> Result<Vec<String>> {
 }
 
 /// Like [`refresh_machines`], for a command that has not connected, and goes on if it cannot.
-pub fn refresh_active(dry_run: bool) {
+fn refresh_active(dry_run: bool) {
     let refresh = || -> Result {
         let store = Store::locate()?;
         let Some(name) = active_name(&store)? else { return Ok(()) };

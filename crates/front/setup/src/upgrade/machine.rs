@@ -1,5 +1,6 @@
 //! The upgrade of the machine that this process runs on.
 
+use super::advice;
 use super::plan::{self, Facts, Report, Step};
 use crate::apply::{
     self, Attempt, balancer_is_current, node_is_ready, wait_for, wait_within, worker_offer,
@@ -13,6 +14,8 @@ use crate::system::{self, UnitState, run as run_program};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb::StatusRequest;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
+use synod_base::Version;
 use synod_cli_base::note;
 use synod_client::{Access, Client};
 use synod_jobs_client::now_ms;
@@ -88,6 +91,11 @@ impl Subject {
             entries.extend(read.map_err(|e| e.to_string())?.1);
         }
         Ok(JobSnapshot::from_entries(&entries))
+    }
+
+    /// Returns `None` if no upgraded member answers.
+    async fn cluster_status(&self) -> Option<UpgradeStatus> {
+        serde_json::from_slice(&self.client.fetch(UPGRADE_PATH).await.ok()?).ok()
     }
 
     async fn check(&self, service: Service) -> Attempt<()> {
@@ -264,6 +272,15 @@ pub fn run(mode: Mode) -> Result {
                 JobSnapshot::default()
             }
         };
+
+        // The offers of a stopped cluster's workers outlive them for a moment.
+        let mut offers = jobs.offers.iter().filter(|_| problems.is_empty());
+        if let Some((node, _)) =
+            offers.find(|(_, offer)| offer.record.version() < Version::PREVIOUS)
+        {
+            return Err(Error::Cluster(advice::too_old(node)));
+        }
+
         mode.print(&Report {
             name: name.clone(),
             member: subject.is_member(),
@@ -274,6 +291,7 @@ pub fn run(mode: Mode) -> Result {
             problems: problems.clone(),
             warnings: if steps.is_empty() { Vec::new() } else { subject.warnings().await },
             workers: jobs.offers.keys().cloned().collect(),
+            cluster: subject.cluster_status().await,
         });
         if mode.dry_run {
             return Ok(());

@@ -1,18 +1,19 @@
 //! `synod upgrade`: makes the machines run this program, one at a time.
 
+mod advice;
 mod machine;
 mod plan;
 
 use crate::command::{Consent, Format, Mode};
 use crate::context;
 use crate::error::{Error, Result};
-use crate::layout::PREVIOUS_BINARY;
 use crate::maintenance::{self, Maintenance};
 use crate::ssh::{self, Host};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use synod_api_records::upgrade::UpgradeStatus;
 use synod_cli_base::{line, note};
 use synod_client::Wait;
 
@@ -21,6 +22,9 @@ pub(crate) use plan::Report;
 
 /// Short, because the next run waits for the lock of a killed one.
 const LOCK_TTL: Duration = Duration::from_secs(10);
+/// How long the command waits for the snapshot and the migrations.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(600);
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `synod upgrade`.
 #[derive(Args)]
@@ -74,14 +78,37 @@ fn print_outcome(mode: Mode, names: &[&str]) {
     }
 }
 
-fn stopped(cause: &str, done: &[&str]) -> Error {
+fn cluster_status(hosts: &[Host]) -> Option<UpgradeStatus> {
+    hosts.iter().find_map(|host| report(host).ok()?.cluster)
+}
+
+fn stopped(hosts: &[Host], cause: &str, done: &[&str]) -> Error {
     let done = if done.is_empty() { "none".to_owned() } else { done.join(", ") };
     Error::Cluster(format!(
         "{cause}\nThe upgrade has stopped. Machines that this run has finished: {done}.\n\
-         To go on, remove the cause, and run the same command again.\n\
-         To go back, run `{PREVIOUS_BINARY} upgrade --this-machine` as root on each machine that was \
-         changed, beginning with the last"
+         To go on, remove the cause, and run the same command again.\n{}",
+        advice::way_back(cluster_status(hosts).as_ref())
     ))
+}
+
+/// Waits until the cluster has migrated its data, or needs a node that is not among `hosts`.
+fn await_migrations(hosts: &[Host]) -> std::result::Result<UpgradeStatus, String> {
+    let deadline = Instant::now() + MIGRATION_TIMEOUT;
+    let mut is_announced = false;
+    loop {
+        let status = cluster_status(hosts).ok_or("no member reports the cluster's version")?;
+        let Some(progress) = status.progress().filter(|_| status.waiting_for.is_empty()) else {
+            return Ok(status);
+        };
+        if Instant::now() > deadline {
+            return Err(format!("{progress}, and has not finished: its log says why"));
+        }
+
+        if !std::mem::replace(&mut is_announced, true) {
+            note(&progress);
+        }
+        std::thread::sleep(MIGRATION_POLL_INTERVAL);
+    }
 }
 
 fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
@@ -103,11 +130,6 @@ fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
     let result = upgrade_in_order(hosts, &before, order, &mut lock, mode);
     if let Some(lock) = lock {
         lock.close();
-
-        // The nodes may have been too old to keep the list until now.
-        if result.is_ok() {
-            context::refresh_active(false);
-        }
     }
 
     result
@@ -143,11 +165,12 @@ fn upgrade_in_order(
         // The laptop may have slept, or the only voter may have restarted.
         if let Some(lost) = lock.take_if(|held| !held.has_lock()) {
             lost.close();
-            *lock = take_lock(hosts)
-                .map_err(|_| stopped("another command has taken the cluster's lock", &done))?;
+            *lock = take_lock(hosts).map_err(|_| {
+                stopped(hosts, "another command has taken the cluster's lock", &done)
+            })?;
         }
         let upgraded = hosts[index].synod_lines("upgrade --this-machine --yes", "");
-        upgraded.map_err(|e| stopped(&e.to_string(), &done))?;
+        upgraded.map_err(|e| stopped(hosts, &e.to_string(), &done))?;
         done.push(&before[index].name);
     }
     // A machine that was fine after its own turn may have failed since.
@@ -156,9 +179,23 @@ fn upgrade_in_order(
         let restarts = restarts.map(|step| format!("it still needs to {}", step.description));
         let problems: Vec<String> = after.problems.into_iter().chain(restarts).collect();
         if !problems.is_empty() {
-            return Err(stopped(&format!("{}: {}", after.name, problems.join("; ")), &done));
+            return Err(stopped(hosts, &format!("{}: {}", after.name, problems.join("; ")), &done));
         }
     }
+
+    // Workers may be upgraded before the members, whose previous program reports nothing.
+    if before.iter().any(|report| report.member) {
+        let status = await_migrations(hosts).map_err(|cause| stopped(hosts, &cause, &done))?;
+        let earlier = before.iter().find_map(|report| report.cluster.as_ref());
+        if let Some(progress) = status.progress() {
+            note(&format!(
+                "warning: deployments are refused until the upgrade is finished: {progress}"
+            ));
+        } else if earlier.is_none_or(|earlier| earlier.version < status.version) {
+            note(&advice::way_back(Some(&status)));
+        }
+    }
+
     print_outcome(mode, &done);
     Ok(())
 }

@@ -10,6 +10,7 @@ use crate::layout::{BINARY, PREVIOUS_BINARY, SHUTDOWN_UNIT, Service, UNIT_DIR};
 use crate::report::{PlannedStep, write_steps};
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use synod_api_records::upgrade::UpgradeStatus;
 
 /// The state of a machine, compared with this program.
 #[derive(Clone, Debug, Default)]
@@ -110,6 +111,8 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// The names of the cluster's connected workers.
     pub workers: Vec<String>,
+    /// The cluster's version, if a member has reported it.
+    pub cluster: Option<UpgradeStatus>,
 }
 
 impl fmt::Display for Report {

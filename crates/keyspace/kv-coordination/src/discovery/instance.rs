@@ -140,12 +140,12 @@ pub const META_TAG: &str = "synod-meta=";
 /// The prefix that marks a health message as a warning.
 pub const WARNING_PREFIX: &str = "warning: ";
 /// The words with which agents of all releases report a check that timed out.
-pub const CHECK_TIMED_OUT: &str = synod_facts::legacy::CHECK_TIMED_OUT;
+pub const CHECK_TIMED_OUT: &str = synod_facts::previous::CHECK_TIMED_OUT;
 
 impl InstanceRecord {
     /// Returns whether the last failed check timed out, so the instance may only be overloaded.
     pub fn check_timed_out(&self) -> bool {
-        synod_facts::legacy::is_check_timeout(&self.why)
+        synod_facts::previous::is_check_timeout(&self.why)
     }
 
     /// Returns whether this is a starting container, which is registered only so that the other

@@ -7,6 +7,7 @@ use crate::handle::MemberHandle;
 use crate::peer::receive::read_stream;
 use crate::peer::state_check::observed_state;
 use crate::peer::transport::configure_socket;
+use crate::version::check_peer;
 use crate::wire::{Handshake, HandshakeResponse, MAGIC, PeerInfo, read_json, write_json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,9 +16,9 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_base::NodeId;
+use synod_base::{NodeId, Version};
 use synod_consensus::Change;
-use synod_facts::legacy::SUPERSEDED;
+use synod_facts::previous::SUPERSEDED;
 use synod_kv_replica::WriteRequest;
 use synod_kv_state::{Command, FIRST_CELL, MemberInfo};
 use synod_tls::{Stream, Tls};
@@ -165,7 +166,15 @@ async fn handle_handshake(
         Handshake::Stream { cluster, .. } if handle.0.supersedes.contains(&cluster) => {
             write_json(&mut stream, &HandshakeResponse::Refused { reason: SUPERSEDED.into() }).await
         }
-        Handshake::Stream { cluster, from, to, urls, incarnation, startup_state: held } => {
+        Handshake::Stream {
+            cluster,
+            from,
+            to,
+            urls,
+            incarnation,
+            startup_state: held,
+            version,
+        } => {
             if cluster != handle.cluster_id() || to != handle.id().0 {
                 let reason = format!(
                     "this is member {} of cluster {:x}, not member {to:x} of cluster {cluster:x}",
@@ -177,6 +186,9 @@ async fn handle_handshake(
             let from = NodeId(from);
             if is_removed(&handle, from) {
                 return write_json(&mut stream, &HandshakeResponse::Removed).await;
+            }
+            if let Err(reason) = check_peer(&handle, version.map(Version), &urls).await {
+                return write_json(&mut stream, &HandshakeResponse::Refused { reason }).await;
             }
             if let Some(problem) = handle.0.incarnations.verify(&handle, from, incarnation, held) {
                 tracing::warn!(peer = %from, error = problem, "a peer has lost acknowledged votes or log entries");
@@ -243,13 +255,7 @@ fn info(handle: &MemberHandle) -> HandshakeResponse {
     let protocol = handle.protocol().to_string();
     let cluster = handle.cluster_id();
     let id = handle.id().0;
-    HandshakeResponse::Info {
-        cluster,
-        id,
-        protocol,
-        members,
-        feature_level: synod_base::feature_level::CURRENT,
-    }
+    HandshakeResponse::Info { cluster, id, protocol, members, version: Version::CURRENT.0 }
 }
 
 /// Readmits a member that lost its disk, as a learner under its new ID. The leader replaces the old

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::NodeId;
-use synod_facts::legacy::SUPERSEDED;
+use synod_facts::previous::SUPERSEDED;
 use synod_kv_coordination::{HeartbeatMonitor, LivenessChange, PhiOptions, Suspicion};
 use synod_kv_replica::{CellEvent, PeerMessage};
 use synod_tls::{Stream, Tls};
@@ -220,6 +220,7 @@ impl PeerLinks {
                     urls,
                     incarnation,
                     startup_state: held,
+                    version: Some(synod_base::Version::CURRENT.0),
                 }
             };
             self.echoes.heartbeats.borrow_mut().track(id.0, FIRST_ECHO_MS, now);

@@ -6,16 +6,16 @@ use crate::wire::PeerInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
-use synod_base::hash64;
+use synod_base::{Version, hash64};
 use synod_consensus::Protocol;
 
-/// Version of the data directory's layout.
-pub(crate) const LAYOUT_VERSION: u32 = 1;
+/// The format of a data directory whose cluster has stored no version yet.
+const UNVERSIONED_FORMAT: u32 = 1;
 
 /// A member's identity, stored in `member.json` in its data directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberIdentity {
-    /// Version of the directory's layout.
+    /// The cluster's version, as far as this directory has recorded it, or else 1.
     pub format: u32,
     /// The cluster ID.
     pub cluster: u64,
@@ -44,11 +44,13 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<MemberIdentity>, StartE
     };
     let identity: MemberIdentity = serde_json::from_slice(&bytes)
         .map_err(with_context(format!("{} is damaged; start with --rebuild", path.display())))?;
-    if identity.format != LAYOUT_VERSION {
+    if identity.version() > Version::CURRENT {
         return Err(StartError(format!(
-            "{} has data format {}, but this version supports format {LAYOUT_VERSION}: use the version that wrote it",
+            "nothing was changed: {} has cluster version {}, but this program supports up to {}. Use \
+             a newer program, or restore the snapshot from before the upgrade",
             dir.display(),
-            identity.format
+            identity.format,
+            Version::CURRENT
         )));
     }
     Ok(Some(identity))
@@ -87,6 +89,11 @@ pub(crate) fn has_journal(dir: &Path) -> bool {
 }
 
 impl MemberIdentity {
+    /// Returns the version below which programs must not open the directory.
+    pub(crate) fn version(&self) -> Version {
+        Version(self.format).max(Version::UNRECORDED)
+    }
+
     /// Describes any data that this member had written and that is now missing.
     pub(crate) fn missing_data(&self, dir: &Path) -> Option<String> {
         let journal = dir.join("journal");
@@ -124,7 +131,7 @@ impl MemberIdentity {
         let protocol_name = protocol.to_string();
         let cluster = hash64(&[&voter_bytes, token.as_bytes(), protocol_name.as_bytes()]).max(1);
         Ok(MemberIdentity {
-            format: LAYOUT_VERSION,
+            format: UNVERSIONED_FORMAT,
             cluster,
             id,
             protocol: protocol_name,

@@ -9,7 +9,7 @@
 
 use crate::bootstrap::{MemberConfig, StartError, with_context};
 use crate::storage::disk::{FileDisk, sync_dir, write_atomically};
-use crate::storage::identity::{LAYOUT_VERSION, MemberIdentity, has_journal};
+use crate::storage::identity::{MemberIdentity, has_journal};
 use std::io::ErrorKind;
 use std::path::Path;
 use synod_kv_state::{Space, StateLimits, StateMachine, Store, StoreError, StoreRead};
@@ -75,7 +75,7 @@ fn find_corruption(config: &MemberConfig) -> Result<Option<String>, StartError> 
         Ok(identity) => identity,
         Err(e) => return Ok(Some(format!("member.json: {e}"))),
     };
-    if identity.format != LAYOUT_VERSION {
+    if identity.version() > synod_base::Version::CURRENT {
         // Another version's layout is not corruption. Startup reports it.
         return Ok(None);
     }

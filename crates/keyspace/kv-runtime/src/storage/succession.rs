@@ -195,7 +195,7 @@ pub fn is_superseded(dir: &Path) -> io::Result<bool> {
 
 pub(crate) fn refuse_superseded(dir: &Path) -> Result<(), StartError> {
     match is_superseded(dir).map_err(with_context(dir.display()))? {
-        true => Err(StartError(synod_facts::legacy::SUPERSEDED.into())),
+        true => Err(StartError(synod_facts::previous::SUPERSEDED.into())),
         false => Ok(()),
     }
 }

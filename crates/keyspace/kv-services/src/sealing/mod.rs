@@ -134,9 +134,6 @@ impl Sealer {
         if masters.count() == 0 || !is_new_cluster(&first.published()) {
             return Ok(());
         }
-        if first.outdated_for_sealing().await.iter().any(|member| member.is_old) {
-            return Ok(());
-        }
         propose_until_done(first, |published| {
             if !is_new_cluster(published) {
                 return Ok(None);
@@ -220,11 +217,7 @@ async fn try_rotate(
     }
     cell.barrier().await?;
     let (revision, keyring) = sealer.keyring_in(&cell.handle().published())?;
-    if keyring.is_empty() {
-        if let Some(member) = cell.handle().outdated_for_sealing().await.first() {
-            return Err(Error::Precondition(format!("nothing was changed: {member}")));
-        }
-    } else if !key_is_lost {
+    if !keyring.is_empty() && !key_is_lost {
         keyring.check()?;
     }
     let keyring = keyring.rotated(&sealer.0.masters)?;

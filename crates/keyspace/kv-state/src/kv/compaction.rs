@@ -103,6 +103,7 @@ impl<S: Store> StateMachine<S> {
     ) -> Vec<(String, Bytes)> {
         let meta = &mut self.meta;
         (meta.applied, meta.term) = (applied, term);
+        meta.cluster.snapshot_member = None;
         if bump > 0 {
             meta.revision = meta.revision.saturating_add(bump);
             meta.compacted = meta.revision;

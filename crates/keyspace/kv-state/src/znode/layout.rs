@@ -124,12 +124,7 @@ pub enum ZnodeOp {
     },
 }
 
-impl ZnodeOp {
-    /// Returns whether this creates a znode with a time to live, which older members cannot decode.
-    pub fn has_ttl(&self) -> bool {
-        matches!(self, ZnodeOp::Create(NewZnode { mode: ZnodeMode::Ttl(_), .. }))
-    }
-}
+impl ZnodeOp {}
 
 /// The result of a successful operation.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -187,6 +187,7 @@ impl Model {
             | Command::Cells(_)
             | Command::TwoPhase(_)
             | Command::Znodes(_)
+            | Command::Version(_)
             | Command::Alarm { .. }
             | Command::MemberSet(_)
             | Command::MemberRemove(_)

@@ -235,16 +235,6 @@ pub fn check_changes(
 }
 
 impl RouteOptions {
-    /// Returns whether it has an option that a balancer of version 0.4 does not know.
-    pub fn needs_current_balancer(&self) -> bool {
-        self.policy.is_some()
-            || self.sticky.is_some()
-            || self.max_body.is_some()
-            || !self.basic_auth_paths.is_empty()
-            || !self.response_headers.is_empty()
-            || !self.maintenance_allow.is_empty()
-    }
-
     /// Returns the pages that are set.
     pub fn pages(&self) -> impl Iterator<Item = &String> {
         self.maintenance_page.iter().chain(&self.error_page)
@@ -358,75 +348,5 @@ impl RouteOptions {
             self.error_page.as_ref().map(|_| "own error page".to_owned()),
         ];
         notes.into_iter().flatten().collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The route of version 0.4, with the fields and attributes that decide what it reads.
-    #[derive(Deserialize, PartialEq, Debug, Default)]
-    #[serde(default, deny_unknown_fields)]
-    struct OldTarget {
-        service: String,
-        strip: bool,
-        probe: Option<String>,
-        options: OldOptions,
-    }
-
-    #[derive(Deserialize, PartialEq, Debug, Default)]
-    #[serde(default, deny_unknown_fields)]
-    struct OldOptions {
-        passthrough: bool,
-        is_default: bool,
-        no_access_log: bool,
-        timeout_ms: Option<u64>,
-        redirect_to: Option<String>,
-        allow: Vec<String>,
-        basic_auth: Vec<String>,
-        rate_limit: Option<String>,
-        compress: bool,
-        maintenance_s: Option<u64>,
-        maintenance_page: Option<String>,
-        error_page: Option<String>,
-    }
-
-    /// Such a balancer keeps an unreadable route in its table, where it leads to no service.
-    #[test]
-    fn balancer_of_version_0_4_cannot_read_a_route_whose_restriction_it_would_ignore() {
-        let known = RouteOptions {
-            basic_auth: vec!["ann:hash".into()],
-            maintenance_s: Some(60),
-            ..RouteOptions::default()
-        };
-        let is_readable = |options: RouteOptions| {
-            let target = RouteTarget { service: "web".into(), options, ..RouteTarget::default() };
-            serde_json::from_value::<OldTarget>(serde_json::json!(target)).is_ok()
-        };
-
-        assert!(is_readable(known.clone()));
-        for later in [
-            RouteOptions { basic_auth_paths: vec!["/admin".into()], ..known.clone() },
-            RouteOptions { max_body: Some(1), ..known.clone() },
-            RouteOptions { maintenance_allow: vec!["192.0.2.7".into()], ..known.clone() },
-        ] {
-            assert!(!is_readable(later.clone()), "{later:?}");
-        }
-    }
-
-    #[test]
-    fn only_options_after_version_0_4_need_a_current_balancer() {
-        for (options, expected) in [
-            (r#"{"sticky":"cookie"}"#, true),
-            (r#"{"max_body":1}"#, true),
-            (r#"{"basic_auth_paths":["/admin"]}"#, true),
-            (r#"{"response_headers":{"server":""}}"#, true),
-            (r#"{"maintenance_allow":["10.0.0.1"]}"#, true),
-            (r#"{"compress":true,"allow":["10.0.0.1"]}"#, false),
-        ] {
-            let parsed: RouteOptions = serde_json::from_str(options).unwrap();
-            assert_eq!(parsed.needs_current_balancer(), expected, "{options}");
-        }
     }
 }

@@ -140,7 +140,7 @@ pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {
     if customer.is_none() && !is_managed && !bucket.encrypt_by_default {
         return Ok(None);
     }
-    require_support(call).await?;
+    require_support(call)?;
     let Some(customer) = customer else {
         let material = random::<KEY_BYTES>();
         let record = Encryption::Managed { key: encode(&call.ctx.keys.seal_key(&material)?) };
@@ -155,11 +155,11 @@ pub async fn for_new_object(call: &S3Request) -> S3Result<Option<Unlocked>> {
     Ok(Some(with_customer_key(&customer, encode(&random::<KEY_BYTES>()))))
 }
 
-async fn require_support(call: &S3Request) -> S3Result<()> {
+fn require_support(call: &S3Request) -> S3Result<()> {
     if call.bucket == registry::BUCKET {
         return Err(S3Error::not_implemented("encryption in the bucket of the image registry"));
     }
-    Ok(call.ctx.keys.enable_encryption().await?)
+    Ok(())
 }
 
 /// Returns the key of an existing object or upload. `prefix` names the headers of a client's key.
@@ -236,8 +236,7 @@ pub async fn put(
         Some(["NONE"]) => Some(false),
         Some(_) => return Err(malformed("The blocked EncryptionType must be SSE-C or NONE.")),
     };
-    // An older node would ignore the default.
-    require_support(call).await?;
+    require_support(call)?;
     let record = BucketEncryption {
         encrypt_by_default: default.is_some(),
         bucket_key,

@@ -297,10 +297,6 @@ impl Keyspace for AuthorizedKeyspace {
         self.ctx.keys.get(key)
     }
 
-    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
-        self.ctx.keys.enable_encryption()
-    }
-
     fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
         self.ctx.keys.seal_key(key)
     }

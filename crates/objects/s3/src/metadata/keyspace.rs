@@ -127,17 +127,10 @@ pub trait Keyspace: Send + Sync + 'static {
     fn users(&self) -> Arc<AuthStore>;
     /// Returns whether the node is a cluster member, according to local state.
     fn is_member(&self, node: &str) -> bool;
-    /// Fails until all members are known to support encrypted objects. An older node would serve their
-    /// ciphertext, and drop their keys when it changes their tags.
-    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()>;
     /// Seals an object's key, if the cluster's secrets are sealed. Call it after a barrier.
     fn seal_key(&self, key: &[u8]) -> Result<Vec<u8>, KeyspaceError>;
     /// Reverses [`Keyspace::seal_key`].
     fn open_key(&self, sealed: &[u8]) -> Result<Vec<u8>, KeyspaceError>;
-    /// Fails until all members are known to support storage workers and zones.
-    fn check_support_for_workers(&self) -> KeyspaceFuture<'_, ()> {
-        Box::pin(async { Ok(()) })
-    }
     /// Returns the quota on an application's repositories, according to local state.
     fn image_quota(&self, _application: &str) -> Option<crate::ImageQuota> {
         None

@@ -148,10 +148,6 @@ impl Keyspace for RemoteKeyspace {
         self.welcome().members.contains(node)
     }
 
-    fn enable_encryption(&self) -> KeyspaceFuture<'_, ()> {
-        Box::pin(async { Err(KeyspaceError::Forbidden) })
-    }
-
     fn seal_key(&self, _: &[u8]) -> Result<Vec<u8>, KeyspaceError> {
         Err(KeyspaceError::Forbidden)
     }

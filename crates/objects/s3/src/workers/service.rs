@@ -165,7 +165,6 @@ async fn register(
     if !is_address || record.url.contains(['?', '#', '@']) {
         return refuse(format!("{:?} is not a URL such as https://HOST:PORT", record.url));
     }
-    ctx.check_support_for_workers().await?;
     if old.is_none() && ctx.peers.records(keys::worker("")).await?.len() >= NODES_MAX {
         return refuse(format!("a cluster can have at most {NODES_MAX} storage workers"));
     }
@@ -201,14 +200,5 @@ impl StoreContext {
     ) -> Result<Option<(NodeRecord, i64)>, KeyspaceError> {
         let pair = self.keys.get(keys::worker(worker)).await?;
         pair.map(|pair| Ok((keys::decode(&pair)?, pair.revision))).transpose()
-    }
-
-    /// Fails while any member might lack support for workers and zones. An older member could not
-    /// read from a worker, and would move data back to its old placement.
-    pub async fn check_support_for_workers(&self) -> Result<(), KeyspaceError> {
-        if self.peers.uses_workers_or_zones().await? {
-            return Ok(());
-        }
-        self.keys.check_support_for_workers().await
     }
 }

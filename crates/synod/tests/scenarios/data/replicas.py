@@ -1,4 +1,4 @@
-"""scenarios.data.replicas SYNOD PEERS CASE,... [OLD_SYNOD]: the PostgreSQL of `deploy/postgres.yaml` is backed up and restored as a whole."""
+"""scenarios.data.replicas SYNOD PEERS CASE,...: the PostgreSQL of `deploy/postgres.yaml` is backed up and restored as a whole."""
 
 import json
 import re
@@ -90,8 +90,8 @@ def marked(backup: dict[str, Any]) -> list[int]:
     return [one["instance"] for one in backup["volumes"] if one.get("primary")]
 
 
-def back_up(program: str | Path = SYNOD) -> list[int]:
-    return marked(json.loads(run(program, "backup", "create", "--to", *BACKUP, "--output=json")))
+def back_up() -> list[int]:
+    return marked(json.loads(run(SYNOD, "backup", "create", "--to", *BACKUP, "--output=json")))
 
 
 def assert_rows(count: int) -> None:
@@ -160,15 +160,14 @@ def rebuild(machines: list[Machine]) -> None:
 
 
 def unmarked(_: list[Machine]) -> None:
-    """The backup marks no primary, because the database is stopped, or because OLD_SYNOD makes it."""
+    """The backup marks no primary, because the database is stopped."""
     stall(0)
     committed = insert(1)
-    if not sys.argv[4:]:
-        # Stopping a container resumes its processes. Patroni writes this file anew when it starts.
-        inside(primary(), "sh", "-c", 'sed -i "1i host replication all all reject" "$PGDATA/pg_hba.conf"')
-        sql("SELECT pg_reload_conf()")
-        synod("stop", "shop")
-    assert back_up(*sys.argv[4:]) == []
+    # Stopping a container resumes its processes. Patroni writes this file anew when it starts.
+    inside(primary(), "sh", "-c", 'sed -i "1i host replication all all reject" "$PGDATA/pg_hba.conf"')
+    sql("SELECT pg_reload_conf()")
+    synod("stop", "shop")
+    assert back_up() == []
     said = synod(*RESTORE, "--replace", check=False)
     assert "newest WAL" in said and "restored database" in said, said
     assert_rows(committed)

@@ -88,8 +88,7 @@ def test() -> None:
     for service in SCRIPTS:
         assert synod("exec", "-T", service, "cat", "/data/starts", input="") == "started\n"
 
-    # A container on the new network calls one of the older version, and later the other way round.
-    wait_for("the switch", lambda: all(node["path"] != "relay" for node in json.loads(synod("network", "-ojson"))["nodes"]))
+    # A new container calls one of the older version, and later the other way round.
     deploy(SYNOD, web="2", db="1")
     write(front, "2 secret 1")
     assert synod("exec", "-T", "db", "wget", "-qO-", "http://web/cgi-bin/note?back", input="") == "2 secret 1"
@@ -98,7 +97,7 @@ def test() -> None:
     write(front, "1 secret 1")
     deploy(SYNOD, web="3", db="3")
     write(front, "3 secret 3")
-    # The older client submits each job by itself, and a rollback undoes that too.
+    # The older client still deploys, and a rollback undoes that too.
     deploy(OLDER, web="4", db="3")
     write(front, "4 secret 3")
     synod("rollback")

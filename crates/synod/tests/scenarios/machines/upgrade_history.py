@@ -1,4 +1,4 @@
-"""upgrade_history.py SYNOD PEERS OLDER: a cluster of version 0.4 with a history is upgraded under traffic, with one command.
+"""upgrade_history.py SYNOD PEERS OLDER: a cluster of the previous version with a history is upgraded under traffic, with one command.
 
 It has releases, an open incident, standbys and a WAL archive. The new version then ends the incident, rolls back,
 fails over and restores a moment, each with what the older one has stored.
@@ -24,7 +24,7 @@ from scenarios.year.visitor import Visitor
 from scenarios.year.world import World
 
 OLDER = Path(sys.argv[3]).resolve()
-OLDER_POSTGRES = run("git", "-C", ROOT, "show", "f3ed1979:deploy/postgres.yaml")
+OLDER_POSTGRES = run("git", "-C", ROOT, "show", "e8fd7f81:deploy/postgres.yaml")
 LOGS = ROOT / "target/upgrade-history"
 ARCHIVED_MS = "synod get --print-value-only synod/backup/archives/shop-db"
 #: How far the clocks of a commit and of its acknowledgement may differ, seconds.
@@ -96,7 +96,7 @@ def play(world: World) -> None:
     cluster.set_up()
     world.watcher.start()
 
-    phase("version 0.4 makes a history")
+    phase("the previous version makes a history")
     shop = ReplicatedShop(cluster)
     shop.prepare()
     (shop.directory / "postgres.yaml").write_text(OLDER_POSTGRES)
@@ -127,11 +127,11 @@ def play(world: World) -> None:
     phase("the incident goes on, and ends")
     end_incident(world, incident)
 
-    phase("a rollback to a release of version 0.4")
+    phase("a rollback to a release of the previous version")
     cluster.must("synod rollback", blog.name)
     expect_now(world, blog, first_release)
 
-    phase("a failover to a standby of version 0.4")
+    phase("a failover to a standby of the previous version")
     await_copies(blog, time.time())
     fail_over(world, blog)
     nothing_is_lost(world)

@@ -16,7 +16,7 @@ from scenarios.year.cluster import Cluster
 from scenarios.year.known import KNOWN
 from scenarios.year.play import play
 
-PROGRAMS = "curl ip mkfs.ext4 mmdebstrap nft slirp4netns ssh systemd-nspawn ufw zstd"
+PROGRAMS = "curl ip mkfs.ext4 mmdebstrap nft ssh systemd-nspawn ufw zstd"
 
 parser = argparse.ArgumentParser(prog="cargo xtask year", description=__doc__, allow_abbrev=False)
 source = parser.add_mutually_exclusive_group(required=True)

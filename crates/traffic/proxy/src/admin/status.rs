@@ -73,7 +73,6 @@ fn overview(catalog: &Catalog) -> String {
         RegistryState::Unknown(reason) => {
             format!("The service table is not loaded yet: {reason}\n")
         }
-        // Up to version 0.4, `synod upgrade` takes this line as proof that the balancer serves.
         RegistryState::Synced => match catalog.closed_reason() {
             Some(reason) => format!("Visitors cannot connect: {reason}\n"),
             None => "The service table is up to date.\n".into(),

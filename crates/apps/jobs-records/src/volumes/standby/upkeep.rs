@@ -17,7 +17,6 @@ use crate::volumes::status::volume_bytes;
 use crate::volumes::trial::check_volume_quota;
 use crate::{JobSnapshot, NodeState, Stored, VolumeId, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::feature_level;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::format_bytes;
 
@@ -243,9 +242,6 @@ pub(super) fn choose_standby_node(
     group: &BTreeSet<VolumeKey>,
     now_ms: u64,
 ) -> Result<String, String> {
-    if view.feature_level() < feature_level::RELEASES {
-        return Err("a node runs an older version".into());
-    }
     let bytes = copyable_bytes(view, group)?;
     let volume =
         volume_records(&view.volumes, group.iter().cloned()).next().ok_or("it has no volume")?;

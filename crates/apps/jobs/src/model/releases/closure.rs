@@ -8,7 +8,6 @@
 use super::submit::Draft;
 use super::{Content, Deployment};
 use crate::{Job, JobError, JobSnapshot};
-use synod_base::feature_level;
 
 /// Returns why a job's relay cannot keep visitors away from it.
 fn obstacle(view: &JobSnapshot, job: &Job) -> Option<&'static str> {
@@ -46,11 +45,6 @@ impl Draft<'_> {
 
         let view = self.cluster.jobs;
         let application = self.archive.application;
-        if view.feature_level() < feature_level::REMEDIES {
-            return Err(JobError::Invalid(
-                "an adoption needs every job node to be upgraded".into(),
-            ));
-        }
         if !was_closed && view.jobs_of(application).any(|record| !view.has_ended(record)) {
             return Err(JobError::Invalid(format!("{application} is running already")));
         }

@@ -137,20 +137,11 @@ impl Draft<'_> {
         }
 
         let mut names = self.volumes_for_point();
-        let old_nodes = nodes_without_points(&view.offers);
         if self.target.points.settings.is_off {
             self.notice("no restore point is taken, as `x-synod.restore_point` asks".into());
         } else if is_skipped {
             names.clear();
             self.notice("no restore point is taken, as --no-restore-point asks".into());
-        } else if !old_nodes.is_empty() && !names.is_empty() {
-            names.clear();
-            if old_nodes.len() < view.offers.len() {
-                self.notice(format!(
-                    "no restore point is taken until you upgrade {}",
-                    old_nodes.join(", ")
-                ));
-            }
         }
 
         // A client chooses the request's ID, and must not reach another application's point with it.

@@ -14,8 +14,6 @@ use crate::{Isolation, Job, JobError, JobRecord, Port};
 use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use synod_base::feature_level;
-use synod_jobs_records::releases::probes::balancer_serves;
 use synod_kv_coordination::ROUTES;
 
 pub use synod_jobs_records::releases::ports::*;
@@ -122,22 +120,6 @@ impl Cluster<'_> {
         Ok(BalancerPorts { silent, ..ports })
     }
 
-    /// Fails if a balancer would ignore a route with options. Version 0.3 reports no probes, and knows no
-    /// options. With `needs_current`, it has options that version 0.4 does not know either.
-    pub fn check_balancers(&self, route: &str, needs_current: bool) -> Result<(), JobError> {
-        let probes = read_prefix(self.read, &keys::load("probes/"))?;
-        let suitable = probes.values().filter(|entry| balancer_serves(&entry.value, needs_current));
-        let suitable = BTreeSet::from_iter(suitable.map(|entry| entry.session));
-
-        let reports = read_prefix(self.read, &keys::load(""))?;
-        match reports.values().all(|entry| suitable.contains(&entry.session)) {
-            true => Ok(()),
-            false => refuse(format!(
-                "a balancer runs an older version, which would not serve the route {route}: upgrade it first"
-            )),
-        }
-    }
-
     /// Returns whether one of an application's jobs cannot start until the balancers let go of a port.
     pub(super) fn waits_for_port(&self, application: &str, number: u16) -> bool {
         self.jobs.jobs_of(application).any(|one| !one.stopped && one.job.has_fixed_port(number))
@@ -224,23 +206,14 @@ impl Draft<'_> {
         change: &RouteChange,
         content: &Content<Job>,
     ) -> Result<(), JobError> {
-        let (route, Some(StoredRoute { service, options, .. })) = (&change.route, &change.to)
-        else {
+        let (route, Some(StoredRoute { service, .. })) = (&change.route, &change.to) else {
             return Ok(());
         };
-        if !options.is_empty() || route.starts_with("*.") {
-            self.cluster.check_balancers(route, super::access::needs_current_balancer(options))?;
-        }
         let port = port_of_route(route);
         if let Some(number) = port.or(route.starts_with(TLS_ROUTE).then_some(HTTPS)) {
             // The right to a port is checked with the spec.
             if !content.service(service).is_some_and(|one| one.spec.has_routed_port(number)) {
                 return refuse(format!("route {route}: {service} does not publish port {number}"));
-            }
-            if self.cluster.jobs.feature_level() < feature_level::RELEASES {
-                return refuse(format!(
-                    "{service}: a worker runs an older version, to which balancers cannot pass port {number}: upgrade it first"
-                ));
             }
         }
         match port {
@@ -290,10 +263,6 @@ impl Draft<'_> {
 
     /// Checks the TCP ports that a deployment's containers open on their own machines.
     pub fn check_fixed_ports(&self, wanted: &Wanted) -> Result<(), JobError> {
-        for service in &wanted.content.services {
-            self.check_proxy_protocol(&service.spec)?;
-        }
-
         let services = wanted.content.services.iter();
         for service in
             services.filter(|one| wanted.checks_room && wanted.selected.contains(&one.job))
@@ -303,19 +272,6 @@ impl Draft<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Fails if a connection could arrive without the header, so that its client could write one.
-    fn check_proxy_protocol(&self, job: &Job) -> Result<(), JobError> {
-        if job.isolation.as_ref().is_none_or(|isolation| isolation.proxy_protocol.is_empty()) {
-            return Ok(());
-        }
-
-        if self.cluster.jobs.feature_level() < feature_level::REMEDIES {
-            let name = &job.name;
-            return refuse(format!("{name}: `proxy_protocol` needs every job node to be upgraded"));
-        }
-        self.cluster.check_balancers(&format!("to {} with `proxy_protocol`", job.name), true)
     }
 
     fn check_fixed_port(

@@ -26,12 +26,7 @@ impl Cluster<'_> {
             cluster: *self,
             archive,
             authority: &Unrestricted,
-            versions: Versions {
-                read: &|_: &str| Ok(None),
-                next: 0,
-                is_supported: true,
-                writes: Vec::new(),
-            },
+            versions: Versions { read: &|_: &str| Ok(None), next: 0, writes: Vec::new() },
             id: 0,
             target: stored.record.clone(),
             latest: archive.whole_release(run.number()).ok(),

@@ -94,12 +94,11 @@ pub fn submit(
     // JSON readers keep 53 bits.
     let next =
         -((synod_base::hash64(&[&request.id.to_le_bytes(), &attempt.to_le_bytes()]) >> 12) as i64);
-    let is_supported = view.feature_level() >= synod_base::feature_level::RELEASES;
     let mut draft = Draft {
         cluster,
         archive,
         authority,
-        versions: Versions { read: read_file, next, is_supported, writes: Vec::new() },
+        versions: Versions { read: read_file, next, writes: Vec::new() },
         id: request.id,
         latest: number.map(|number| archive.whole_release(number)).transpose()?,
         target,

@@ -64,7 +64,7 @@ fn deployed() -> World {
         edit_offer(&mut world, &node, |offer| {
             offer
                 .attributes
-                .insert(LEVEL_ATTRIBUTE.into(), synod_base::feature_level::CURRENT.to_string());
+                .insert(LEVEL_ATTRIBUTE.into(), synod_base::Version::CURRENT.to_string());
             offer.disk_space = Some((50 * GIB, 100 * GIB));
         });
         world.keys.put(

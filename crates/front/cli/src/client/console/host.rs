@@ -9,7 +9,6 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_api_records::console::{BalancerReport, HOST_PATH, REPORTS, parse_host, url};
 use synod_api_records::routes::certificate_key;
-use synod_changes::routes::check_balancers;
 use synod_cli_base::note;
 use synod_client::Client;
 use synod_diagnose::CertificateRecord;
@@ -105,8 +104,6 @@ impl HostArgs {
     }
 
     async fn set(&self, api: &ConsoleApi<'_>, client: &Client, host: &str) -> CliResult {
-        // An older balancer would give the host's visitors to a route for any host.
-        check_balancers(client, false).await?;
         let own = self.own.check(client, host, "").await?;
         store(api, client, Some(host)).await?;
         if let Some(request) = own {

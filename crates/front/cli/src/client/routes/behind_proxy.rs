@@ -5,7 +5,7 @@ use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::json;
 use synod_api_records::routes::{FRONT_PROXY, FRONT_PROXY_COPY, FrontProxy, HEALTH_PATH};
-use synod_changes::routes::{check_balancers, is_denied};
+use synod_changes::routes::is_denied;
 use synod_cli_base::{note, printable};
 use synod_client::{Change, Client};
 
@@ -42,7 +42,7 @@ async fn read(client: &Client) -> CliResult<Option<FrontProxy>> {
     Ok(synod_facts::Record::read(FRONT_PROXY, stored.as_deref()).known()?)
 }
 
-/// Writes the balancers' copy too, because a leader of version 0.4 would not.
+/// Writes the balancers' copy too, so that they need not wait for the leader.
 async fn write(client: &Client, proxy: Option<&FrontProxy>) -> CliResult {
     let change = |key: &str| match proxy {
         Some(proxy) => Change::Put(key.into(), json!(proxy).to_string().into(), 0),
@@ -65,7 +65,6 @@ impl BehindProxyArgs {
             }
             words => {
                 let proxy = FrontProxy::from_words(words)?;
-                check_balancers(client, true).await?;
                 write(client, Some(&proxy)).await?;
                 Some(proxy)
             }

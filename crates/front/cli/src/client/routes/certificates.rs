@@ -61,8 +61,7 @@ pub(crate) async fn upload(
 ) -> CliResult<Vec<String>> {
     let answer =
         JobClient::new(client.clone()).call_once::<Vec<String>>("set-certificate", request).await;
-    let too_old = "the cluster runs an older version, which cannot change your certificate";
-    answer.map_err(|e| e.to_string())?.ok_or_else(|| too_old.to_owned())
+    answer.map_err(|e| e.to_string())
 }
 
 fn now_secs() -> i64 {

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 async fn read(application: Application<'_>) -> CliResult<BalancerPorts> {
     let request = json!({});
     let ports = application.jobs.call::<BalancerPorts>("balancer-ports", &request, None);
-    Ok(with_timeout(application.connect, ports).await?.unwrap_or_default())
+    with_timeout(application.connect, ports).await
 }
 
 /// Turns the ports that the project can publish only through the balancers into routes.

@@ -63,17 +63,16 @@ async fn change_in_order(
         }
     }
     for (name, jobs) in by_application {
-        let application = finder.whole(&name);
-        let names = Vec::from_iter(jobs.iter().map(|job| job.name.clone()));
-        let plan =
-            if jobs.len() > 1 { application.try_submit(intent(names), false).await? } else { None };
-        match plan {
-            Some(plan) => {
-                print_notices(&plan);
-                application.follow(&plan, true).await?;
-            }
-            None => rest.extend(jobs),
+        if jobs.len() == 1 {
+            rest.extend(jobs);
+            continue;
         }
+
+        let application = finder.whole(&name);
+        let names = Vec::from_iter(jobs.into_iter().map(|job| job.name));
+        let plan = application.submit(intent(names), false).await?;
+        print_notices(&plan);
+        application.follow(&plan, true).await?;
     }
     Ok(rest)
 }
@@ -96,11 +95,7 @@ async fn wait_stopped(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Cl
     }
 }
 
-pub(in crate::job) async fn stop_at_once(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    names: &[String],
-) -> CliResult {
+async fn stop_at_once(connect: &ConnectArgs, jobs: &JobClient, names: &[String]) -> CliResult {
     for name in names {
         with_timeout(connect, jobs.stop(name)).await?;
     }
@@ -205,9 +200,8 @@ pub(super) async fn stop(args: ServicesArgs) -> CliResult {
     }
     for selection in finder.find_all(&args.targets).await?.iter().filter(|one| one.is_application) {
         let application = finder.whole(selection.jobs[0].application());
-        if application.name != DEFAULT_APPLICATION
-            && let Some(plan) = application.try_submit(releases::Intent::Stop(None), false).await?
-        {
+        if application.name != DEFAULT_APPLICATION {
+            let plan = application.submit(releases::Intent::Stop(None), false).await?;
             application.follow(&plan, false).await?;
             let mut stopped =
                 Vec::from_iter(jobs.extract_if(.., |job| job.application() == application.name));

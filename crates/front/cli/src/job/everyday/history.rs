@@ -52,7 +52,6 @@ impl HistoryArgs {
         let finder = self.project.open(Intent::Read).await?;
         let query = self.query(&finder).await?;
         let page = with_timeout(&finder.connect, finder.jobs.history(&query)).await?;
-        let page = page.ok_or("this node is too old to keep a history: run `synod upgrade`")?;
 
         if page.entries.is_empty() {
             note("found no change that you may see");
@@ -95,7 +94,7 @@ pub(super) async fn note_stops(finder: &Finder, services: &[&FoundJob]) -> CliRe
         let query = Query { application, job: Some(job.name.clone()), ..Query::default() };
         let page = with_timeout(&finder.connect, finder.jobs.history(&query)).await?;
 
-        let history = History(page.map_or(Vec::new(), |page| page.entries));
+        let history = History(page.entries);
         if let Some(stop) = history.last_stop(&job.name) {
             note(&printable(&format!("{} was stopped {}", job.label(), stop.signature())));
         }

@@ -527,7 +527,7 @@ const CLUSTER_METHODS: &str =
 fn api_methods() -> Vec<&'static str> {
     let source = include_str!("../../../../../api-jobs/src/service.rs");
     let (_, arms) = source.split_once("match method {").unwrap();
-    let (arms, _) = arms.split_once("UNKNOWN_METHOD").unwrap();
+    let (arms, _) = arms.split_once("UnknownMethod").unwrap();
 
     let lines = arms.lines().map(str::trim).filter(|line| line.starts_with(['"', '|']));
     let patterns = lines.filter_map(|line| line.split("=>").next());

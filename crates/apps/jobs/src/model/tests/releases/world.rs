@@ -163,7 +163,7 @@ impl World {
             acts_as: BTreeMap::new(),
             author: None,
         };
-        let level = synod_base::feature_level::CURRENT.to_string();
+        let level = synod_base::Version::CURRENT.to_string();
         let attributes = [
             SERVICES_ATTRIBUTE,
             VOLUMES_ATTRIBUTE,

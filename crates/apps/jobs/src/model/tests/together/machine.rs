@@ -77,7 +77,7 @@ pub struct Machine {
 
 impl Machine {
     pub fn new(name: &str) -> Machine {
-        let level = synod_base::feature_level::CURRENT.to_string();
+        let level = synod_base::Version::CURRENT.to_string();
         let attributes = [
             SERVICES_ATTRIBUTE,
             VOLUMES_ATTRIBUTE,

@@ -24,8 +24,7 @@ struct Team<'a> {
 
 impl Team<'_> {
     async fn find(&self, name: &str) -> CliResult<ImageResponse> {
-        let found = with_timeout(&self.deploy.connect, self.jobs.image(name)).await?;
-        found.ok_or_else(|| "the node is too old to look up images: upgrade all nodes".to_owned())
+        with_timeout(&self.deploy.connect, self.jobs.image(name)).await
     }
 
     /// Builds the image `name` and pushes it as `own`. A dry run returns the last push, if any.

@@ -1,0 +1,50 @@
+//! The migrations, in the order in which they run.
+//!
+//! To add one, append it with the next number, and raise [`Version::CURRENT`] to that number.
+//!
+//! - It must return [`Edit::Keep`] for a record that it has rewritten, or that it cannot decode.
+//! - Nodes serve while it runs, so they must read both forms, and write only the new one.
+//! - A rewritten key gets a new revision. Do not rewrite records whose revisions are compared with
+//!   each other, as those of jobs are.
+
+use bytes::Bytes;
+use synod_base::Version;
+
+/// A one-way change of the records under a prefix.
+pub struct Migration {
+    pub number: Version,
+    /// What it does, for the log.
+    pub summary: &'static str,
+    pub prefix: &'static str,
+    /// Gets a record's key and value.
+    pub edit: fn(&[u8], &[u8]) -> Edit,
+}
+
+/// What a migration does with one record.
+pub enum Edit {
+    Keep,
+    #[cfg_attr(not(test), expect(dead_code, reason = "the listed migrations only delete"))]
+    Replace(Bytes),
+    Delete,
+}
+
+/// The mark that all members could read encrypted objects. The cluster's version says that now.
+const ENCRYPTION_MARK: &str = "synod/s3/_encryption";
+
+pub const MIGRATIONS: &[Migration] = &[Migration {
+    number: Version(13),
+    summary: "delete the mark that all members support encryption",
+    prefix: ENCRYPTION_MARK,
+    edit: |key, _| if key == ENCRYPTION_MARK.as_bytes() { Edit::Delete } else { Edit::Keep },
+}];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_lead_from_an_unrecorded_version_to_the_current_one() {
+        let numbers = MIGRATIONS.iter().map(|migration| migration.number.0);
+        assert!(numbers.eq(Version::UNRECORDED.0 + 1..=Version::CURRENT.0));
+    }
+}
