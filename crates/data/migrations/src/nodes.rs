@@ -1,5 +1,6 @@
 //! Finds the members and workers that are not upgraded, and refuses workers that are too old.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use synod_api_records::upgrade::Holdout;
 use synod_base::Version;
 use synod_jobs_records::NodeOffer;
@@ -15,12 +16,19 @@ pub const OFFER_GUARD: PutGuard = PutGuard { prefix: OFFERS, admit: admit_offer 
 
 fn admit_offer(keyspace: &Keyspace, put: &PutRequest) -> Result<()> {
     let oldest = keyspace.handle().cluster_version().version;
-    match synod_facts::if_readable::<NodeOffer>(&put.value) {
-        Some(offer) if offer.version() < oldest => Err(Error::Precondition(format!(
-            "this worker's program is too old for the cluster, which has version {oldest}: upgrade it"
-        ))),
-        _ => Ok(()),
+    let offer = synod_facts::if_readable::<NodeOffer>(&put.value);
+    if offer.is_none_or(|offer| offer.version() >= oldest) {
+        return Ok(());
     }
+
+    // The worker retries in silence, so this is the only report. One for each session is enough.
+    static REPORTED_SESSION: AtomicI64 = AtomicI64::new(0);
+    let node = String::from_utf8_lossy(&put.key[OFFERS.len()..]);
+    if REPORTED_SESSION.swap(put.lease, Ordering::Relaxed) != put.lease {
+        tracing::warn!(%node, "a worker is too old for the cluster, and gets no work: upgrade it");
+    }
+
+    Err(Error::Precondition(format!("the cluster has version {oldest}: upgrade {node}")))
 }
 
 /// Returns the members, and the connected workers, that are not known to run this version.

@@ -294,16 +294,13 @@ mod tests {
     }
 
     #[test]
-    fn words_choose_the_remedy_only_for_an_older_leader() {
+    fn words_do_not_choose_the_remedy() {
         let failed = CertificateRecord::default().after_failure("ca", OWN_PROBLEM.into(), 0);
-        let mut signals = Signals {
+        let signals = Signals {
             certificate_problems: Vec::from_iter(failed.report("*.a", 0)),
             certificate_remedies: vec![failed.remedy("*.a")],
             ..Signals::default()
         };
         assert_eq!(problems(&signals).next().unwrap().1, CertificateRemedy::CheckDnsProvider);
-
-        signals.certificate_remedies.clear();
-        assert_eq!(problems(&signals).next().unwrap().1, CertificateRemedy::Replace);
     }
 }

@@ -558,10 +558,7 @@ mod tests {
         for (index, expected) in [(0, true), (1, false)] {
             let change = &timeline.changes[index];
             let reworded = ChangeEvent { summary: String::new(), ..change.clone() };
-            let older = ChangeEvent { is_new: None, ..change.clone() };
-
             assert_eq!(reworded.is_first_release(), expected);
-            assert_eq!(older.is_first_release(), expected);
         }
     }
 }

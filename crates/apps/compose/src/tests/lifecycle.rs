@@ -3,7 +3,6 @@
 use super::{cluster, mounts, only_refusal, paths, plan, read, read_files, read_service};
 use crate::Project;
 use synod_jobs_records::releases::Action;
-use synod_jobs_records::spec::host::HOST_ATTRIBUTE;
 use synod_jobs_records::{
     Job, JobSnapshot, NodeOffer, RunEnd, Stored, TaskRecord, TaskState, VolumeRecord,
 };
@@ -13,8 +12,7 @@ fn stored<T>(record: T) -> Stored<T> {
 }
 
 fn with_nodes(mut view: JobSnapshot, names: &[&str]) -> JobSnapshot {
-    let attributes = [(HOST_ATTRIBUTE.0.to_owned(), HOST_ATTRIBUTE.1.to_owned())].into();
-    let offer = stored(NodeOffer { attributes, ..NodeOffer::default() });
+    let offer = stored(NodeOffer::default());
     view.offers.extend(names.iter().map(|name| (name.to_string(), offer.clone())));
     view
 }
@@ -85,11 +83,6 @@ fn restart_policies_become_limits() {
     let healed = read_service("x-synod: { restart_unhealthy: 1m }");
     assert_eq!(healed.findings, Default::default());
     assert_eq!(healed.services[0].job.restart_unhealthy_ms, Some(60_000));
-    let mut view = JobSnapshot::default();
-    view.offers.insert("old".into(), stored(NodeOffer::default()));
-    let project = on(&view, "services: { a: { image: a, restart: 'no' } }");
-    assert_eq!(project.services[0].job.restart_limit, None);
-    assert_eq!(project.findings.ignored[0].message, "not obeyed until old is upgraded");
 }
 
 #[test]

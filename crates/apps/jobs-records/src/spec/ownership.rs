@@ -174,13 +174,4 @@ mod tests {
         assert!(refusal(service("wiki", "test-db")).starts_with("job wiki-test-db belongs to"));
         assert!(refusal(service("shop", "db")).starts_with("volume data has the data of"));
     }
-
-    #[test]
-    fn older_releases_skip_the_jobs_of_applications() {
-        let is_skipped = |application: &str| {
-            let job = Job { application: application.into(), ..Job::default() };
-            encode(&JobRecord::from_submission(&job, None, 0)).starts_with(b"{\"job_v2\"")
-        };
-        assert!(is_skipped("shop") && !is_skipped("default") && !is_skipped(""));
-    }
 }

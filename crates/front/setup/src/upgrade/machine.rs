@@ -95,7 +95,8 @@ impl Subject {
 
     /// Returns `None` if no upgraded member answers.
     async fn cluster_status(&self) -> Option<UpgradeStatus> {
-        serde_json::from_slice(&self.client.fetch(UPGRADE_PATH).await.ok()?).ok()
+        let body = self.client.fetch(UPGRADE_PATH).await.ok()?;
+        serde_json::from_slice(&body).ok()
     }
 
     async fn check(&self, service: Service) -> Attempt<()> {

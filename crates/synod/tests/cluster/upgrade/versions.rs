@@ -148,8 +148,8 @@ fn previous_version_may_return_until_the_last_node_is_upgraded() {
 
     // Now the previous version is refused, as a worker and as a member.
     let _old_worker = start_worker(&cluster, "late", previous);
-    let log = || std::fs::read_to_string(cluster.dir().join("late.log")).unwrap();
-    wait_until("the worker's refusal", || log().contains("too old for the cluster"));
+    let is_reported = |node| cluster.log(node).contains("a worker is too old for the cluster");
+    wait_until("the worker's refusal", || (0..3).any(is_reported));
     assert!(!has_offer(&cluster, "late"));
 
     let _worker = start_worker(&cluster, "w", current);

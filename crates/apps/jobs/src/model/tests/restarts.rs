@@ -186,7 +186,7 @@ fn container_fails_only_after_its_start_period_and_with_a_reason() {
 }
 
 #[test]
-fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
+fn host_path_needs_a_named_node() {
     let mut isolation = Isolation::default();
     let source = MountSource::Host("/srv/db".into());
     isolation.container.mounts.push(Mount { path: "/db".into(), read_only: false, source });
@@ -197,16 +197,10 @@ fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
     assert_eq!(admit(&view, &db), Ok(()));
 
     let record = JobRecord::from_submission(&db, None, 0);
-    assert!(encode(&record).starts_with(b"{\"job_v4\""));
     assert!(record.job.constraints.iter().any(|c| c.attribute == HOST_ATTRIBUTE.0));
     view.jobs.insert("web".into(), Stored { record, created: 1, modified: 1, session: 0 });
     let skipped = DumpAction::Skip("it is a host path on n1, and in no backup".into());
     assert_eq!(dump_targets(&view)[0].action, skipped);
-
-    view.offers.get_mut("n2").unwrap().record.attributes.remove(HOST_ATTRIBUTE.0);
-    for job in [db, limited("v1", 0)] {
-        assert!(admit(&view, &job).unwrap_err().contains("\"n2\" runs an older version"));
-    }
 }
 
 #[test]

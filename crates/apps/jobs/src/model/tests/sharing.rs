@@ -127,7 +127,6 @@ fn volume_is_shared_only_within_its_application_and_kept_while_it_is() {
         check_volume_removal(&view, &("logs".into(), 0), false)
             .is_err_and(|e| e.contains("in use"))
     );
-    assert!(encode(&view.jobs["reader"].record).starts_with(b"{\"job_v3\""));
     let targets = dump_targets(&view);
     assert!(
         matches!(&targets[..], [one] if matches!(&one.action, DumpAction::CopyFiles(_, ids) if ids.len() == 2))

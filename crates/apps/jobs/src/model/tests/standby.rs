@@ -1,6 +1,5 @@
 //! Where standbys go, and when their copies may be deleted.
 
-use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::World;
@@ -59,12 +58,8 @@ fn measure(world: &mut World) {
 
 fn deployed() -> World {
     let mut world = World::new();
-    assert!(admit(&world.keys.snapshot(), &service(Some(60_000))).is_err());
     for (node, offer) in world.keys.snapshot().offers {
         edit_offer(&mut world, &node, |offer| {
-            offer
-                .attributes
-                .insert(LEVEL_ATTRIBUTE.into(), synod_base::Version::CURRENT.to_string());
             offer.disk_space = Some((50 * GIB, 100 * GIB));
         });
         world.keys.put(
@@ -324,7 +319,6 @@ fn recovery_takes_the_whole_group_and_gets_a_new_standby() {
 #[test]
 fn removed_setting_frees_the_copy_only_while_the_volume_is_known_to_be_there() {
     let (mut world, _) = protected();
-    assert!(encode(&world.record()).starts_with(b"{\"job_v5\""));
     world.deploy(&service(None), false);
     assert_eq!(retired(&mut world), [false]);
     run(&mut world, 100);

@@ -203,25 +203,15 @@ fn drain_stops_an_instance_with_a_volume_only_if_asked_to() {
 }
 
 #[test]
-fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
-    // Older versions require the field `job`.
-    let is_readable = |record: &JobRecord| {
-        assert_eq!(decode::<JobRecord>(&encode(record)).as_ref(), Some(record));
-        decode::<serde_json::Value>(&encode(record)).unwrap().get("job").is_some()
-    };
-    assert!(is_readable(&JobRecord::from_submission(&job("v1", 1), None, 0)));
-    let isolated = Job { isolation: Some(crate::Isolation::default()), ..job("v1", 1) };
-    assert!(!is_readable(&JobRecord::from_submission(&isolated, None, 0)));
-    let mut record = JobRecord::from_submission(&database("v1", 1), None, 0);
-    assert!(!is_readable(&record));
-    record.rollout.in_progress = false;
-    assert!(!is_readable(&record.with_update(&job("v2", 1), false, 0)), "it may be rolled back");
+fn job_is_read_under_each_name_that_the_previous_version_gives_it() {
+    let record = JobRecord::from_submission(&database("v1", 1), None, 0);
+    let stored = String::from_utf8(encode(&record).to_vec()).unwrap();
+    let rest = stored.strip_prefix("{\"job\"").unwrap();
 
-    let mut world = World::new();
-    world.keys.put(keys::offer("old"), encode(&NodeOffer::default()), 9);
-    let view = world.keys.snapshot();
-    assert!(admit(&view, &database("v1", 1)).is_err_and(|error| error.contains("\"old\"")));
-    assert_eq!(admit(&view, &job("v1", 1)), Ok(()));
+    for name in ["job", "job_v2", "job_v3", "job_v4", "job_v5", "job_v6"] {
+        let renamed = format!("{{\"{name}\"{rest}");
+        assert_eq!(decode::<JobRecord>(renamed.as_bytes()).as_ref(), Some(&record));
+    }
 }
 
 #[test]

@@ -64,9 +64,6 @@ fn port_or_host_of_another_is_refused_in_the_plan() {
         let refusal = submit(&mut world, port, route, json!({})).unwrap_err();
         assert!(refusal.contains(reason), "{route}: {refusal}");
     }
-    put(&mut world, keys::load("old"), json!({ "open": {} }), 1);
-    let refusal = submit(&mut world, fixed(81), "a.test", json!({ "a": 1 })).unwrap_err();
-    assert!(refusal.contains("older version"), "{refusal}");
     assert_eq!(submit(&mut world, fixed(81), "a.test", json!({})), Ok(()));
 }
 
