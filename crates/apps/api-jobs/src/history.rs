@@ -37,7 +37,7 @@ fn author(principal: &Principal, address: Option<IpAddr>) -> Author {
             credential: user.serial().map(str::to_owned),
             address,
         },
-        Principal::Anonymous => Author { address, ..Author::default() },
+        Principal::Anonymous | Principal::Guest => Author { address, ..Author::default() },
     }
 }
 

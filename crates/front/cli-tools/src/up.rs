@@ -368,6 +368,7 @@ fn server_args(node: &Node, nodes: &[Node], args: &UpArgs) -> Vec<String> {
         add_flag("listen-consul-urls", format!("http://127.0.0.1:{port}"));
     }
     add_flag("initial-cluster", members.join(","));
+    add_flag("owner-uid", ownership::owner().to_string());
     if let Some(protocol) = args.protocol {
         add_flag("protocol", protocol.to_string());
     }
@@ -389,6 +390,8 @@ fn proxy_args(args: &UpArgs, ports: &ProxyPorts, nodes: &[Node]) -> Vec<String> 
     let members = members.join(",");
     let mut arguments =
         vec!["proxy", "--listen", listen, "--endpoints", &members, "--register", &registered];
+    let owner = ownership::owner().to_string();
+    arguments.extend(["--owner-uid", &owner]);
     for (option, address) in [("--pages", &ports.pages), ("--dns", &ports.dns)] {
         arguments.extend(address.iter().flat_map(|address| [option, address]));
     }

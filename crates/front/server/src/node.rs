@@ -57,8 +57,14 @@ fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
     if args.with_parent {
         die_with_parent();
     }
+    set_owner(args.owner_uid)?;
     env_vars::warn_unknown("SYNOD_", known_vars);
     run_node(&settings)
+}
+
+/// Makes this process part of a local cluster that belongs to a user.
+pub(crate) fn set_owner(uid: Option<u32>) -> CliResult {
+    uid.map_or(Ok(()), synod_process::owner::set).map_err(|e| e.to_string())
 }
 
 /// Terminates this process when its parent dies, so that killing `synod up` leaves no orphans.

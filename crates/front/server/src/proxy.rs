@@ -140,6 +140,9 @@ pub struct ProxyArgs {
     /// Exit when the parent process exits
     #[arg(long, hide = true)]
     with_parent: bool,
+    /// Let only this user, root and the process's own user run programs or administer the cluster
+    #[arg(long, hide = true, value_name = "UID")]
+    owner_uid: Option<u32>,
 }
 
 /// Validates and lowercases a DNS label.
@@ -160,6 +163,7 @@ pub fn run(args: ProxyArgs) -> ServerResult {
     if args.with_parent {
         node::die_with_parent();
     }
+    node::set_owner(args.owner_uid)?;
     raise_file_limit();
     // A single CPU does not need the work-stealing scheduler.
     let mut builder = match std::thread::available_parallelism().map_or(1, usize::from) {

@@ -37,6 +37,9 @@ pub struct ServerArgs {
     /// Exit when the parent process exits
     #[arg(long, hide = true)]
     pub with_parent: bool,
+    /// Let only this user, root and the process's own user run programs or administer the cluster
+    #[arg(long, hide = true, value_name = "UID")]
+    pub owner_uid: Option<u32>,
     /// Settings from the command line and the environment.
     #[command(flatten)]
     pub settings: PartialSettings,

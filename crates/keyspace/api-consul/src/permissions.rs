@@ -113,7 +113,7 @@ impl Client {
     pub fn owner(&self) -> Option<(String, u64)> {
         match &self.principal {
             Principal::User(id) => Some((id.name().to_string(), id.number())),
-            Principal::Anonymous | Principal::Member => None,
+            Principal::Anonymous | Principal::Guest | Principal::Member => None,
         }
     }
 }

@@ -10,7 +10,7 @@ use synod_kv_coordination::S3_ACCESS;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_runtime::memory::Reservation;
 use synod_kv_services::WriteCredentials;
-use synod_kv_services::access::shows_secrets;
+use synod_kv_services::access::{is_checked, shows_secrets};
 use synod_kv_state::{
     Command, FIRST_CELL, KeyValue, Op, OpResult, Outcome, RangeLocation, RangeResult,
     TXN_READ_BYTES_MAX, TxnRequest, check_put,
@@ -212,7 +212,7 @@ impl EtcdApi {
         }
         // Authorize first, because a rejection leaks information about the data's size.
         let users = self.users();
-        if users.enabled {
+        if is_checked(&users) {
             permit_txn(&users, txn).map_err(error::to_status)?;
         }
         let published = cell.published();
@@ -246,7 +246,7 @@ impl EtcdApi {
             cell.wait_until_readable(|p| p.blocks_txn(&txn)).await.map_err(error::to_status)?
         };
         let users = self.users();
-        if users.enabled {
+        if is_checked(&users) {
             permit_txn(&users, &txn).map_err(error::to_status)?;
         }
         let header = self.header(published.revision(), self.handle().term());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use synod_kv_runtime::memory::{Exhausted, Reservation};
 use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_services::ResponseMeta;
-use synod_kv_services::access::permit_range;
+use synod_kv_services::access::{is_checked, permit_range};
 use synod_kv_state::{PublishedState, RangeRequest, RangeResult, TxnRequest};
 use tonic::Status;
 
@@ -73,7 +73,7 @@ impl EtcdApi {
         }
         // Authorize first, because a rejection leaks information about the data's size.
         let users = self.users();
-        if users.enabled {
+        if is_checked(&users) {
             permit_txn(&users, txn).map_err(error::to_status)?;
         }
         let published = cell.published();

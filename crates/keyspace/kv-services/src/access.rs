@@ -21,7 +21,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use synod_kv_coordination::{
-    DenialReason, check_access, covers_secret, governing_range, is_secret, session_key,
+    DenialReason, JOBS, check_access, covers_secret, governing_range, is_secret, session_key,
 };
 use synod_kv_state::{
     AuthStore, Command, CompareTarget, KeyPermission, KeyRange, Op, RangeRequest, SortTarget,
@@ -175,7 +175,11 @@ fn refuse(
     resource: &[u8],
     denial: DenialReason,
 ) -> Error {
-    let error = if denial == DenialReason::Anonymous { Error::Anonymous } else { Error::Denied };
+    let error = match denial {
+        DenialReason::Anonymous => Error::Anonymous,
+        DenialReason::Guest => Error::MissingPermission(denial.to_string()),
+        _ => Error::Denied,
+    };
     if let Some(method) = method {
         audit::log_denied(
             principal,
@@ -201,6 +205,12 @@ pub fn allows(users: &AuthStore, action: AuthAction<'_>, policy: ResourcePolicy)
     with_caller(|caller| check_access(users, &caller.principal, action, policy).is_ok())
 }
 
+/// Returns whether the current caller's permissions must be checked: always with authentication, and
+/// otherwise for a guest.
+pub fn is_checked(users: &AuthStore) -> bool {
+    users.enabled || with_caller(|caller| caller.principal == Principal::Guest)
+}
+
 /// Returns whether authentication is enabled and the current caller has root access.
 pub fn is_root(users: &AuthStore) -> bool {
     users.enabled && allows(users, AuthAction::Call(RequiredAccess::Root), ResourcePolicy::Abstains)
@@ -216,7 +226,7 @@ impl Keyspace {
     /// ownership instead.
     pub fn permit_lease(&self, id: i64, permission: KeyPermission) -> Result<()> {
         let users = &self.users();
-        if !users.enabled || id == 0 {
+        if id == 0 || !is_checked(users) {
             return Ok(());
         }
         if let Some(delegation) = delegation() {
@@ -230,6 +240,10 @@ impl Keyspace {
             // A session from before authentication was enabled is open to any user who knows its
             // ID.
             return match &*session.user {
+                // A guest must not end the session of a worker, whose tasks would start again.
+                "" if !users.enabled && keys.iter().any(|key| key.starts_with(JOBS.as_bytes())) => {
+                    authorize(users, AuthAction::Call(RequiredAccess::WRITE_JOBS))
+                }
                 "" => authorize(users, AuthAction::Call(RequiredAccess::User)),
                 _ if session.is_orphaned(users) => {
                     authorize(users, AuthAction::Call(RequiredAccess::Root))
@@ -324,7 +338,7 @@ fn puts_outside(txn: &TxnRequest, prefix: &[u8]) -> bool {
 
 /// Checks that the caller has `permission` on a range.
 fn permit_in(users: &AuthStore, range: &KeyRange, permission: KeyPermission) -> Result<()> {
-    if !users.enabled {
+    if !is_checked(users) {
         return Ok(());
     }
     match delegation() {
@@ -347,7 +361,7 @@ pub fn permit_range(users: &AuthStore, request: &RangeRequest) -> Result<()> {
 /// enabled, this requires root and the exact key, so that no listing or dump includes them by
 /// accident.
 pub fn shows_secrets(users: &AuthStore, range: &KeyRange) -> bool {
-    !users.enabled || is_single_secret_key(range) && is_root(users)
+    !is_checked(users) || is_single_secret_key(range) && is_root(users)
 }
 
 fn is_single_secret_key(range: &KeyRange) -> bool {

@@ -3,7 +3,7 @@
 //! permissions that the call requires.
 
 use crate::access::{
-    AuthAction, Principal, RequiredAccess, authorize, current_caller, run_as_caller,
+    AuthAction, Principal, RequiredAccess, authorize, current_caller, is_checked, run_as_caller,
     run_as_caller_sync,
 };
 use crate::{Error, ErrorCode, Keyspace, Result, session};
@@ -33,8 +33,12 @@ impl Delegation {
     pub(crate) fn permit(&self, users: &AuthStore) -> Result<()> {
         authorize(users, AuthAction::Call(RequiredAccess::User))?;
         self.required.iter().try_for_each(|(range, permission)| {
-            authorize(users, AuthAction::Keys(range, *permission))
-                .map_err(|_| self.missing_permission(range, *permission))
+            authorize(users, AuthAction::Keys(range, *permission)).map_err(|error| {
+                match users.enabled {
+                    true => self.missing_permission(range, *permission),
+                    false => error,
+                }
+            })
         })
     }
 
@@ -70,14 +74,15 @@ impl Keyspace {
         // Box the future, so that each branch below does not reserve its own space for it.
         let work = Box::pin(work);
         let users = self.users();
-        if !users.enabled {
+        if !is_checked(&users) {
             return work.await;
         }
         let caller = current_caller();
         let user = match &caller.principal {
             _ if caller.delegation.is_some() => return work.await,
             Principal::User(id) => id.name().clone(),
-            Principal::Anonymous => return Err(Error::Anonymous),
+            Principal::Guest if !users.enabled => Arc::default(),
+            Principal::Anonymous | Principal::Guest => return Err(Error::Anonymous),
             Principal::Member => return work.await,
         };
         let delegation = Arc::new(Delegation { user, required });

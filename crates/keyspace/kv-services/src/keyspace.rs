@@ -303,7 +303,11 @@ impl Keyspace {
     /// Authorizes and commits a command, and returns its outcome.
     pub async fn commit(&self, command: &Command) -> Result<(Outcome, ResponseMeta)> {
         let permit = |users: &AuthStore| {
-            if users.enabled { self.permit_command(users, command) } else { Ok(()) }
+            if crate::access::is_checked(users) {
+                self.permit_command(users, command)
+            } else {
+                Ok(())
+            }
         };
         let done = self.commit_with_limit(command, self.0.request_bytes_max, permit).await?;
         self.0.rare_writes.observe(command, &done.0, &current_author);

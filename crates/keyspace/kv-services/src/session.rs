@@ -112,7 +112,7 @@ async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
         },
         user_number: match current_principal() {
             Principal::User(id) => Some(id.number()),
-            Principal::Anonymous | Principal::Member => None,
+            Principal::Anonymous | Principal::Guest | Principal::Member => None,
         },
     };
     if guarded {

@@ -1,6 +1,6 @@
 //! Cross-cell transactions: the I/O shell around [`TwoPhaseDriver`].
 
-use crate::access::{Principal, permit_txn, run_as};
+use crate::access::{Principal, is_checked, permit_txn, run_as};
 use crate::disk_guard::txn_bytes;
 use crate::sealing::writes_secret;
 use crate::write::reject_reserved;
@@ -62,7 +62,7 @@ pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: TxnPlan) -> Result
 /// were never configured.
 fn authorize_plan(cell: &Keyspace, txn: &TxnRequest, plan: &TxnPlan) -> Result<Option<u64>> {
     let users = cell.users();
-    if users.enabled {
+    if is_checked(&users) {
         permit_txn(&users, txn)?;
         for (number, part) in &plan.parts {
             match number {

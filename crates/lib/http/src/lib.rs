@@ -16,6 +16,7 @@
 //! **Where to look**
 //! - `listen.rs`: listeners and their limits.
 //! - `router.rs`: dispatches HTTP and gRPC requests to the APIs. `body.rs` reads their bodies.
+//! - `cors.rs`, `rebinding.rs`: keep other sites' pages out.
 //! - `slow.rs`: tracks slow requests.
 //! - `usage.rs`: counts each application's use of keys, locks and buckets.
 //!
@@ -31,6 +32,7 @@ mod load;
 mod metrics;
 mod preface;
 mod query;
+mod rebinding;
 mod router;
 mod slow;
 mod stats;
@@ -45,6 +47,7 @@ pub use listen::{
 pub use load::{ClientLoad, LoadKey, LoadTracker, StallGuard};
 pub use metrics::METRICS;
 pub use query::query_param;
+pub use rebinding::{foreign_name, foreign_name_error, host_name};
 pub use router::{
     Admission, AllowAll, Api, Caller, Guard, MetricSources, Rejection, Request, ResponseFuture,
     RevocationFuture, Router, ServedPaths, is_grpc, is_read_only, node_permission,

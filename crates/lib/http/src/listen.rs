@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_kv_coordination::{ClientCertificate, Principal};
-use synod_process::CallerSlot;
+use synod_process::{CallerSlot, owner};
 use synod_tls::{HANDSHAKE_BYTE, PeerCertificate, Stream, Tls};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
@@ -387,6 +387,16 @@ fn origin_of(stream: &Stream, client: SocketAddr) -> CallerSlot {
     slot
 }
 
+/// Returns who a client is until it presents credentials.
+fn initial_identity(stream: &Stream, client: SocketAddr) -> Principal {
+    let Stream::Plain(stream) = stream else { return Principal::Anonymous };
+
+    match stream.local_addr() {
+        Ok(server) if !owner::is_strange_client(client, server) => Principal::Anonymous,
+        _ => Principal::Guest,
+    }
+}
+
 async fn serve_connection(
     stream: Stream,
     address: SocketAddr,
@@ -395,6 +405,7 @@ async fn serve_connection(
 ) {
     let stats = listener.router.stats.clone();
     let origin = Arc::new(origin_of(&stream, address));
+    let identity = initial_identity(&stream, address);
     let drain_deadline = async {
         stats.on_drain().await;
         tokio::time::sleep(FIRST_REQUEST_GRACE).await;
@@ -410,17 +421,15 @@ async fn serve_connection(
         .map(|serial| ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms))
         .map(|certificate| Arc::new(certificate.expiring(peer.expires_ms)));
     let revocation = certificate.as_ref().and_then(|cert| router.guard.revocation(cert));
-    let caller = Caller {
-        address,
-        certificate,
-        encrypted: tls.is_some(),
-        tls_version,
-        identity: Principal::Anonymous,
-        job: None,
-    };
-    let service = service_fn(move |request| {
+    let caller =
+        Caller { address, certificate, encrypted: tls.is_some(), tls_version, identity, job: None };
+    let service = service_fn(move |request: crate::Request| {
         let router = router.clone();
         let mut caller = caller.clone();
+        // The owner's balancer forwards anybody's requests.
+        if owner::is_set() && request.headers().contains_key("x-forwarded-for") {
+            caller.identity = Principal::Guest;
+        }
         let origin = origin.clone();
         async move {
             caller.job = router.stats.usage().job_of(&origin).await;

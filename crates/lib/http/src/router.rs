@@ -4,6 +4,7 @@ use crate::body::{Body, drain_body};
 use crate::cors;
 use crate::gzip::{accepts_gzip, compress_response};
 use crate::load;
+use crate::rebinding::{foreign_name, foreign_name_error, host_name};
 use crate::stats::{BadCredentials, ClientError, IdleTime, ServerStats};
 use crate::usage;
 use http::header::{CONTENT_TYPE, DATE, HOST, WWW_AUTHENTICATE};
@@ -149,6 +150,12 @@ pub trait Guard: Send + Sync + 'static {
     /// `need`.
     fn admit(&self, request: &Request, need: RequiredAccess, caller: &mut Caller) -> Admission;
 
+    /// Returns whether a browser may call a listener that serves these paths under a name that is not
+    /// the machine's. That is harmless if every request needs credentials.
+    fn admits_name(&self, _name: &str, _serves: ServedPaths) -> bool {
+        true
+    }
+
     /// Returns a future that resolves when connections with this certificate must be closed, or
     /// `None` if that never happens.
     fn revocation(&self, _certificate: &Arc<ClientCertificate>) -> Option<RevocationFuture> {
@@ -257,6 +264,16 @@ impl Router {
         self.sources.clone()
     }
 
+    /// Returns the name under which a browser has come, if a stranger's page may be behind it.
+    fn refused_name(&self, serves: ServedPaths, headers: &HeaderMap) -> Option<String> {
+        let name = foreign_name(headers)?;
+        let is_admitted = cors::allowed_origin(&self.cors, headers).is_some()
+            || self.cors.iter().any(|origin| host_name(origin) == name)
+            || self.guard.admits_name(&name, serves);
+
+        (!is_admitted).then_some(name)
+    }
+
     /// Handles a request from a listener that serves `serves`.
     pub(crate) async fn dispatch(
         &self,
@@ -268,6 +285,14 @@ impl Router {
             drain_body(request.into_body()).await;
             return text_response(StatusCode::BAD_REQUEST, reason);
         }
+        if !caller.encrypted
+            && let Some(name) = self.refused_name(serves, request.headers())
+        {
+            drain_body(request.into_body()).await;
+            let reason = foreign_name_error(&name) + ", or add this origin to the `cors` setting\n";
+            return text_response(StatusCode::FORBIDDEN, &reason);
+        }
+
         let is_grpc = is_grpc(request.headers());
         let lacks_date = !is_grpc && request.version() == Version::HTTP_2;
         let origin =

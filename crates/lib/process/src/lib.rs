@@ -10,6 +10,7 @@
 //! - `program.rs`, `process_tree.rs`: a program, and its descendants.
 //! - `fork_server.rs`: starts copies of a small process, which share its memory.
 //! - `callers.rs`: finds the job behind a local connection.
+//! - `owner.rs`: tells the owner of a local cluster from the machine's other users.
 //! - `open_files.rs`: finds the files that programs have open for writing.
 //!
 //! **Must not know**: why a program is allowed to run, or until when.
@@ -22,6 +23,8 @@ mod fork_server;
 mod group_guard;
 mod listeners;
 mod open_files;
+#[cfg(target_os = "linux")]
+pub mod owner;
 mod pause;
 pub mod process_tree;
 mod program;

@@ -49,6 +49,8 @@ pub struct TcpSocket {
     pub remote: SocketAddr,
     /// The number that [`inodes_of`] returns for the process that holds it.
     pub inode: u32,
+    /// The user who created it. Meaningless without an inode: the kernel then reports 0.
+    pub uid: u32,
     pub activity: Activity,
     /// The connections that a listener has yet to accept.
     pub backlog: u32,
@@ -131,13 +133,14 @@ fn parse_socket(message: &[u8]) -> Option<TcpSocket> {
         _ => Activity::Idle,
     };
     let inode = u32::from_ne_bytes(field(message, 68)?);
+    let uid = u32::from_ne_bytes(field(message, 64)?);
     let backlog = if state == LISTEN { u32::from_ne_bytes(field(message, 56)?) } else { 0 };
     let quiet_ms = exchange.map_or(u32::MAX, |one| one.data_sent.min(one.data_received));
     let is_asked = exchange.is_some_and(|exchange| exchange.is_asked());
 
     let local = address(4, 8)?;
     let remote = address(6, 24)?;
-    Some(TcpSocket { local, remote, inode, activity, backlog, quiet_ms, is_asked })
+    Some(TcpSocket { local, remote, inode, uid, activity, backlog, quiet_ms, is_asked })
 }
 
 fn open() -> io::Result<OwnedFd> {

@@ -2,6 +2,7 @@
 
 use crate::api::router::handle;
 use crate::api::virtual_host::rewrite_to_path_style;
+use crate::auth::rebinding;
 use crate::context::StoreContext;
 use crate::disk::store::BlobStore;
 use crate::metadata::keyspace::{Keyspace, Location};
@@ -147,11 +148,13 @@ pub async fn start(
     router.pass_preflights();
     let shared = ctx.clone();
     let domain = settings.domain;
+    let advertised = settings.url.clone().unwrap_or_default();
     // The S3 router authenticates requests by their signatures.
     router.route(
         "/",
         |_| RequiredAccess::Public,
         move |mut request: Request, caller: Caller| {
+            rebinding::mark(&mut request, &caller, &advertised, &domain);
             // Internal requests name no bucket.
             if !request.uri().path().starts_with(PEER_PATH_PREFIX) {
                 rewrite_to_path_style(&mut request, &domain);

@@ -1,5 +1,7 @@
 //! `synod up` on its default ports, in a private network namespace.
 
+mod strangers;
+
 use crate::common;
 
 use common::{flip_bits, output};
@@ -14,6 +16,9 @@ use synod_testkit::{require_root, scaled, wait_until};
 const IN_NAMESPACE: &str = "import fcntl, os, socket, struct, sys
 fcntl.ioctl(socket.socket(), 0x8914, struct.pack('16sH14s', b'lo', 0x1, b''))
 os.execv(sys.argv[1], sys.argv[1:])";
+
+/// The user who has started each cluster through `sudo`.
+const OWNER: &str = "1500";
 
 struct Up {
     process: Child,
@@ -34,6 +39,7 @@ impl Up {
         let process = Command::new("unshare")
             .args(["--net", "python3", "-c", IN_NAMESPACE, env!("CARGO_BIN_EXE_synod")])
             .args(args)
+            .env("SUDO_UID", OWNER)
             .current_dir(dir)
             .stdin(Stdio::null())
             .stdout(File::create(&log).unwrap())

@@ -1,7 +1,7 @@
 //! Listeners for client traffic and for the admin pages.
 
 use crate::acme::Acceptors;
-use crate::admin::{status, targets};
+use crate::admin::{access, status, targets};
 use crate::catalog::Catalog;
 use crate::downstream::{ClientConnection, ClientStream, Trust};
 use crate::headers::check_hosts;
@@ -20,6 +20,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_process::owner::is_strange_client;
 use synod_tls::{HANDSHAKE_TIMEOUT, Stream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -440,7 +441,8 @@ impl AdminServer {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX as usize));
         let task = synod_task::spawn(async move {
-            while let Some((stream, _, permit)) = accept(&listener, &permits).await {
+            while let Some((stream, from, permit)) = accept(&listener, &permits).await {
+                let is_stranger = is_strange_client(from, stream.local_addr().unwrap_or(address));
                 let catalog = catalog.clone();
                 let consul = consul.clone();
                 synod_task::spawn(async move {
@@ -452,6 +454,10 @@ impl AdminServer {
                         Ok::<_, Infallible>(
                             if let Err(error) = check_hosts(hosts, request.version()) {
                                 targets::text_response(StatusCode::BAD_REQUEST, error)
+                            } else if let Some(reason) =
+                                access::refusal(catalog, &request, is_stranger)
+                            {
+                                targets::text_response(StatusCode::FORBIDDEN, &reason)
                             } else if let Some(consul) = consul {
                                 consul(request).await.map(Full::new)
                             } else if targets::handles(request.uri().path()) {

@@ -1,9 +1,12 @@
 //! Authenticates and authorizes every request before it reaches an API.
 
 use crate::security::credentials::{Credentials, from_consul_token, parse_credentials};
+use crate::security::local_access;
 use std::net::IpAddr;
 use std::sync::Arc;
-use synod_http::{Admission, Caller, Guard, Rejection, Request, RevocationFuture, is_read_only};
+use synod_http::{
+    Admission, Caller, Guard, Rejection, Request, RevocationFuture, ServedPaths, is_read_only,
+};
 use synod_kv_coordination::ClientCertificate;
 use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, UserId, authorize_caller};
 use synod_kv_services::login::{Login, WRONG_PASSWORD};
@@ -48,6 +51,12 @@ fn unauthenticated(principal: &Principal, from: IpAddr, path: &str, reason: Erro
 impl Guard for UserGuard {
     fn admit(&self, request: &Request, need: RequiredAccess, caller: &mut Caller) -> Admission {
         let users = self.keyspace.users();
+        if !users.enabled && caller.identity == Principal::Guest {
+            return match local_access::check_guest(&users, request.uri().path(), need, caller) {
+                Ok(()) => Admission::Admit,
+                Err(reason) => Admission::Reject(rejection(reason)),
+            };
+        }
         if !users.enabled || caller.identity == Principal::Member {
             return Admission::Admit;
         }
@@ -106,6 +115,11 @@ impl Guard for UserGuard {
         }
         caller.identity = principal;
         Admission::Admit
+    }
+
+    fn admits_name(&self, name: &str, serves: ServedPaths) -> bool {
+        let needs_credentials = self.keyspace.users().enabled && serves == ServedPaths::All;
+        needs_credentials || local_access::is_cluster_name(&self.keyspace, name)
     }
 
     fn revocation(&self, certificate: &Arc<ClientCertificate>) -> Option<RevocationFuture> {

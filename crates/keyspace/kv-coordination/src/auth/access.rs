@@ -13,6 +13,8 @@ pub enum Principal {
     /// An anonymous caller.
     #[default]
     Anonymous,
+    /// An anonymous caller of a local cluster who is not its owner.
+    Guest,
     User(UserId),
     /// A member of the cluster.
     Member,
@@ -23,7 +25,7 @@ impl Principal {
     pub fn user(&self) -> Option<&Arc<str>> {
         match self {
             Principal::User(id) => Some(id.name()),
-            Principal::Anonymous | Principal::Member => None,
+            Principal::Anonymous | Principal::Guest | Principal::Member => None,
         }
     }
 }

@@ -58,6 +58,8 @@ pub enum DenialReason {
     NoPermission,
     /// The resource is another user's.
     NotOwner,
+    /// The cluster is another local user's.
+    Guest,
     /// The resource's policy or ACL forbids it.
     Policy,
 }
@@ -71,6 +73,10 @@ impl fmt::Display for DenialReason {
             DenialReason::NotRoot => "the user does not have the root role",
             DenialReason::NoPermission => "none of the user's roles grants this permission",
             DenialReason::NotOwner => "the resource belongs to another user",
+            DenialReason::Guest => {
+                "permission denied: this cluster belongs to the user who started it, and others may \
+                 only use keys outside synod/. Start your own with `synod up --port-offset 1000`"
+            }
             DenialReason::Policy => "a policy or an ACL forbids the request",
         })
     }
@@ -89,14 +95,18 @@ impl ResourcePolicy {
 }
 
 /// Decides whether `principal` may perform an action. While authentication is disabled, only the
-/// policy can deny it.
+/// policy can deny it, except to a guest.
 pub fn check_access(
     users: &AuthStore,
     principal: &Principal,
     action: AuthAction<'_>,
     policy: ResourcePolicy,
 ) -> Result<(), DenialReason> {
-    policy.combine(if users.enabled { check_roles(users, principal, action) } else { Ok(()) })
+    policy.combine(match principal {
+        _ if users.enabled => check_roles(users, principal, action),
+        Principal::Guest if !super::guests::allows(action) => Err(DenialReason::Guest),
+        _ => Ok(()),
+    })
 }
 
 /// Returns the verdict of the caller's roles, even while authentication is disabled. S3 needs this:
@@ -108,7 +118,7 @@ pub fn check_roles(
 ) -> Result<(), DenialReason> {
     let id = match (principal, action) {
         (Principal::Member, _) | (_, AuthAction::Call(RequiredAccess::Public)) => return Ok(()),
-        (Principal::Anonymous, _) => return Err(DenialReason::Anonymous),
+        (Principal::Anonymous | Principal::Guest, _) => return Err(DenialReason::Anonymous),
         (Principal::User(id), _) => id,
     };
     if id.is_revoked(users) {

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod authorize;
+pub(crate) mod guests;
 pub(crate) mod identity;
 pub(crate) mod patterns;
 pub(crate) mod permission_keys;

@@ -20,6 +20,7 @@ use synod_consensus::Change;
 use synod_facts::legacy::SUPERSEDED;
 use synod_kv_replica::WriteRequest;
 use synod_kv_state::{Command, FIRST_CELL, MemberInfo};
+use synod_process::owner::is_strange_client;
 use synod_tls::{Stream, Tls};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -84,6 +85,12 @@ async fn accept(listener: TcpListener, registry: Arc<CellRegistry>, tls: Option<
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
+                // Whoever acts as a member writes any key.
+                if !stream.local_addr().is_ok_and(|own| !is_strange_client(from, own)) {
+                    tracing::debug!(address = %from, "another user has connected to the peer port");
+                    continue;
+                }
+
                 let Some(guard) = pending.enter(from.ip()) else {
                     tracing::debug!(address = %from, "too many connections are waiting for their handshake");
                     continue;

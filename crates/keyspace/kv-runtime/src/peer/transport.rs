@@ -510,6 +510,11 @@ async fn send_handshake(
     handshake: &Handshake,
     tls: Option<&Tls>,
 ) -> io::Result<(Stream, HandshakeResponse)> {
+    // Another user may have taken the port of a stopped member, and would get the log with its secrets.
+    if synod_process::owner::is_strange_server(stream.local_addr()?, stream.peer_addr()?) {
+        return Err(io::Error::other(format!("another user listens at {url}")));
+    }
+
     configure_socket(&stream)?;
     let mut stream = match (url.starts_with("https://"), tls) {
         (false, _) => Stream::Plain(stream),

@@ -20,7 +20,7 @@ use crate::{
     api::multipart, api::objects, api::tagging, api::unsupported, api::versions, registry,
     repair::scrub, replicas::peer_server, time,
 };
-use crate::{auth::audit, auth::credentials, auth::query_headers, auth::sigv2};
+use crate::{auth::audit, auth::credentials, auth::query_headers, auth::rebinding, auth::sigv2};
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Version};
@@ -393,6 +393,10 @@ async fn authenticate(
         head.extensions.insert(signing);
         (requester, checked)
     } else {
+        // A form has its signature in its body, and any page can post one.
+        if head.method != Method::POST || !key.is_empty() || query.has("delete") {
+            rebinding::check_unsigned(&ctx, &head).await?;
+        }
         (Requester::Anonymous, sigv4::accept_unsigned(&head)?)
     };
     query_headers::copy_to_headers(&query, &mut head.headers)?;

@@ -5,6 +5,7 @@ pub(crate) mod credentials;
 pub(crate) mod identity;
 pub(crate) mod post_policy;
 pub(crate) mod query_headers;
+pub(crate) mod rebinding;
 pub(crate) mod signing;
 pub(crate) mod sigv2;
 pub(crate) mod sigv4;
