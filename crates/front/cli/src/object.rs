@@ -43,8 +43,8 @@ enum ObjectCommand {
     /// Print the key pair for S3 clients as shell variables
     Key {
         /// User whose key pair to print; it has that user's permissions on the keys
-        /// synod/s3/BUCKET/. If omitted, root gets the cluster's pair, which has full access, and
-        /// other users get their own
+        /// synod/s3/BUCKET/. If omitted, you get your own pair, which ends with your credential.
+        /// Without users, and as root with its password or the cluster file, you get the cluster's
         name: Option<String>,
         /// Replace the cluster's key pair and the secret from which all user pairs derive, and
         /// print the new pair. Invalidates all earlier pairs and presigned URLs

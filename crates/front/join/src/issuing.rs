@@ -33,6 +33,15 @@ fn logout_key(serial: &str) -> String {
     format!("{LOGOUTS}{serial}")
 }
 
+/// Returns the key that exists while the certificate with this serial number is a listed credential.
+pub fn key_of_serial(serial: &str) -> String {
+    credential_key(id_of(serial))
+}
+
+fn id_of(serial: &str) -> &str {
+    &serial[serial.len().saturating_sub(ID_DIGITS)..]
+}
+
 /// Decodes a record for the list. An unreadable one may still work, for as long as any credential can.
 fn listed(key: &[u8], value: &[u8], now_ms: u64) -> CredentialInfo {
     decode(key, value).unwrap_or_else(|reason| CredentialInfo {
@@ -110,7 +119,7 @@ impl JoinService {
         let certificate = certificate.map_err(Refusal::Invalid)?;
         let serial = serial_of(&certificate)
             .ok_or_else(|| Refusal::Unavailable("cannot read the new certificate".into()))?;
-        let id = serial[serial.len().saturating_sub(ID_DIGITS)..].to_owned();
+        let id = id_of(&serial).to_owned();
         let key = credential_key(&id);
         let expires_ms = now_ms + ttl_s * 1_000;
         let info = CredentialInfo {

@@ -49,4 +49,6 @@ mod service;
 mod token;
 pub mod worker_args;
 
+#[cfg(feature = "server")]
+pub use issuing::key_of_serial;
 pub use records::TOKEN_SCHEMA;

@@ -44,6 +44,7 @@ mod workers;
 
 pub use access::ActionDecision;
 pub use api::explain::{ObjectReport, PieceReport, ReplicaReport};
+pub use auth::binding::CertificateBinding;
 pub use auth::credentials::new_secrets;
 pub use auth::identity::{may_write, user_key_pair};
 pub use disk::blob_id::BlobId;

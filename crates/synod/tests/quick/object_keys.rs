@@ -131,6 +131,49 @@ fn no_read_path_discloses_the_secrets() {
 }
 
 #[test]
+fn pair_ends_with_the_credential_that_fetched_it() {
+    let node = Node::secure(&["s3"]);
+    for line in ["user add ann --no-password", "user grant-role ann root", "certificate ann"] {
+        node.admin(line);
+    }
+    let status = |pair: &str| {
+        let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", pair, &node.s3_url];
+        let payload = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
+        node.curl("root", &[&signed[..], &payload].concat()).status
+    };
+    let lasting =
+        ["", " ann"].map(|user| key_pair(&node.admin(&format!("object key -o json{user}"))));
+
+    for user in ["root", "ann"] {
+        let created = node.admin(&format!("credential create laptop --for {user} -o json"));
+        let created: Value = serde_json::from_str(&created).unwrap();
+        let login = [("SYNOD_CREDENTIAL", created["credential"].as_str().unwrap())];
+        let fetch = |line: &str| key_pair(&node.site.synod(line, &login).unwrap());
+        let pair = fetch("object key -o json");
+        assert_eq!(fetch(&format!("object key {user} -o json")), pair);
+        assert_eq!(status(&pair), 200);
+
+        node.admin(&format!("credential revoke {}", created["id"].as_str().unwrap()));
+        assert_eq!(status(&pair), 403, "{user}");
+
+        // The secret key is of no use under another access key.
+        let (_, secret_key) = pair.split_once(':').unwrap();
+        for access_key in [format!("user-{user}"), format!("user-{user}@1")] {
+            assert_eq!(status(&format!("{access_key}:{secret_key}")), 403, "{access_key}");
+        }
+    }
+
+    let pair = key_pair(&node.curl("ann", &[&format!("{}/synod/objects/key", node.url)]).body);
+    assert_eq!(status(&pair), 200);
+    node.admin("certificate revoke ann.pem");
+    assert_eq!(status(&pair), 403);
+
+    assert_eq!(lasting.each_ref().map(|pair| status(pair)), [200, 200]);
+    node.admin("user delete ann");
+    assert_eq!(lasting.each_ref().map(|pair| status(pair)), [200, 403]);
+}
+
+#[test]
 fn users_get_only_their_own_pair_until_it_is_rotated() {
     let node = PasswordNode::start();
     let cluster = node.pair("root", "");

@@ -113,6 +113,12 @@ impl CredentialArgs {
                 post::<Value>(connect, &endpoint, &path, json!(id)).await?;
                 let text = format!("credential {id} is revoked");
                 connect.print(json!({ "id": id, "revoked": true }), text);
+                if !connect.is_json() {
+                    note(
+                        "its S3 key pair has ended too. If its holder had the role root, or got a \
+                         pair before version 0.6, replace all pairs with `synod object key --rotate`",
+                    );
+                }
             }
         }
         Ok(())

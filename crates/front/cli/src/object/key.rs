@@ -3,7 +3,7 @@
 use super::{Store, call_node, cluster_key_pair, shell_variables};
 use crate::CliResult;
 use crate::client::ConnectArgs;
-use crate::client::node_http::get_json;
+use crate::client::node_http::{HedgeFailure, get_hedged, get_json};
 use hyper::Method;
 use std::time::Duration;
 use synod_client::Client;
@@ -12,6 +12,11 @@ use synod_s3_client::cluster::{NODES, NodeRecord};
 
 /// Prefix of every user's access key.
 const USER_KEY_PREFIX: &str = "user-";
+/// The access key of `root`, unless it has come with a credential.
+const ROOT_KEY: &str = "user-root";
+/// Follows the user's name in an access key that ends with a certificate.
+const BINDING_SEPARATOR: char = '@';
+const OWN_KEY_PATH: &str = "/synod/objects/key";
 /// How long a rotation waits for one node to confirm it.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -19,7 +24,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
     match client.get(synod_s3_client::records::KEY_PAIR_KEY).await {
         Err(error) if crate::client::routes::is_denied(&error) => {
-            get_json(connect, "/synod/objects/key").await
+            get_json(connect, OWN_KEY_PATH).await
         }
         found => synod_operations::objects::parse_key_pair(found),
     }
@@ -32,19 +37,45 @@ pub(super) async fn run(
     rotates: bool,
     one_per_line: bool,
 ) -> CliResult {
-    let pair = match user.filter(|user| !is_pair_of(&store.key_pair, user)) {
-        _ if rotates => &rotate(store).await?,
-        Some(user) => &store.call::<KeyPair>(Method::GET, "/", ("synod-key", user), &[]).await?,
-        None => &store.key_pair,
+    let rotated = if rotates { Some(rotate(store).await?) } else { None };
+    let own = personal_pair(store.connect).await?;
+    let pair = match (user, &own) {
+        (None, None) => rotated.as_ref().unwrap_or(&store.key_pair),
+        (None, Some(own)) => own,
+        (Some(user), Some(own)) if is_pair_of(own, user) => own,
+        (Some(user), _) => {
+            &store.call::<KeyPair>(Method::GET, "/", ("synod-key", user), &[]).await?
+        }
     };
+
+    if pair.access_key.starts_with(USER_KEY_PREFIX) && pair.access_key.contains(BINDING_SEPARATOR) {
+        synod_cli_base::note(
+            "this key pair ends with your credential. Give an application a user of its own, whose \
+             pair root gets with `synod object key USER`",
+        );
+    }
     let separator = if one_per_line { "\nAWS_SECRET" } else { " AWS_SECRET" };
     let text = shell_variables(pair).replacen(" AWS_SECRET", separator, 1);
     store.connect.print_raw(serde_json::json!(pair), text);
     Ok(())
 }
 
+/// Returns the pair that ends with the caller's access. That is `None` for those who stand for the
+/// cluster itself: anybody while it has no users, and `root` with its password or the cluster file.
+async fn personal_pair(connect: &ConnectArgs) -> CliResult<Option<KeyPair>> {
+    let accept = |status: u16, text: String| match status {
+        200 => serde_json::from_str::<KeyPair>(&text).map(Some).map_err(|e| e.to_string()),
+        400 => Ok(None),
+        _ => Err(text.trim_end().to_owned()),
+    };
+
+    let (_, pair) = get_hedged(connect, OWN_KEY_PATH, accept).await.map_err(HedgeFailure::lines)?;
+    Ok(pair.filter(|pair| pair.access_key != ROOT_KEY))
+}
+
 fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
-    pair.access_key.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3_client::signing::encode(user))
+    let name = pair.access_key.split(BINDING_SEPARATOR).next().unwrap_or_default();
+    name.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3_client::signing::encode(user))
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.

@@ -27,7 +27,7 @@ pub async fn get_user_key(call: &S3Request) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let name = call.query.get("synod-key").unwrap_or_default();
     let (key_pair, _) =
-        call.ctx.user_credentials(name).await?.ok_or_else(|| identity::no_such_user(name))?;
+        call.ctx.user_credentials(name, None).await?.ok_or_else(|| identity::no_such_user(name))?;
     // Checked after the secret was read, so that an old pair never obtains a new one.
     reverify_signature(call).await?;
     json_response(&key_pair)

@@ -4,10 +4,12 @@
 //! **Invariants**
 //! - User key pairs are not stored. The secret key is derived from the cluster secret and the user
 //!   number, which is never reused and changes with the password.
+//! - A pair that was fetched with a certificate ends with it ([`CertificateBinding`]).
 //! - A user's write commits only if the user still has permission at commit time.
 
 use crate::access;
 use crate::api::query::{decode, encode};
+use crate::auth::binding::{CertificateBinding, SEPARATOR};
 use crate::context::StoreContext;
 use crate::disk::blob_id::hex;
 use crate::error::{S3Error, S3Result};
@@ -66,23 +68,50 @@ pub struct RevisionPin {
 
 /// Returns the user whom an access key names.
 pub fn user_of_key(access_key: &str) -> Option<String> {
-    decode(access_key.strip_prefix(USER_KEY_PREFIX)?).ok()
+    parse_access_key(access_key).map(|(user, _)| user)
+}
+
+fn parse_access_key(access_key: &str) -> Option<(String, Option<CertificateBinding>)> {
+    let text = access_key.strip_prefix(USER_KEY_PREFIX)?;
+    let (user, binding) = match text.split_once(SEPARATOR) {
+        Some((user, binding)) => (user, Some(CertificateBinding::parse(binding)?)),
+        None => (text, None),
+    };
+    Some((decode(user).ok()?, binding))
 }
 
 /// Derives a user's key pair from the stored cluster secret. Returns `None` if the stored value is
 /// corrupt.
-pub fn user_key_pair(secret: &[u8], user: &str, number: u64) -> Option<KeyPair> {
-    Some(derive_key_pair(&synod_facts::if_readable(secret)?, user, number))
+pub fn user_key_pair(
+    secret: &[u8],
+    user: &str,
+    number: u64,
+    binding: Option<&CertificateBinding>,
+) -> Option<KeyPair> {
+    Some(derive_key_pair(&synod_facts::if_readable(secret)?, user, number, binding))
 }
 
 /// Derives a user's key pair. The name is percent-encoded, since some clients cannot send all
 /// characters.
-fn derive_key_pair(secret: &ClusterSecret, user: &str, number: u64) -> KeyPair {
+fn derive_key_pair(
+    secret: &ClusterSecret,
+    user: &str,
+    number: u64,
+    binding: Option<&CertificateBinding>,
+) -> KeyPair {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
-    let text = format!("the objects of a user\n{number}\n{user}");
+    let mut access_key = format!("{USER_KEY_PREFIX}{}", encode(user));
+    let text = match binding {
+        None => format!("the objects of a user\n{number}\n{user}"),
+        Some(binding) => {
+            access_key = format!("{access_key}{SEPARATOR}{binding}");
+            format!("the objects of a certificate\n{number}\n{access_key}")
+        }
+    };
+
     let mut secret_key = hex(hmac::sign(&key, text.as_bytes()).as_ref());
     secret_key.truncate(SECRET_DIGITS);
-    KeyPair { access_key: format!("{USER_KEY_PREFIX}{}", encode(user)), secret_key }
+    KeyPair { access_key, secret_key }
 }
 
 /// Asks the common authorizer whether a principal's roles give a permission on a bucket. Only root
@@ -118,8 +147,11 @@ impl StoreContext {
         // A user may have been removed, or the secrets rotated, just before the request.
         self.keys.barrier().await?;
         let cluster = self.cluster_key_pair().await?;
-        if let Some(user) = user_of_key(access_key).filter(|_| access_key != cluster.access_key)
-            && let Some((access, number)) = self.user_credentials(&user).await?
+        let now_s = crate::time::now() / 1_000;
+        if access_key != cluster.access_key
+            && let Some((user, binding)) = parse_access_key(access_key)
+            && !binding.as_ref().is_some_and(|binding| binding.has_ended(&self.keys.users(), now_s))
+            && let Some((access, number)) = self.user_credentials(&user, binding.as_ref()).await?
         {
             return Ok((access, Requester::User(user, number)));
         }
@@ -152,11 +184,15 @@ impl StoreContext {
     }
 
     /// Returns a user's key pair and user number.
-    pub async fn user_credentials(&self, user: &str) -> S3Result<Option<(KeyPair, u64)>> {
+    pub async fn user_credentials(
+        &self,
+        user: &str,
+        binding: Option<&CertificateBinding>,
+    ) -> S3Result<Option<(KeyPair, u64)>> {
         let Some(number) = self.keys.user_number(user) else { return Ok(None) };
         let secret = self.keys.get(keys::SECRET_KEY.into()).await?;
         let secret = secret.map(|secret| keys::decode::<ClusterSecret>(&secret)).transpose()?;
-        Ok(secret.map(|secret| (derive_key_pair(&secret, user, number), number)))
+        Ok(secret.map(|secret| (derive_key_pair(&secret, user, number, binding), number)))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Authentication: request signatures, key pairs, caller identities and the audit log.
 
 pub(crate) mod audit;
+pub(crate) mod binding;
 pub(crate) mod credentials;
 pub(crate) mod identity;
 pub(crate) mod post_policy;
