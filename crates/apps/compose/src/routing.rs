@@ -205,13 +205,11 @@ impl Service {
         self.routes.extend(hosts.iter().map(|host| format!("{TLS_ROUTE}{host}")));
         let hosts = if hosts == [ANY_HOST] { "all hosts without a route" } else { "its hosts" };
         let addresses = match self.isolation().proxy_protocol.contains(&HTTPS) {
-            true => "Each begins with a PROXY protocol header",
-            false => {
-                "The container does not see its clients' addresses, unless you set `x-synod.proxy_protocol: [443]`"
-            }
+            true => ". Each begins with a PROXY protocol header",
+            false => "",
         };
         findings.ignore(&path, format!(
-            "443: the balancers hold this port on every machine, and pass on the TLS connections for {hosts}. {addresses}"
+            "443: the balancers hold this port on every machine, and pass on the TLS connections for {hosts}{addresses}"
         ));
     }
 }

@@ -15,11 +15,14 @@ use std::time::{Duration, Instant};
 use synod_health::{CheckFailure, CheckPass, CheckResult};
 use synod_jobs::model::services::applications::relay_tag;
 use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
+use synod_jobs::model::spec::routed::HTTP;
 use synod_jobs::model::state::records::{decode, encode};
-use synod_jobs::{Isolation, Job, PrimaryCheck, RELAY_PORT};
+use synod_jobs::{Isolation, Job, Port, PrimaryCheck, RELAY_PORT};
 use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
 use synod_jobs_network::Lease;
-use synod_jobs_relay::{ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, TlsSupport, derive_key};
+use synod_jobs_relay::{
+    ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, ShownVisitors, TlsSupport, derive_key,
+};
 use synod_oci::ImageConfig;
 use tokio::sync::mpsc;
 
@@ -46,13 +49,16 @@ pub(crate) struct IsolatedTask {
     /// Whether it was started with [`crate::MachineSettings::private_ports`].
     #[serde(default)]
     requires_tls: bool,
-    /// Whether that setting has moved its first port to the loopback address.
+    /// Whether its first port is unpublished, and so listens on the loopback address.
     #[serde(default)]
     has_private_port: bool,
     /// The public ports that expect a PROXY protocol header, each with the number by which the relay
     /// knows it.
     #[serde(default)]
     proxied_ports: Vec<(u16, u16)>,
+    /// The public numbers of its routed ports, at which it is shown its visitors' addresses.
+    #[serde(default)]
+    visited_ports: Vec<u16>,
 }
 
 impl IsolatedTask {
@@ -76,7 +82,7 @@ impl IsolatedTask {
             ..NetworkSpec::new(bundle)?
         };
         let requires_tls = node.overrides.private_ports;
-        let has_private_port = requires_tls && job.balancer_port().is_some();
+        let has_private_port = job.balancer_port().is_some();
         // `PORT` normally holds the job's first port, but is unset if that port maps to a container
         // port, which the image chooses.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
@@ -107,17 +113,14 @@ impl IsolatedTask {
                 let is_proxied = isolation.proxy_protocol.contains(&public);
                 network.routed.push((if is_proxied { host } else { public }, target));
                 proxied_ports.extend(is_proxied.then_some((public, host)));
-
-                if index > 0 || is_proxied {
-                    network.addresses.push((host, Ipv4Addr::LOCALHOST.into()));
-                }
+            }
+            if port.routed_number().is_some() || index == 0 && has_private_port {
+                network.addresses.push((host, Ipv4Addr::LOCALHOST.into()));
+                network.unpublished.push(host);
             }
             // A port that the job keeps on loopback is not for balancers.
             if index == 0 && !isolation.addresses.get(&port.name).is_some_and(IpAddr::is_loopback) {
                 network.served_port = Some(target);
-                network
-                    .addresses
-                    .extend(has_private_port.then_some((host, Ipv4Addr::LOCALHOST.into())));
             }
             env.insert(port.variable(), target.to_string());
         }
@@ -137,6 +140,7 @@ impl IsolatedTask {
             requires_tls,
             has_private_port,
             proxied_ports,
+            visited_ports: job.extras.ports.iter().filter_map(Port::routed_number).collect(),
             has_host_network: job.has_host_network(),
             check: ContainerCheck::for_job(job, &image.health_check()),
         })
@@ -223,6 +227,14 @@ impl IsolatedTask {
             (_, None) => TlsSupport::Calls,
             _ if self.requires_tls => TlsSupport::Required,
             _ => TlsSupport::Balancers,
+        }
+    }
+
+    fn shown_visitors(&self) -> ShownVisitors {
+        match &self.visited_ports[..] {
+            [] => ShownVisitors::None,
+            ports if ports.contains(&HTTP) => ShownVisitors::All,
+            _ => ShownVisitors::Connections,
         }
     }
 
@@ -354,6 +366,7 @@ impl IsolatedInstance {
         let address = task.network.membership.as_ref().map(|one| one.attachment.address);
         let address_tag = address.map(|address| format!("{ADDRESS_TAG}{address}"));
         let tags = [tag].into_iter().chain(task.tls_support().tag()).chain(address_tag);
+        let tags = tags.chain(task.shown_visitors().tag().map(str::to_owned));
         let proxied = task.proxied_ports.iter();
         let tags =
             tags.chain(proxied.map(|(public, own)| format!("{PROXY_PROTOCOL_TAG}{public}/{own}")));
@@ -402,7 +415,7 @@ impl IsolatedInstance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_jobs::{ExtraResources, Port};
+    use synod_jobs::ExtraResources;
 
     /// Returns the published ports, and whether `PORT` is set, for a task with two ports.
     fn ports(published: &[(&str, u16)], image: &str) -> (Vec<(u16, u16)>, bool) {
@@ -446,7 +459,8 @@ mod tests {
     #[test]
     fn only_the_balancers_port_is_private_and_balancers_get_no_loopback_port() {
         let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-        assert_eq!(exposure("http", None, false), (TlsSupport::Balancers, vec![]));
+        assert_eq!(exposure("http", None, false), (TlsSupport::Balancers, vec![loopback]));
+        assert_eq!(exposure("p80", None, false), (TlsSupport::Balancers, vec![]));
         assert_eq!(exposure("http", None, true), (TlsSupport::Required, vec![loopback]));
         assert_eq!(exposure("p80", None, true), (TlsSupport::Required, vec![]));
         assert_eq!(exposure("p80", Some(loopback), true), (TlsSupport::Calls, vec![loopback]));

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client, Error, Session, SessionOptions};
-use synod_jobs::{NodeOffer, PRIVATE_PORTS_ATTRIBUTE};
+use synod_jobs::NodeOffer;
 use synod_jobs_placement::{
     CONTAINER_ERROR_ATTRIBUTE, IMAGES_ATTRIBUTE, INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE,
 };
@@ -264,9 +264,6 @@ async fn detect_machine(
     let mut advertise = |(name, value): (&str, &str)| {
         offer.attributes.insert(name.into(), value.into());
     };
-    if overrides.private_ports {
-        advertise(PRIVATE_PORTS_ATTRIBUTE);
-    }
     match &mut containers {
         Ok(containers) => {
             advertise(IMAGES_ATTRIBUTE);

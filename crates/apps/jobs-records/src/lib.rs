@@ -49,9 +49,7 @@ pub use services::versions::{Origin, Rollout, RolloutFailure, ServiceVersion};
 pub use spec::application::{Amounts, Application, QuotaKind};
 pub use spec::features::TRIAL_VARIABLE;
 pub use spec::host::HOST_NETWORK;
-pub use spec::isolation::{
-    BALANCER_PORT, CommandCheck, Isolation, NetworkMembership, PRIVATE_PORTS_ATTRIBUTE, RELAY_PORT,
-};
+pub use spec::isolation::{BALANCER_PORT, CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
 pub use spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use spec::lifecycle::{CheckSettings, StopSettings};
 pub use spec::locality::{DataLocality, S3_URL_VARIABLE};

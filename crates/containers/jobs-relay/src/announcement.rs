@@ -42,6 +42,39 @@ impl TlsSupport {
     }
 }
 
+/// What a balancer passes to a container from its visitor's address. A container that has published a
+/// port expects no proxy, and may trust the private address that a balancer has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ShownVisitors {
+    #[default]
+    None,
+    /// The connections of TLS and TCP routes.
+    Connections,
+    /// Those, and the requests of HTTP routes.
+    All,
+}
+
+impl ShownVisitors {
+    /// Returns the tag that announces it.
+    pub fn tag(self) -> Option<&'static str> {
+        match self {
+            ShownVisitors::None => None,
+            ShownVisitors::Connections => Some("synod-visitors=connections"),
+            ShownVisitors::All => Some("synod-visitors=all"),
+        }
+    }
+
+    /// Returns what an instance with these tags announces.
+    fn of(tags: &[String]) -> ShownVisitors {
+        let is_announced =
+            |shown: &ShownVisitors| tags.iter().any(|tag| Some(tag.as_str()) == shown.tag());
+        [ShownVisitors::All, ShownVisitors::Connections]
+            .into_iter()
+            .find(is_announced)
+            .unwrap_or_default()
+    }
+}
+
 /// An instance's relay.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Announcement {
@@ -52,6 +85,7 @@ pub struct Announcement {
     pub tls: TlsSupport,
     /// The container's own address. One that release 0.3 started has none.
     pub container: Option<Ipv4Addr>,
+    pub visitors: ShownVisitors,
 }
 
 impl Announcement {
@@ -64,7 +98,9 @@ impl Announcement {
         let tls = found.map_or(TlsSupport::None, |(support, _)| *support);
         let container =
             instance.tags.iter().find_map(|tag| tag.strip_prefix(ADDRESS_TAG)?.parse().ok());
-        Some(Announcement { address: format!("{host}:{port}"), id: id.to_owned(), tls, container })
+        let visitors = ShownVisitors::of(&instance.tags);
+        let address = format!("{host}:{port}");
+        Some(Announcement { address, id: id.to_owned(), tls, container, visitors })
     }
 
     /// Returns the `HOST:PORT` at which this machine reaches the relay: in the containers' network if a

@@ -5,6 +5,7 @@ use crate::pinned::{client_config, server_config};
 use crate::shortcut::{PROTOCOL, Shortcut};
 use rustls::ServerConfig;
 use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use synod_tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -19,6 +20,8 @@ const CONTAINER: &str = "container";
 const BALANCER: &str = "balancer";
 /// The prefix of a balancer's name for [`Request::Routed`]. The number follows.
 const ROUTED: &str = "balancer-";
+/// The name in ALPN of a balancer's connection that begins with its visitor's address, as IPv6.
+const VISITOR: &[u8] = b"synod-visitor";
 
 /// Tells a caller whether the container has accepted its connection.
 pub async fn send_reply(
@@ -108,13 +111,25 @@ impl BalancerDialer {
 
     /// Like [`BalancerDialer::connect`]. With a port of the balancer, asks for [`Request::Routed`].
     /// If the relay offers a shortcut, the result is a line for orders instead of that connection.
+    /// The relay carries the connection of a `visitor` itself, and the container sees that address.
     pub async fn connect_for(
         &self,
         address: &str,
         routed: Option<u16>,
+        visitor: Option<IpAddr>,
     ) -> io::Result<(Stream, Option<Shortcut>)> {
         let name = routed.map_or(BALANCER.to_owned(), |port| format!("{ROUTED}{port}"));
-        let mut stream = dial(&self.0, &name, Some(PROTOCOL), address).await?;
+        let protocol = if visitor.is_some() { VISITOR } else { PROTOCOL };
+        let mut stream = dial(&self.0, &name, Some(protocol), address).await?;
+
+        if let Some(visitor) = visitor {
+            let visitor = match visitor {
+                IpAddr::V4(visitor) => visitor.to_ipv6_mapped(),
+                IpAddr::V6(visitor) => visitor,
+            };
+            stream.write_all(&visitor.octets()).await?;
+            stream.flush().await?;
+        }
 
         let code = stream.read_u8().await?;
         match Shortcut::from_code(code) {
@@ -143,6 +158,16 @@ pub fn takes_shortcuts<S>(stream: &Accepted<S>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(PROTOCOL)
 }
 
+/// Reads the address of the visitor for whom a balancer has connected, if it names one.
+pub async fn read_visitor<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: &mut Accepted<S>,
+) -> io::Result<Option<IpAddr>> {
+    if stream.get_ref().1.alpn_protocol() != Some(VISITOR) {
+        return Ok(None);
+    }
+    Ok(Some(Ipv6Addr::from(stream.read_u128().await?).to_canonical()))
+}
+
 /// A relay's end of its connections.
 #[derive(Clone)]
 pub struct Acceptor {
@@ -155,7 +180,7 @@ impl Acceptor {
         let config = |key| server_config(key).map_err(io::Error::other);
         let containers = config(&keys.containers)?;
         let mut balancers = config(&keys.balancers)?;
-        balancers.alpn_protocols = vec![PROTOCOL.into()];
+        balancers.alpn_protocols = vec![PROTOCOL.into(), VISITOR.into()];
 
         Ok(Acceptor { containers: containers.into(), balancers: balancers.into() })
     }

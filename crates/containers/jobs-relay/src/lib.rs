@@ -28,10 +28,12 @@ mod keys;
 mod pinned;
 mod shortcut;
 
-pub use announcement::{ADDRESS_TAG, Announcement, PROXY_PROTOCOL_TAG, REPLACED_TAG, TlsSupport};
+pub use announcement::{
+    ADDRESS_TAG, Announcement, PROXY_PROTOCOL_TAG, REPLACED_TAG, ShownVisitors, TlsSupport,
+};
 pub use connection::{
-    Accepted, Acceptor, BalancerDialer, ContainerDialer, Request, read_reply, send_reply,
-    takes_shortcuts,
+    Accepted, Acceptor, BalancerDialer, ContainerDialer, Request, read_reply, read_visitor,
+    send_reply, takes_shortcuts,
 };
 pub use endpoint::{Endpoint, Route, Services};
 pub use keys::{RelayKeys, balancer_secret, derive_key};

@@ -43,8 +43,8 @@ pub struct WorkerArgs {
     /// elsewhere, from 3 to 600
     #[arg(long, env = "SYNOD_JOB_SESSION_TTL_S", default_value_t = synod_jobs_agent::DEFAULT_SESSION_TTL_S, value_name = "SECONDS")]
     job_session_ttl_s: u64,
-    /// Let other machines reach isolated containers only by TLS, except at the ports that a job
-    /// publishes. Relays and balancers of release 0.2 then cannot reach them
+    /// Let balancers and other containers reach isolated containers only by TLS, even at the ports
+    /// that a job publishes
     #[arg(long, env = "SYNOD_PRIVATE_PORTS", value_parser = clap::builder::BoolishValueParser::new())]
     private_ports: bool,
     /// Run programs without an image only as this user, and refuse containers that are not isolated,

@@ -296,7 +296,9 @@ impl Destination<'_> {
         if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
             return Err(ProxyError::redirect(pick));
         }
-        let origin = client.forwarded_for(&request.fields).map(|address| address.to_string());
+        let forwarded_for = client.forwarded_for(&request.fields);
+        let visitor = forwarded_for.unwrap_or(client.address);
+        let origin = forwarded_for.map(|address| address.to_string());
         let peer = match (&client.trust, origin.as_deref()) {
             (Trust::Front(_), Some(address)) => {
                 let scheme = if client.is_secure(&request.fields) { "https" } else { "http" };
@@ -337,6 +339,7 @@ impl Destination<'_> {
         // A probe must notice a restart that hangs as soon as any other outage.
         dispatcher.may_hold = !is_probe;
         dispatcher.policy = policy;
+        dispatcher.visitor = Some(visitor);
         if let Some(gate) = gate {
             dispatcher.first_byte = gate.timeout.unwrap_or(dispatcher.first_byte);
 

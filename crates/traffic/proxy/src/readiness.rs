@@ -118,9 +118,9 @@ async fn reaches_any(catalog: &Catalog, mut targets: Vec<Target>) -> bool {
         while dials.len() < DIALS_MAX
             && let Some((pool, port)) = targets.pop()
         {
-            dials.spawn(synod_task::boxed(
-                async move { pool.connect_for(port, limit).await.is_ok() },
-            ));
+            dials.spawn(synod_task::boxed(async move {
+                pool.connect_for(port, None, limit).await.is_ok()
+            }));
         }
         match dials.join_next().await {
             Some(Ok(true)) => return true,

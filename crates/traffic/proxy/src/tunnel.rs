@@ -55,8 +55,9 @@ pub(crate) async fn tunnel_to(
     let key = client.hash_key();
     let port = routed.map(|(port, _)| port);
     let mut attempts = Vec::new();
-    let (instance, pick) =
-        Dispatcher::new(catalog, service, key, &mut attempts).connect(port).await?;
+    let mut dispatcher = Dispatcher::new(catalog, service, key, &mut attempts);
+    dispatcher.visitor = Some(client.address);
+    let (instance, pick) = dispatcher.connect(port).await?;
 
     let mut upstream = Direction::default();
     if let Some((port, from)) = routed

@@ -31,7 +31,7 @@ pub fn calls_in_clear_text(NodeOffer { attributes, .. }: &NodeOffer) -> bool {
 
 /// Returns an instance's relay, if it has one.
 fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> Option<Endpoint> {
-    let Announcement { address, id, tls, container } = Announcement::of(instance)?;
+    let Announcement { address, id, tls, container, .. } = Announcement::of(instance)?;
     Some(Endpoint {
         address,
         key: derive_key(secret, &id),

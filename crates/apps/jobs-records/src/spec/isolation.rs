@@ -12,8 +12,6 @@ use synod_oci::{ContainerOptions, MountSource};
 pub const RELAY_PORT: &str = "synod-relay";
 /// The name of the dynamic port that a service gets so that balancers can reach it.
 pub const BALANCER_PORT: &str = "http";
-/// The attribute of a node that opens [`Job::balancer_port`] only on its loopback address.
-pub const PRIVATE_PORTS_ATTRIBUTE: (&str, &str) = ("synod.private-ports", "1");
 /// Maximum number of names per service.
 const NAMES_MAX: usize = 32;
 /// Maximum number of networks per container.

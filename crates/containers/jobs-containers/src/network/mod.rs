@@ -100,6 +100,9 @@ pub struct NetworkSpec {
     /// The bind address of each host port that does not listen on all addresses.
     #[serde(default)]
     pub addresses: Vec<(u16, IpAddr)>,
+    /// The host ports that the job has not published. Only the node itself may connect to them.
+    #[serde(default)]
+    pub unpublished: Vec<u16>,
     /// Whether the container may connect only to services.
     #[serde(default)]
     pub is_internal: bool,

@@ -4,7 +4,7 @@ use super::DNS_ADDRESS;
 use super::dns::Ports;
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 use synod_jobs_network::Uplink;
 use synod_jobs_router::{Attachment, Namespace, keep_half_closed, nft};
@@ -66,10 +66,25 @@ pub(super) fn confine(socket: &impl AsFd, port: u16) -> io::Result<()> {
 /// Returns a client's address, if the container can be shown it. Servers such as PostgreSQL trust
 /// loopback addresses, and the uplink's address means nothing to a container.
 fn visible_address(client: IpAddr) -> Option<Ipv4Addr> {
-    let IpAddr::V4(address) = client.to_canonical() else { return None };
+    let address = match client.to_canonical() {
+        IpAddr::V4(address) => address,
+        IpAddr::V6(address) => return stand_in(address),
+    };
     let is_hidden =
         matches!(address.octets(), [0 | 127 | 224.., ..]) || Uplink::has_address(address);
     (!is_hidden).then_some(address)
+}
+
+/// Returns the IPv4 address for a client from the IPv6 Internet, which must not look like a neighbour.
+/// No host has an address in 192.88.99.0/24 (RFC 7526), and libraries do not count it as private.
+fn stand_in(client: Ipv6Addr) -> Option<Ipv4Addr> {
+    if client.is_loopback() || client.is_unique_local() || client.is_unicast_link_local() {
+        return None;
+    }
+
+    // A subscriber has a whole /64.
+    let network = client.to_bits() >> 64;
+    Some(Ipv4Addr::new(192, 88, 99, (network % 251) as u8 + 1))
 }
 
 #[cfg(test)]
@@ -83,5 +98,14 @@ mod tests {
         for hidden in ["127.0.0.2", "::ffff:127.0.0.1", "0.0.0.0", "::1", "224.0.0.1"] {
             assert_eq!(visible(hidden), None, "{hidden}");
         }
+    }
+
+    #[test]
+    fn client_from_the_ipv6_internet_has_no_private_address() {
+        let visible = |text: &str| visible_address(text.parse().unwrap());
+        assert_eq!(visible("2001:db8::1").unwrap().octets()[..3], [192, 88, 99]);
+        assert_eq!(visible("2001:db8::1"), visible("2001:db8::2"));
+        assert_ne!(visible("2001:db8::1"), visible("2001:db8:0:1::1"));
+        assert_eq!(visible("fd00::1"), None);
     }
 }

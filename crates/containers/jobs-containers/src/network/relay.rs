@@ -17,8 +17,9 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_jobs_relay::{Order, Request, Shortcut, send_reply, takes_shortcuts};
+use synod_jobs_relay::{Order, Request, Shortcut, read_visitor, send_reply, takes_shortcuts};
 use synod_jobs_router::{Attachment, Namespace};
+use synod_process::owner::is_other_user;
 use synod_tls::HANDSHAKE_BYTE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -118,7 +119,14 @@ impl Relay {
     /// Serves a client of the published port that maps to `target`, or else of the relay's own port.
     async fn serve(&self, client: &mut TcpStream, target: Option<u16>) -> io::Result<()> {
         let Some(port) = target else { return self.admit(client).await };
-        let server = self.connect_published(client.peer_addr()?.ip(), port).await?;
+        let from = client.peer_addr()?;
+        let to = client.local_addr()?;
+        // A local user would otherwise get past the route's `allow` and its password.
+        if self.spec.unpublished.contains(&to.port()) && is_other_user(from, to) {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+
+        let server = self.connect_published(from.ip(), port).await?;
         carry_in(client, server, None).await
     }
 
@@ -142,7 +150,9 @@ impl Relay {
             {
                 return Ok(());
             }
-            return self.answer(&mut stream, request, from, peer).await;
+
+            let visitor = timeout(CONNECT_TIMEOUT, read_visitor(&mut stream)).await??;
+            return self.answer(&mut stream, request, visitor.unwrap_or(from), peer).await;
         }
         let is_local = from.is_loopback() || from == to;
         if !is_local && admission.is_some_and(|admission| !admission.accepts_clear_text) {

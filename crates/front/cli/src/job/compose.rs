@@ -412,11 +412,7 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
         for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.stop_reason.is_none()) {
             for (port, number) in job.extras.ports.iter().zip(&grant.record.extras.ports) {
                 let Some(target) = isolation.published.get(&port.name) else { continue };
-                let offer = view.offers.get(node).filter(|_| job.balancer_port() == Some(port));
-                let key = synod_jobs_records::PRIVATE_PORTS_ATTRIBUTE.0;
-                if port.routed_number().is_some()
-                    || offer.is_some_and(|offer| offer.record.attributes.contains_key(key))
-                {
+                if port.routed_number().is_some() || job.balancer_port() == Some(port) {
                     continue;
                 }
                 let address = isolation.addresses.get(&port.name);

@@ -271,6 +271,12 @@ fn local_cluster_explains_what_needs_root_and_what_root_has_left() {
 }
 
 #[test]
+fn container_sees_its_visitors_and_has_no_unpublished_port() {
+    require_program("curl", "apt-get install curl");
+    first_run(["visitors", "unpublished"]);
+}
+
+#[test]
 fn port_of_synod_serves_a_container_or_is_refused_in_the_plan() {
     first_run(["ports_of_up", "balancer_by_hand"]);
 }

@@ -1,10 +1,12 @@
 """first_run.py SYNOD PEERS [CASE...]: a newcomer's first containers on `synod up`, and the usual mistakes."""
 
+import contextlib
 import json
 import os
 import re
 import shlex
 import shutil
+import ssl
 import sys
 from pathlib import Path
 
@@ -13,9 +15,14 @@ from scenarios.harness.base import ROOT, SCALE, STOP_AT_EXIT, SYNOD, get, key_pa
 from scenarios.harness.boxes import box, push_box, serve
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.local import local_cluster
+from scenarios.harness.sockets import HERE, listen, namespace_of, socket_in, try_connect
 
 AS_USER = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
 PROGRAM = "target/debug/synod"
+#: The variables with which `sudo` runs that user's command.
+SUDO = ["env", "SUDO_UID=65534"]
+#: Addresses that stand for the machine's public one, and for two visitors.
+PUBLIC, VISITORS = "203.0.113.1", ["203.0.113.7", "203.0.113.8"]
 
 
 def checkout(name: str) -> Path:
@@ -43,12 +50,12 @@ def readme() -> None:
     home = checkout("readme")
     hub.serve("counter")
 
-    with local_cluster(*up, cwd=home):
+    with local_cluster(*SUDO, *up, cwd=home):
         printed = as_user(home, "\n".join(commands))
         print(printed)
         assert shown in printed
 
-    with local_cluster(*up, cwd=home):
+    with local_cluster(*SUDO, *up, cwd=home):
         assert "number 2." in wait_for("the page after a restart", lambda: get("127.0.0.1:8000", "/"), 90)
 
     with local_cluster(*AS_USER, PROGRAM, "up", cwd=home):
@@ -64,7 +71,7 @@ def without_root() -> None:
         assert "they need root" in log.read_text()
 
     [advised] = set(re.findall(r"`sudo ([^`]*)`", said))
-    with local_cluster(*shlex.split(advised), cwd=home):
+    with local_cluster(*SUDO, *shlex.split(advised), cwd=home):
         as_user(home, "synod deploy examples/counter/compose.yaml --dry-run")
 
 
@@ -134,6 +141,60 @@ def balancer_by_hand() -> None:
         assert not is_deployed and "nothing was deployed" in said and "port 8080 is in use on n1" in said, said
 
 
+def add_addresses() -> None:
+    for address in (PUBLIC, *VISITORS):
+        run("ip", "address", "replace", address, "dev", "lo")
+
+
+def deploy_page(name: str, **settings: object) -> None:
+    """Deploys a server whose page /cgi-bin/peer names its client's address."""
+    peer = "printf '#!/bin/sh\\necho; echo $REMOTE_ADDR' >/www/cgi-bin/peer; chmod +x /www/cgi-bin/peer"
+    web = box(f"mkdir -p /www/cgi-bin; echo served >/www/index.html; {peer}; {serve('/www')}", image="box:1", pull_policy="never")
+    Path(f"{name}.yaml").write_text(json.dumps({"name": name, "services": {"web": web | settings}}))
+    push_box("127.0.0.1:9000", key_pair())
+    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s")
+
+
+def visitors() -> None:
+    """A container that publishes 80 and 443 sees its visitors' addresses, not a private one."""
+    add_addresses()
+    with local_cluster(SYNOD, "up", "--jobs", "--proxy=off", "--data-dir=visitors"):
+        listeners = ["--public-listen=0.0.0.0:80", "--https-listen=0.0.0.0:443", "--acme-directory=https://127.0.0.1:1/"]
+        balancer = start("visitors", SYNOD, "proxy", *listeners)
+        STOP_AT_EXIT.append(balancer)
+        wait_for("its report", lambda: synod("get", "--prefix", "synod/job/load/ports/").strip())
+        deploy_page("site", ports=["80:80", "443:80"])
+        for visitor in VISITORS:
+            assert visitor in run("curl", "-sS", "--interface", visitor, f"{PUBLIC}/cgi-bin/peer")
+        assert not any(try_connect(HERE, (PUBLIC, port)) == "none" for port in range(23000, 23010))
+
+        deploy_page("site", ports=["80:80", "443:8443"], healthcheck={"test": ["CMD", "true"], "interval": "1s"})
+        with listen(namespace_of("site-web"), ("", 8443)) as listener, socket_in(HERE) as client:
+            client.bind((VISITORS[0], 0))
+            client.connect((PUBLIC, 443))
+            client.setblocking(False)
+            tls = ssl.create_default_context().wrap_socket(client, server_hostname="site.example", do_handshake_on_connect=False)
+            with tls, contextlib.suppress(ssl.SSLWantReadError):
+                tls.do_handshake()
+            # The balancer's probes connect too.
+            wait_for("the visitor", lambda: listener.accept()[1][0] == VISITORS[0])
+        balancer.terminate()
+        balancer.wait()
+
+
+def unpublished() -> None:
+    """A service with a route has no other way in."""
+    add_addresses()
+    with local_cluster(SYNOD, "up", "--jobs", "--data-dir=unpublished"):
+        deploy_page("inner", **{"x-synod": {"hosts": ["inner.example"], "port": 80, "allow": ["127.0.0.1"]}})
+        assert run("curl", "-sS", "-H", "Host: inner.example", "127.0.0.1:8080") == "served\n"
+
+        instance = json.loads(synod("get", "synod/service/inner-web/", "--prefix", "--print-value-only"))
+        port = int(instance["address"].rsplit(":", 1)[1])
+        assert try_connect(HERE, (PUBLIC, port)) == "ECONNREFUSED"
+        assert "served" not in run(*AS_USER, "curl", "-sS", f"127.0.0.1:{port}", check=False)
+
+
 if "readme" in (sys.argv[3:] or ["readme"]):
     hub.build("counter")
-main(lambda: run_cases(readme, without_root, after_root, ports_of_up, balancer_by_hand))
+main(lambda: run_cases(readme, without_root, after_root, ports_of_up, visitors, unpublished, balancer_by_hand))

@@ -47,6 +47,12 @@ class Balancer:
         visitor.connect((self.machine.address, port))
         return visitor
 
+    def tunnel(self) -> socket.socket:
+        """Connects to the port whose connections take shortcuts, because their header names the visitor."""
+        visitor = self.connect(PROXIED)
+        assert visitor.recv(99).startswith(b"PROXY ")
+        return visitor
+
     def status(self, path: str = "/", host: str = "shop.example", seconds: float = 20 * SCALE) -> int:
         """Returns 0 if no response arrives in time."""
         connection = http.client.HTTPConnection(host)
@@ -160,7 +166,7 @@ def paused(pid: int) -> Iterator[None]:
 
 def bypass() -> None:
     """A stopped keeper holds up only the balancer that has no router."""
-    tunnels = [BALANCERS[name].connect(ROUTED) for name in ("near", "far")]
+    tunnels = [BALANCERS[name].tunnel() for name in ("near", "far")]
     for tunnel in tunnels:
         echo(tunnel, "before")
     assert {balancer.status() for balancer in BALANCERS.values()} == {200}
@@ -189,6 +195,12 @@ def addresses_and_encryption() -> None:
             address, port = visitor.getsockname()
             assert visitor.recv(99).decode() == f"PROXY TCP4 {address} {address} {port} {PROXIED}\r\n"
             echo(visitor, "marker-of-the-mail")
+
+        with socket_in(BALANCERS["outside"].namespace) as visitor:
+            visitor.connect((balancer.machine.address, ROUTED))
+            echo(visitor, f"visit-to-{name}")
+            [(_, connection)] = server.got(f"visit-to-{name}")
+            assert connection.getpeername()[0] == visitor.getsockname()[0], (name, connection)
     capture.stop()
     assert capture.frames and not capture.has("marker-of-")
 
@@ -215,7 +227,7 @@ def strangers() -> None:
             assert try_connect(namespace, address, 0.3) != "none", (namespace, address)
 
     for end in ("reset", "close"):
-        with far.connect(ROUTED) as visitor:
+        with far.tunnel() as visitor:
             echo(visitor, f"before-{end[:3]}")
             [(_, connection)] = shop.got(f"before-{end[:3]}")
             source, port = connection.getpeername()
@@ -246,20 +258,20 @@ def socket_of(pid: int, peer: Address) -> socket.socket:
 def confinement() -> None:
     """A socket in the container's namespace gives a balancer nothing but the port that it was for."""
     shop = SERVERS["shop"]
-    near, visitor = BALANCERS["near"].pid, BALANCERS["near"].connect(ROUTED)
+    near, visitor = BALANCERS["near"].pid, BALANCERS["near"].tunnel()
     echo(visitor, "hello")
 
     def disconnect() -> None:
         assert ctypes.CDLL(None).connect(handed.fileno(), bytes(16), 16) == 0
         handed.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
 
-    with visitor, paused(near), listen(shop.namespace, ("", 5432)), socket_of(near, (shop.address, 22)) as handed:
+    with visitor, paused(near), listen(shop.namespace, ("", 5432)), socket_of(near, (shop.address, 25)) as handed:
         for address in ((shop.address, 5432), ("127.0.0.1", 5432), (SERVERS["blog"].address, 80)):
             disconnect()
             handed.connect(address)
             echo(handed, f"to {address}")
             [(_, connection)] = shop.got(f"to {address}")
-            assert (connection.getpeername()[0], connection.getsockname()[1]) == (gateway("n1"), 22)
+            assert (connection.getpeername()[0], connection.getsockname()[1]) == (gateway("n1"), 25)
 
         mark = handed.getsockopt(socket.SOL_SOCKET, socket.SO_MARK)
 
@@ -287,7 +299,7 @@ def outdated_table() -> None:
 def fence() -> None:
     """A fence stops open connections too, and they end with the container although it lets no packet out."""
     shop = SERVERS["shop"]
-    tunnels = [balancer.connect(ROUTED) for balancer in BALANCERS.values()]
+    tunnels = [tunnel for balancer in BALANCERS.values() for tunnel in (balancer.connect(ROUTED), balancer.tunnel())]
     for tunnel in tunnels:
         echo(tunnel, "open")
     assert {balancer.status() for balancer in BALANCERS.values()} == {200}

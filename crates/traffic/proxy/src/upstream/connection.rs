@@ -13,6 +13,7 @@ use http_body::{Body, Frame};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{Error, ErrorKind, Result};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -125,6 +126,11 @@ impl Http1Connection {
     /// Returns whether the instance has neither closed the connection nor sent unsolicited data.
     pub fn is_usable(&mut self) -> bool {
         self.stream.is_silent()
+    }
+
+    /// Returns the client whose address the instance sees.
+    pub fn visitor(&self) -> Option<IpAddr> {
+        self.stream.visitor
     }
 
     /// Returns the buffered input and the stream, for a protocol upgrade.

@@ -16,6 +16,7 @@ use crate::upstream::stream::InstanceStream;
 use crate::{headers, http2};
 use http::StatusCode;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_proxy_balance::{EndpointId, Outcome, PickError};
@@ -35,6 +36,8 @@ pub(crate) struct Dispatcher<'a> {
     failures: usize,
     last_failure: Option<AttemptFailure>,
     attempts: &'a mut Vec<Attempt>,
+    /// The client's address, for an instance that is to see it.
+    pub visitor: Option<IpAddr>,
     /// Whether the request waits for a planned restart.
     pub may_hold: bool,
     /// The time for an instance to start its response.
@@ -76,6 +79,7 @@ impl<'a> Dispatcher<'a> {
             failures: 0,
             last_failure: None,
             attempts,
+            visitor: None,
             may_hold: true,
             policy: None,
             body_limit: None,
@@ -92,7 +96,8 @@ impl<'a> Dispatcher<'a> {
             let pick = self.pick_instance().await?;
             let started = Instant::now();
             let limit = self.catalog.settings.timeouts.connect;
-            let failure = match pick.target().connect_for(routed, limit).await {
+            let visitor = pick.target().shown_visitor(self.visitor, routed);
+            let failure = match pick.target().connect_for(routed, visitor, limit).await {
                 Ok(stream) => {
                     pick.record_outcome(Outcome::Answered(micros(started)));
                     return Ok((stream, pick));
@@ -245,13 +250,16 @@ impl<'a> Dispatcher<'a> {
     ) -> AttemptResult {
         let target = pick.target();
         let retryable = is_retryable(request);
-        let mut pooled = target.take_idle(retryable);
+        let visitor = target.shown_visitor(self.visitor, None);
+        let mut pooled = target.take_idle(retryable, visitor);
         loop {
             let was_pooled = pooled.is_some();
             let mut connection = match pooled.take() {
                 Some(connection) => connection,
                 None => {
-                    match Box::pin(target.connect(self.catalog.settings.timeouts.connect)).await {
+                    match Box::pin(target.connect(visitor, self.catalog.settings.timeouts.connect))
+                        .await
+                    {
                         Ok(stream) => Http1Connection::new(stream),
                         Err(failure) => return AttemptResult::NotDelivered(body, failure),
                     }
@@ -326,10 +334,12 @@ impl<'a> Dispatcher<'a> {
             Err(e) => return AttemptResult::ClientFault(format!("its host: {e}")),
         };
         let target = pick.target();
-        let mut call = match target.start_call(self.catalog.settings.timeouts.connect).await {
-            Ok(call) => call,
-            Err(failure) => return AttemptResult::NotDelivered(body, failure),
-        };
+        let visitor = target.shown_visitor(self.visitor, None);
+        let mut call =
+            match target.start_call(visitor, self.catalog.settings.timeouts.connect).await {
+                Ok(call) => call,
+                Err(failure) => return AttemptResult::NotDelivered(body, failure),
+            };
         match call.send(http2::grpc_request(request, uri, body)).await {
             Ok(response) => {
                 let (response, body) = http2::split_response(response);

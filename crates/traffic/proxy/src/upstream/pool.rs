@@ -14,12 +14,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_base::Tick;
-use synod_jobs_relay::Announcement;
+use synod_jobs_relay::{Announcement, ShownVisitors};
 use synod_tls::Stream;
 use tokio::net::TcpStream;
 
@@ -58,6 +59,8 @@ struct SharedConnection {
     token: Arc<()>,
     /// The instance's limit on concurrent calls.
     max_calls: Arc<AtomicUsize>,
+    /// The client whose address the instance sees.
+    visitor: Option<IpAddr>,
 }
 
 impl SharedConnection {
@@ -87,6 +90,8 @@ pub(crate) struct InstancePool {
     pub name: String,
     address: String,
     relay: Mutex<Option<Arc<RelayRoute>>>,
+    /// Whether the relay announces [`ShownVisitors::All`]. Each request asks, so this takes no lock.
+    sees_visitors: AtomicBool,
     proxied_ports: Mutex<ProxiedPorts>,
     clock: Clock,
     idle: Mutex<Vec<(Box<Http1Connection>, Tick)>>,
@@ -126,6 +131,7 @@ impl InstancePool {
             name: format!("{instance} ({address})"),
             address: address.to_owned(),
             relay: Mutex::default(),
+            sees_visitors: AtomicBool::new(false),
             proxied_ports: Mutex::default(),
             clock,
             idle: Mutex::default(),
@@ -142,12 +148,30 @@ impl InstancePool {
     pub fn set_relay(&self, relay: Option<Announcement>, access: &Arc<RelayAccess>) {
         let mut route = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
         if route.as_ref().map(|route| &route.relay) != relay.as_ref() {
+            let visitors = relay.as_ref().map(|relay| relay.visitors);
+            self.sees_visitors.store(visitors == Some(ShownVisitors::All), Relaxed);
             *route = relay.map(|relay| Arc::new(RelayRoute::new(relay, access)));
         }
     }
 
     fn route(&self) -> Option<Arc<RelayRoute>> {
         self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the client's address, if the instance is to see it as the source of a request or of a
+    /// `routed` connection. Such a client gets connections of its own.
+    pub fn shown_visitor(&self, client: Option<IpAddr>, routed: Option<u16>) -> Option<IpAddr> {
+        let is_shown = match routed {
+            None => self.sees_visitors.load(Relaxed),
+            // The instance accepts the header only from a balancer's address.
+            Some(port) if self.expects_proxy_header(port) => false,
+            Some(_) => {
+                self.route().is_some_and(|route| route.relay.visitors != ShownVisitors::None)
+            }
+        };
+
+        // No container is shown a loopback address.
+        client.filter(|client| is_shown && !client.is_loopback())
     }
 
     /// Records the start of a response.
@@ -165,14 +189,20 @@ impl InstancePool {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the most recently used idle connection that is safe to reuse.
-    pub fn take_idle(&self, retryable: bool) -> Option<Box<Http1Connection>> {
+    /// Takes the most recently used idle connection that is safe to reuse for this shown visitor.
+    pub fn take_idle(
+        &self,
+        retryable: bool,
+        visitor: Option<IpAddr>,
+    ) -> Option<Box<Http1Connection>> {
         let fresh = FRESH_MS.min(self.observed_idle_ms.load(Relaxed) / FRESH_DIVISOR);
         let timeout = if retryable { IDLE_MS } else { fresh };
         let now = self.clock.now();
         let mut idle = self.lock();
-        while idle.last().is_some_and(|(_, since)| now.since(*since) < timeout) {
-            let (mut connection, since) = idle.pop()?;
+        while let Some(index) = idle.iter().rposition(|(pooled, _)| pooled.visitor() == visitor)
+            && now.since(idle[index].1) < timeout
+        {
+            let (mut connection, since) = idle.remove(index);
             if connection.is_usable() {
                 return Some(connection);
             }
@@ -205,19 +235,24 @@ impl InstancePool {
         AttemptFailure { kind: FailureKind::NotConnected, reason }
     }
 
-    /// Opens a connection.
-    pub async fn connect(&self, timeout: Duration) -> Result<InstanceStream, AttemptFailure> {
-        self.connect_for(None, timeout).await
+    /// Opens a connection for the requests of a shown visitor, or of anybody.
+    pub async fn connect(
+        &self,
+        visitor: Option<IpAddr>,
+        timeout: Duration,
+    ) -> Result<InstanceStream, AttemptFailure> {
+        self.connect_for(None, visitor, timeout).await
     }
 
     /// Opens a connection. A container gets it at the port that it has published as `routed`.
     pub async fn connect_for(
         &self,
         routed: Option<u16>,
+        visitor: Option<IpAddr>,
         timeout: Duration,
     ) -> Result<InstanceStream, AttemptFailure> {
         self.counters.connections.inc();
-        match tokio::time::timeout(timeout, self.dial(routed)).await {
+        match tokio::time::timeout(timeout, self.dial(routed, visitor)).await {
             Ok(Ok(stream)) => Ok(stream),
             Ok(Err(e)) => Err(self.unreachable(&e.to_string())),
             Err(_) => {
@@ -226,13 +261,17 @@ impl InstancePool {
         }
     }
 
-    async fn dial(&self, routed: Option<u16>) -> std::io::Result<InstanceStream> {
+    async fn dial(
+        &self,
+        routed: Option<u16>,
+        visitor: Option<IpAddr>,
+    ) -> std::io::Result<InstanceStream> {
         let route = self.route();
         let routed = routed.map(|port| self.proxied_port(port).unwrap_or(port));
 
         // Boxed, because a handshake's state would enlarge the future of every tunnel.
         if let Some(route) = route
-            && let Some(stream) = Box::pin(route.connect(routed)).await?
+            && let Some(stream) = Box::pin(route.connect(routed, visitor)).await?
         {
             return Ok(stream);
         }
@@ -242,17 +281,22 @@ impl InstancePool {
     }
 
     /// Reserves a slot for a gRPC call on a shared connection.
-    pub async fn start_call(&self, timeout: Duration) -> Result<GrpcCall, AttemptFailure> {
+    pub async fn start_call(
+        &self,
+        visitor: Option<IpAddr>,
+        timeout: Duration,
+    ) -> Result<GrpcCall, AttemptFailure> {
         let Ok(mut calls) = tokio::time::timeout(timeout, self.calls.lock()).await else {
             return Err(self.unreachable("earlier connection attempts are still pending"));
         };
         calls.retain(|shared| !shared.sender.is_closed());
-        let has_capacity =
-            |shared: &&SharedConnection| shared.open_calls() < shared.max_calls.load(Relaxed);
+        let has_capacity = |shared: &&SharedConnection| {
+            shared.visitor == visitor && shared.open_calls() < shared.max_calls.load(Relaxed)
+        };
         if let Some(shared) = calls.iter().find(has_capacity) {
             return Ok(shared.new_call());
         }
-        let stream = TokioIo::new(self.connect(timeout).await?);
+        let stream = TokioIo::new(self.connect(visitor, timeout).await?);
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
             .keep_alive_interval(PING_INTERVAL)
@@ -262,7 +306,8 @@ impl InstancePool {
         let established = http.handshake(stream).await;
         let (sender, mut connection) = established.map_err(|e| self.unreachable(&e.to_string()))?;
         let allowed = Arc::new(AtomicUsize::new(CALLS_MAX));
-        let shared = SharedConnection { sender, token: Arc::new(()), max_calls: allowed.clone() };
+        let shared =
+            SharedConnection { sender, token: Arc::new(()), max_calls: allowed.clone(), visitor };
         synod_task::spawn(poll_fn(move |cx| {
             let polled = Pin::new(&mut connection).poll(cx);
             allowed.store(connection.current_max_send_streams().clamp(1, CALLS_MAX), Relaxed);
@@ -276,9 +321,15 @@ impl InstancePool {
     /// Returns a connection to the pool after a complete response.
     pub fn put_back(&self, connection: Box<Http1Connection>) {
         let mut idle = self.lock();
-        if idle.len() < IDLE_MAX && !self.draining.load(Relaxed) {
-            idle.push((connection, self.clock.now()));
+        if self.draining.load(Relaxed) {
+            return;
         }
+
+        // The oldest may belong to a visitor who has left.
+        if idle.len() >= IDLE_MAX {
+            idle.remove(0);
+        }
+        idle.push((connection, self.clock.now()));
     }
 
     /// Sets whether the instance is draining. If so, no connections are pooled, because it may be

@@ -6,7 +6,7 @@
 use crate::upstream::shortcut::{Line, SpareLines};
 use crate::upstream::stream::InstanceStream;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::Client;
@@ -106,9 +106,15 @@ impl RelayRoute {
     }
 
     /// Connects to the instance, or returns `None` if its registered address is to be used. Only the
-    /// relay knows where a `routed` port leads.
-    pub async fn connect(&self, routed: Option<u16>) -> io::Result<Option<InstanceStream>> {
-        if let Some(line) = self.spares.take(routed) {
+    /// relay knows where a `routed` port leads, and can show the instance a `visitor`.
+    pub async fn connect(
+        &self,
+        routed: Option<u16>,
+        visitor: Option<IpAddr>,
+    ) -> io::Result<Option<InstanceStream>> {
+        if visitor.is_none()
+            && let Some(line) = self.spares.take(routed)
+        {
             match line.connect(&self.spares).await {
                 // The relay closes a line once that is old.
                 Err(e) if e.kind() != ErrorKind::ConnectionRefused => {}
@@ -118,13 +124,13 @@ impl RelayRoute {
 
         let mut updates = self.access.secrets.subscribe();
         let known = updates.wait_for(|secrets| secrets.current.is_some()).await.map(|s| s.clone());
-        match self.try_secrets(known.map_err(io::Error::other)?, routed).await {
+        match self.try_secrets(known.map_err(io::Error::other)?, routed, visitor).await {
             Err(e) if e.kind() == ErrorKind::PermissionDenied => {
                 // The relay may have learned of a rotation first.
                 self.access.wanted.notify_one();
                 updates.changed().await.map_err(io::Error::other)?;
                 let known = updates.borrow().clone();
-                self.try_secrets(known, routed).await
+                self.try_secrets(known, routed, visitor).await
             }
             connected => connected,
         }
@@ -134,6 +140,7 @@ impl RelayRoute {
         &self,
         secrets: Secrets,
         routed: Option<u16>,
+        visitor: Option<IpAddr>,
     ) -> io::Result<Option<InstanceStream>> {
         let Announcement { id, tls, .. } = &self.relay;
         let address = &match self.is_local && routed.is_none() {
@@ -143,7 +150,9 @@ impl RelayRoute {
 
         let current = match secrets.current.unwrap_or(Err(String::new())) {
             Ok(secret) => secret,
-            Err(_) if *tls != TlsSupport::Required && routed.is_none() => return Ok(None),
+            Err(_) if *tls != TlsSupport::Required && routed.is_none() && visitor.is_none() => {
+                return Ok(None);
+            }
             Err(reason) => {
                 let message =
                     format!("its worker requires TLS, and the secret is missing: {reason}");
@@ -151,15 +160,17 @@ impl RelayRoute {
             }
         };
         let previous = secrets.previous.filter(|(_, since)| since.elapsed() < ROTATION_GRACE);
-        let dialled = self.dialer(current)?.connect_for(address, routed).await;
+        let dialled = self.dialer(current)?.connect_for(address, routed, visitor).await;
         let (stream, offered) = match (dialled, previous) {
             (Err(e), Some((secret, _))) if e.kind() == ErrorKind::PermissionDenied => {
-                BalancerDialer::new(&secret, id)?.connect_for(address, routed).await?
+                BalancerDialer::new(&secret, id)?.connect_for(address, routed, visitor).await?
             }
             (dialled, _) => dialled?,
         };
 
-        let Some(shortcut) = offered else { return Ok(Some(stream.into())) };
+        let Some(shortcut) = offered else {
+            return Ok(Some(InstanceStream::for_visitor(stream, visitor)));
+        };
         Line { stream, shortcut, routed }.connect(&self.spares).await.map(Some)
     }
 

@@ -3,6 +3,7 @@
 use crate::upstream::shortcut::LineGuard;
 use crate::upstream::tcp_info::bytes_acked;
 use std::io::{self, ErrorKind, IoSlice};
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use synod_tls::Stream;
@@ -12,17 +13,23 @@ use tokio::task::coop::unconstrained;
 pub(crate) struct InstanceStream {
     stream: Stream,
     line: Option<Box<LineGuard>>,
+    /// The client whose address the instance sees. No other client may use the connection.
+    pub visitor: Option<IpAddr>,
 }
 
 impl From<Stream> for InstanceStream {
     fn from(stream: Stream) -> InstanceStream {
-        InstanceStream { stream, line: None }
+        InstanceStream { stream, line: None, visitor: None }
     }
 }
 
 impl InstanceStream {
     pub(super) fn with_line(stream: Stream, line: Box<LineGuard>) -> InstanceStream {
-        InstanceStream { stream, line: Some(line) }
+        InstanceStream { stream, line: Some(line), visitor: None }
+    }
+
+    pub(super) fn for_visitor(stream: Stream, visitor: Option<IpAddr>) -> InstanceStream {
+        InstanceStream { stream, line: None, visitor }
     }
 
     /// Returns whether the instance has neither closed the connection nor sent data.
