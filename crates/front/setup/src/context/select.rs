@@ -46,15 +46,15 @@ static SELECTED: OnceLock<String> = OnceLock::new();
 enum Choice<'a> {
     /// The endpoints as given, this machine's cluster, or the defaults.
     Local,
-    /// A cluster that runs on the default ports, although this context is the current one.
-    LocalInsteadOf(&'a str),
+    /// Something listens at the default ports, and this context is the current one.
+    Ambiguous(&'a str),
     /// The context that a variable names.
     Named(&'a str),
     Current(&'a str),
 }
 
-/// A trial cluster wins over the current context, because a command that goes to the wrong one does
-/// less harm there.
+/// Never guesses between a trial cluster and the current context. The first may be a stranger's, who
+/// would get a secret, and the second may be production, which would get an experiment.
 fn choose<'a>(
     named: Option<&'a str>,
     current: Option<&'a str>,
@@ -64,7 +64,7 @@ fn choose<'a>(
     match (named, current.filter(|_| !has_endpoints)) {
         (Some(LOCAL), _) | (None, None) => Choice::Local,
         (Some(name), _) => Choice::Named(name),
-        (None, Some(name)) if has_trial_cluster() => Choice::LocalInsteadOf(name),
+        (None, Some(name)) if has_trial_cluster() => Choice::Ambiguous(name),
         (None, Some(name)) => Choice::Current(name),
     }
 }
@@ -129,7 +129,8 @@ fn advise_context() {
     let is_implied = current_name().is_ok_and(|current| {
         match choose(None, current.as_deref(), has_explicit_endpoints(), has_trial_cluster) {
             Choice::Current(current) => current == name,
-            _ => name == LOCAL,
+            Choice::Ambiguous(_) => false,
+            Choice::Local | Choice::Named(_) => name == LOCAL,
         }
     });
     if !is_implied {
@@ -159,12 +160,10 @@ fn select() -> Result<Option<DefaultCluster>> {
     match choose(named.as_deref(), current.as_deref(), has_endpoints, has_trial_cluster) {
         Choice::Local if has_endpoints => Ok(None),
         Choice::Local => machine_cluster(),
-        Choice::LocalInsteadOf(name) => {
-            note(&format!(
-                "using the cluster that runs on this computer, not context {name} ({CONTEXT_VARIABLE}={name} selects that)"
-            ));
-            Ok(None)
-        }
+        Choice::Ambiguous(name) => Err(Error::BadArgument(format!(
+            "context {name} is current, but a cluster also runs on this computer: choose with \
+             {CONTEXT_VARIABLE}={name} or {CONTEXT_VARIABLE}={LOCAL}"
+        ))),
         Choice::Named(name) => {
             allow_stored_credentials()?;
             use_context(name).map(Some)
@@ -335,7 +334,7 @@ pub fn default_hosts() -> Result<Vec<String>> {
         Choice::Local if matches!(machine_cluster()?, Some(DefaultCluster::Machine { .. })) => {
             Ok(vec![String::new()])
         }
-        Choice::Local | Choice::LocalInsteadOf(_) => Ok(Vec::new()),
+        Choice::Local | Choice::Ambiguous(_) => Ok(Vec::new()),
         Choice::Named(name) | Choice::Current(name) => {
             allow_stored_credentials()?;
             Ok(Store::locate()?.load(name)?.destinations())
@@ -386,7 +385,7 @@ mod tests {
         let a = Some("a");
         let b = Some("b");
         assert_eq!(choose(None, a, false, || false), Choice::Current("a"));
-        assert_eq!(choose(None, a, false, || true), Choice::LocalInsteadOf("a"));
+        assert_eq!(choose(None, a, false, || true), Choice::Ambiguous("a"));
         assert_eq!(choose(None, a, true, || unreachable!()), Choice::Local);
         assert_eq!(choose(None, None, false, || unreachable!()), Choice::Local);
         assert_eq!(choose(b, a, true, || unreachable!()), Choice::Named("b"));

@@ -104,11 +104,11 @@ def check_operation_outlives_logout() -> None:
     assert not states()[names[0]]
 
 
-def check_trial_cluster_keeps_its_commands() -> None:
+def check_trial_cluster_never_replaces_a_context() -> None:
     trial = start_node("trial", "http://127.0.0.1")
     wait_for("the trial cluster", lambda: synod("put", "where", "trial", "--endpoints=127.0.0.1:2379") or True)
-    output = synod("get", "where", check=False)
-    assert "trial" in output and "not context prod" in output, output
+    fails("SYNOD_CONTEXT=prod or SYNOD_CONTEXT=local", "put", "where", "guessed")
+    assert "trial" in synod("get", "where", env=os.environ | {"SYNOD_CONTEXT": "local"})
     assert "secure" in synod("get", "where", env=os.environ | {"SYNOD_CONTEXT": "prod"})
     trial.terminate()
     trial.wait()
@@ -156,7 +156,7 @@ def test() -> None:
     synod("put", "where", "secure")
     check_ci()
     check_operation_outlives_logout()
-    check_trial_cluster_keeps_its_commands()
+    check_trial_cluster_never_replaces_a_context()
     check_console()
 
     brief = synod("credential", "create", "brief", "--ttl=1s")
