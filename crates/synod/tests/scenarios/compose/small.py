@@ -6,6 +6,7 @@ from pathlib import Path
 
 from scenarios.harness.base import get, key_pair, main, packaged, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, box, push_box
+from scenarios.harness.cases import attempt
 
 ORIGIN = "127.0.0.1:5000"
 BOX = {"image": "box:1", "pull_policy": "never"}
@@ -27,13 +28,18 @@ def idle_services_fit() -> None:
     synod("deploy", "--down")
 
 
-def image_with_a_build_is_pulled() -> None:
+def image_with_a_build_is_pulled_only_on_request() -> None:
     storage = {"filesystem": {"rootdirectory": os.path.abspath("origin")}}
     Path("origin.yml").write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": ORIGIN}}))
     start("origin", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "origin.yml")
     wait_for("the registry", lambda: get(ORIGIN, "/v2/"))
     services = {"web": box(IDLE, image=f"{ORIGIN}/box:1", build="./missing")}
-    for release, options in (("2", []), ("3", ["--no-build", "--pull=always"])):
+    push_box(ORIGIN)
+    Path("unbuilt.yaml").write_text(json.dumps({"name": "pulled", "services": services}))
+    is_deployed, said = attempt("deploy", "unbuilt.yaml")
+    assert not is_deployed and "pass --no-build to pull it" in said, said
+
+    for release, options in (("2", ["--no-build"]), ("3", ["--no-build", "--pull=always"])):
         push_box(ORIGIN, release=release)
         deploy("pulled", services, *options)
         assert inside("pulled/web", "echo $RELEASE") == release
@@ -58,7 +64,7 @@ def test() -> None:
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=1,memory=1750MiB")
     push_box(f"{machine.address}:9000", key_pair())
     idle_services_fit()
-    image_with_a_build_is_pulled()
+    image_with_a_build_is_pulled_only_on_request()
     mounts_work_under_a_long_name()
 
 

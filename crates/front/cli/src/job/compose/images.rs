@@ -28,6 +28,9 @@ pub(in crate::job) enum PullPolicy {
 const NEEDS_RIGHT_TO_PULL: &str =
     "pulling needs access to the whole registry: push the image instead";
 
+const NOT_BUILT: &str = "not in the cluster's registry, and not built. If the image of this name in \
+    its own registry is yours, pass --no-build to pull it";
+
 /// The images that the cluster lacks.
 pub(super) struct Missing {
     pub names: Vec<String>,
@@ -61,7 +64,9 @@ pub(super) async fn pin(
         let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
         let always = project.services.iter().filter(is_user).any(|service| service.pulls_always);
         let may_pull = match policy {
-            None => source <= ImageSource::BuildOrRegistry,
+            // The name of an image that the file builds may be a stranger's in a public registry.
+            None if source == ImageSource::BuildOrRegistry => args.no_build || always,
+            None => source == ImageSource::Registry,
             Some(policy) => policy != PullPolicy::Never && source != ImageSource::Build,
         };
         let origin = registry.origin_host(&name)?.filter(|_| may_pull);
@@ -101,6 +106,9 @@ pub(super) async fn pin(
 
         if !is_built && (digest.is_none() || refreshes && origin.is_some()) {
             match origin {
+                None if source == ImageSource::BuildOrRegistry && policy.is_none() => {
+                    failure = Some(NOT_BUILT.to_owned());
+                }
                 None => failure = Some("not in the cluster's registry".to_owned()),
                 Some(host) if args.dry_run => note(&format!("{name} would be pulled from {host}")),
                 Some(host) => match pull(&registry, &name, &host, &architectures).await {
