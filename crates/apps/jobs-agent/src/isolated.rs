@@ -370,17 +370,19 @@ impl IsolatedInstance {
             let started = Instant::now();
             let mut history = CheckHistory::new(is_healthy);
             let mut has_warned = false;
-            loop {
+            let mut pause = Duration::from_millis(history.first_pause_ms(&check));
+            while tokio::time::timeout(pause, sender.closed()).await.is_err() {
+                let begun_ms = started.elapsed().as_millis() as u64;
                 let result = task.check_once(&check, &runtime, &name).await;
-                let age_ms = started.elapsed().as_millis() as u64;
+                let ages_ms = begun_ms..started.elapsed().as_millis() as u64;
                 let (decides, pause_ms) = if let Err(CheckFailure::NotRun(error)) = &result {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(task = %name, %error, "cannot run a health check; retrying");
                     }
-                    history.record_not_run(&check, age_ms)
+                    history.record_not_run(&check, ages_ms)
                 } else {
                     has_warned = false;
-                    history.record(&check, result.is_ok(), age_ms)
+                    history.record(&check, result.is_ok(), ages_ms)
                 };
 
                 // Probes of healthy ports run together. Commands would compete for the CPU.
@@ -388,10 +390,9 @@ impl IsolatedInstance {
                 if decides {
                     let _ = sender.send(result.map(|()| CheckPass::All)).await;
                 }
-                let pause = Duration::from_millis(pause_ms);
-                let pause = if is_routine { crate::wakeups::until_multiple(pause) } else { pause };
-                if tokio::time::timeout(pause, sender.closed()).await.is_ok() {
-                    return;
+                pause = Duration::from_millis(pause_ms);
+                if is_routine {
+                    pause = crate::wakeups::until_multiple(pause);
                 }
             }
         });

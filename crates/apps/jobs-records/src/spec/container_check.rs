@@ -2,15 +2,17 @@
 
 use crate::Job;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use synod_oci::ImageHealthCheck;
 
 /// Docker's defaults for a command.
 const INTERVAL_MS: u64 = 30_000;
 const TIMEOUT_MS: u64 = 30_000;
 const RETRIES: u32 = 3;
-/// The default time between checks of a starting container, ms. A rollout waits for the first pass.
-const COMMAND_START_INTERVAL_MS: u64 = 1_000;
-const PORT_START_INTERVAL_MS: u64 = 250;
+const START_INTERVAL_MS: u64 = 5_000;
+/// The time between the checks of an eager container that is starting, ms.
+const EAGER_COMMAND_INTERVAL_MS: u64 = 1_000;
+const EAGER_PORT_INTERVAL_MS: u64 = 250;
 /// The shortest time between checks, ms.
 const INTERVAL_MS_MIN: u64 = 100;
 
@@ -24,6 +26,11 @@ pub struct ContainerCheck {
     start_period_ms: u64,
     start_interval_ms: u64,
     retries: u32,
+    /// Whether the checks begin at once, and follow each other quickly until one passes. Otherwise they
+    /// are timed as by Docker, on which files rely: an earlier check may meet the temporary server that
+    /// initialises a database.
+    #[serde(default)]
+    is_eager: bool,
 }
 
 /// Returns the program and arguments of a Docker-style health check `test`.
@@ -45,8 +52,9 @@ impl ContainerCheck {
             timeout_ms: job.check.timeout_millis(),
             interval_ms: job.check.interval_millis(),
             start_period_ms: 0,
-            start_interval_ms: PORT_START_INTERVAL_MS,
+            start_interval_ms: EAGER_PORT_INTERVAL_MS,
             retries: job.check.failure_threshold(),
+            is_eager: true,
         }
     }
 
@@ -65,8 +73,15 @@ impl ContainerCheck {
             health_check.into_iter().chain(image).find(|ms| *ms > 0)
         };
         let retries = [health_check.retries, job.check.failures, u32::try_from(image.retries).ok()];
+
+        // Docker's clients do not wait for a check. Those of the balancers do, so a site would be down
+        // for a whole interval after each restart.
+        let is_eager = !job.tcp && job.balancer_port().is_some();
+        let start_interval_ms =
+            if is_eager { EAGER_COMMAND_INTERVAL_MS } else { START_INTERVAL_MS };
         Some(ContainerCheck {
             command,
+            is_eager,
             timeout_ms: resolve_ms(health_check.timeout_ms.or(job.check.timeout_ms), image.timeout)
                 .unwrap_or(TIMEOUT_MS),
             interval_ms: resolve_ms(
@@ -77,7 +92,7 @@ impl ContainerCheck {
             start_period_ms: resolve_ms(health_check.start_period_ms, image.start_period)
                 .unwrap_or(0),
             start_interval_ms: resolve_ms(health_check.start_interval_ms, image.start_interval)
-                .unwrap_or(COMMAND_START_INTERVAL_MS),
+                .unwrap_or(start_interval_ms),
             retries: retries.into_iter().flatten().find(|count| *count > 0).unwrap_or(RETRIES),
         })
     }
@@ -95,28 +110,60 @@ impl CheckHistory {
         CheckHistory { has_passed, failures: 0 }
     }
 
-    /// Records a check that ended `age_ms` after the container started. Returns whether the result
-    /// is conclusive for the container's health, and the time until the next check, ms.
-    pub fn record(&mut self, check: &ContainerCheck, passed: bool, age_ms: u64) -> (bool, u64) {
-        self.has_passed |= passed;
-        self.failures = if passed { 0 } else { self.failures.saturating_add(1) };
-        // The frequent checks during startup must not exhaust the retries early.
-        let retries_ms = check.interval_ms.saturating_mul(check.retries.into());
-        let is_starting =
-            !self.has_passed && age_ms < check.start_period_ms.saturating_add(retries_ms);
-        let (decides, pause_ms) = match is_starting {
-            true => (false, check.start_interval_ms.min(check.interval_ms)),
-            false => (passed || self.failures >= check.retries, check.interval_ms),
+    /// Returns the time from the container's start to its first check, ms.
+    pub fn first_pause_ms(&self, check: &ContainerCheck) -> u64 {
+        if self.has_passed || check.is_eager { 0 } else { self.pause_ms(check, 0) }
+    }
+
+    fn pause_ms(&self, check: &ContainerCheck, age_ms: u64) -> u64 {
+        let pause_ms = if self.is_hurried(check, age_ms) {
+            check.start_interval_ms.min(check.interval_ms)
+        } else if self.is_starting(check, age_ms) {
+            check.start_interval_ms
+        } else {
+            check.interval_ms
         };
-        (decides, pause_ms.max(INTERVAL_MS_MIN))
+        pause_ms.max(INTERVAL_MS_MIN)
+    }
+
+    /// Returns whether a failure at this age does not count.
+    fn is_starting(&self, check: &ContainerCheck, age_ms: u64) -> bool {
+        !self.has_passed && age_ms < check.start_period_ms
+    }
+
+    /// Returns whether an eager container still has the time that Docker would give it.
+    fn is_hurried(&self, check: &ContainerCheck, age_ms: u64) -> bool {
+        let retries_ms = check.interval_ms.saturating_mul(check.retries.into());
+        let allowed_ms = check.start_period_ms.saturating_add(retries_ms);
+        check.is_eager && !self.has_passed && age_ms < allowed_ms
+    }
+
+    /// Records a check that ran during `ages_ms`, counted from the container's start. Returns whether the
+    /// result is conclusive for the container's health, and the time until the next check, ms.
+    pub fn record(
+        &mut self,
+        check: &ContainerCheck,
+        passed: bool,
+        ages_ms: Range<u64>,
+    ) -> (bool, u64) {
+        if passed {
+            self.has_passed = true;
+            self.failures = 0;
+        } else if !self.is_starting(check, ages_ms.start) {
+            self.failures = self.failures.saturating_add(1);
+        }
+
+        // The frequent checks of an eager container must not exhaust its retries early.
+        let has_failed = self.failures >= check.retries && !self.is_hurried(check, ages_ms.end);
+        (passed || has_failed, self.pause_ms(check, ages_ms.end))
     }
 
     /// Like [`CheckHistory::record`], for a check that the machine could not run. The container keeps
     /// its last verdict.
-    pub fn record_not_run(&mut self, check: &ContainerCheck, age_ms: u64) -> (bool, u64) {
+    pub fn record_not_run(&mut self, check: &ContainerCheck, ages_ms: Range<u64>) -> (bool, u64) {
         // A rollout waits for the first verdict, and must learn why there is none.
         if !self.has_passed {
-            return self.record(check, false, age_ms);
+            return self.record(check, false, ages_ms);
         }
 
         (false, check.interval_ms.max(INTERVAL_MS_MIN))
@@ -161,25 +208,70 @@ mod tests {
     #[test]
     fn check_that_cannot_run_counts_only_before_the_first_pass() {
         let check = ContainerCheck::for_job(&job(CommandCheck::default()), &image()).unwrap();
-        let ages = [0, 10_000, 20_000];
+        let ages = [5_000, 10_000, 15_000];
 
         let mut healthy = CheckHistory::new(true);
-        assert_eq!(ages.map(|age| healthy.record_not_run(&check, age)), [(false, 5_000); 3]);
-        assert!(!healthy.record(&check, false, 30_000).0, "it still has its retries");
+        assert_eq!(ages.map(|age| healthy.record_not_run(&check, age..age)), [(false, 5_000); 3]);
+        assert!(!healthy.record(&check, false, 30_000..30_000).0, "it still has its retries");
 
         let mut starting = CheckHistory::new(false);
-        assert_eq!(ages.map(|age| starting.record_not_run(&check, age).0), [false, true, true]);
+        assert_eq!(
+            ages.map(|age| starting.record_not_run(&check, age..age).0),
+            [false, true, true]
+        );
+    }
+
+    /// Returns the seconds at which a container is checked until the first verdict, and that verdict.
+    fn timeline(job: &Job, ready_s: u64) -> (Vec<u64>, bool) {
+        let check = ContainerCheck::for_job(job, &ImageHealthCheck::default()).unwrap();
+        let mut history = CheckHistory::new(false);
+        let mut age_ms = history.first_pause_ms(&check);
+        let mut seconds = Vec::new();
+        loop {
+            let passed = age_ms / 1_000 >= ready_s;
+            seconds.push(age_ms / 1_000);
+            match history.record(&check, passed, age_ms..age_ms) {
+                (true, _) => return (seconds, passed),
+                (false, pause_ms) => age_ms += pause_ms,
+            }
+        }
+    }
+
+    fn timed(interval_s: u64, start_period_s: u64, start_interval_s: u64) -> Job {
+        job(CommandCheck {
+            test: vec!["CMD".into(), "pg_isready".into()],
+            interval_ms: Some(interval_s * 1_000),
+            start_period_ms: Some(start_period_s * 1_000),
+            start_interval_ms: Some(start_interval_s * 1_000),
+            ..CommandCheck::default()
+        })
     }
 
     #[test]
-    fn only_consecutive_failures_after_startup_count() {
+    fn checks_are_timed_as_by_docker() {
+        assert_eq!(timeline(&timed(10, 0, 0), 0), (vec![10], true));
+        assert_eq!(timeline(&timed(0, 0, 0), 999), (vec![30, 60, 90], false));
+        assert_eq!(timeline(&timed(10, 0, 1), 0), (vec![10], true), "it has no start period");
+        assert_eq!(timeline(&timed(1, 60, 0), 7), (vec![5, 10], true));
+        assert_eq!(timeline(&timed(10, 5, 2), 999), (vec![2, 4, 6, 16, 26], false));
+    }
+
+    #[test]
+    fn site_is_checked_at_once_and_gets_as_much_time() {
+        let mut site = Job { is_service: true, ..timed(2, 0, 0) };
+        site.extras.ports = vec![crate::Port { name: "http".into(), number: None }];
+
+        assert_eq!(timeline(&site, 1), (vec![0, 1], true));
+        assert_eq!(timeline(&site, 999), (Vec::from_iter(0..=6), false));
+        assert_eq!(timeline(&Job { tcp: true, ..site }, 1), (vec![2], true));
+    }
+
+    #[test]
+    fn only_consecutive_failures_count() {
         let check = ContainerCheck::for_job(&job(CommandCheck::default()), &image()).unwrap();
-        let mut never_healthy = CheckHistory::new(false);
-        let failing = [0, 1_000, 9_000, 10_000].map(|age| never_healthy.record(&check, false, age));
-        assert_eq!(failing, [(false, 1_000), (false, 1_000), (false, 1_000), (true, 5_000)]);
         let mut history = CheckHistory::new(false);
         let results = [true, false, true, false, false];
-        let decides = results.map(|passed| history.record(&check, passed, 0).0);
+        let decides = results.map(|passed| history.record(&check, passed, 0..0).0);
         assert_eq!(decides, [true, false, true, false, true]);
     }
 }

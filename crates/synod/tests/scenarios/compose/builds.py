@@ -190,7 +190,7 @@ def images() -> None:
 def routes() -> None:
     start("proxy", SYNOD, "proxy", "--public-listen=127.0.0.1:80")
     wait_for("the balancer's report", lambda: "probes/" in synod("get", "--prefix", "--keys-only", "synod/"))
-    web = box(f"mkdir /www; echo hello >/www/index.html; {serve('/www', 8000)}", healthcheck={"test": "true"}) | BOX
+    web = box(f"mkdir /www; echo hello >/www/index.html; {serve('/www', 8000)}", healthcheck={"test": "true", "interval": "1s"}) | BOX
     web["x-synod"] = {"hosts": ["front.test"]}
 
     write("front", web=web | {"expose": [9]})

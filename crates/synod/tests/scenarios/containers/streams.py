@@ -116,7 +116,7 @@ def test() -> None:
     idle = box("exec sleep 900", image="box:1", stop_grace_period="1s")
     services = {
         "client": idle,
-        "server": idle | {"ports": ["8080:80"], "healthcheck": {"test": ["CMD", "true"]}},
+        "server": idle | {"ports": ["8080:80"], "healthcheck": {"test": ["CMD", "true"], "interval": "1s"}},
         "closed": idle | {"networks": ["inner"]},
     }
     file = {"name": "net", "services": services, "networks": {"inner": {"internal": True}}}

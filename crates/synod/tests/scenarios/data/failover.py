@@ -32,7 +32,7 @@ services:
     pull_policy: never
     environment: { POSTGRES_PASSWORD: old }
     volumes: ["db:/var/lib/postgresql/data"]
-    healthcheck: { test: [CMD, pg_isready, --host=127.0.0.1] }
+    healthcheck: { test: [CMD, pg_isready, --host=127.0.0.1], interval: 1s, start_period: 2m, start_interval: 1s }
 volumes:
   db:
 """

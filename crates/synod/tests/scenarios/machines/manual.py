@@ -31,7 +31,7 @@ services:
     stop_signal: SIGKILL
     secrets: [password]
     volumes: ["./Dockerfile:/mounted:ro"]
-    healthcheck: {{ test: [CMD, cat, /mounted] }}
+    healthcheck: {{ test: [CMD, cat, /mounted], interval: 1s }}
     x-synod: {{ hosts: [{HOST}], certificate: auto }}
 secrets:
   password: {{ environment: PASSWORD }}
