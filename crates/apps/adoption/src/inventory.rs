@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_compose::{Project, Service};
+use synod_jobs_records::{Job, VolumeMount};
 use synod_oci::MountSource;
 
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,6 +93,12 @@ fn is_within(inner: &str, outer: &str) -> bool {
     Path::new(inner).starts_with(outer)
 }
 
+/// Returns the volumes that Docker's directories fill. That of a single file gets the project's file.
+fn copied_volumes(job: &Job) -> impl Iterator<Item = &VolumeMount> {
+    let is_file = |path: &str| job.mount_at(path).is_some_and(|it| it.volume_file().is_some());
+    job.volumes.iter().filter(move |volume| !is_file(&volume.path))
+}
+
 impl Inventory {
     pub fn new(project: &Project, containers: &[Container]) -> Inventory {
         let mut inventory = Inventory::default();
@@ -163,7 +170,7 @@ impl Inventory {
 
     fn add_volumes(&mut self, project: &str, service: &Service, container: &Container) {
         let Service { name, job, .. } = service;
-        for volume in &job.volumes {
+        for volume in copied_volumes(job) {
             // The directory of one service may lie inside that of another.
             let around = container.mounts.iter().filter(|it| is_within(&volume.path, &it.target));
             let Some(mount) = around.max_by_key(|mount| mount.target.len()) else { continue };
@@ -185,7 +192,7 @@ impl Inventory {
     fn check_missing_volumes(&mut self, project: &Project) {
         for Service { name, job, .. } in &project.services {
             for volume in
-                job.volumes.iter().filter(|volume| !self.volumes.contains_key(&volume.name))
+                copied_volumes(job).filter(|volume| !self.volumes.contains_key(&volume.name))
             {
                 self.warnings.push(format!(
                     "{name}: volume {} gets nothing from Docker, because no container of the service mounts {}",
@@ -200,7 +207,7 @@ impl Inventory {
         for Mount { kind, source, target, .. } in
             container.mounts.iter().filter(|it| it.is_writable)
         {
-            if job.volumes.iter().any(|volume| volume.path == *target) {
+            if copied_volumes(job).any(|volume| volume.path == *target) {
                 continue;
             }
 

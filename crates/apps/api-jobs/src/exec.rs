@@ -23,7 +23,7 @@ use synod_jobs::exec::{
 };
 use synod_jobs::logs::parse_run;
 use synod_jobs::model::volumes::standby::keeps_standby;
-use synod_jobs::{Scope, Visibility, exec, now_ms};
+use synod_jobs::{Scope, Visibility, VolumeId, exec, now_ms};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{
     AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access, worker_name,
@@ -133,7 +133,24 @@ fn may_change_all_jobs(keyspace: &Keyspace, caller: &Caller) -> bool {
     check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains).is_ok()
 }
 
-/// Returns whether the caller is an administrator, or a worker that asks for the update of its own standby.
+/// Returns whether the caller may change the applications of all volumes in a request.
+fn owns_volumes(keyspace: &Keyspace, caller: &Caller, request: &VolumeRequest) -> bool {
+    let scope = Scope::Node(request.node.clone());
+    let view = Replica::from_keyspace(keyspace).view(&scope, Visibility::All);
+    let Ok(view) = view else { return false };
+
+    let users = keyspace.users();
+    let permissions = Permissions { users: &users, principal: &caller.identity };
+    let is_own = |id: &VolumeId| {
+        view.volumes.get(&id.key()).is_some_and(|stored| {
+            permissions.has_application(stored.record.application_name(), KeyPermission::Write)
+        })
+    };
+    !request.volumes.is_empty() && request.volumes.iter().all(is_own)
+}
+
+/// Returns whether the caller is an administrator, a worker that asks for the update of its own standby,
+/// or a team that compares its files with its own volume.
 fn may_copy(keyspace: &Keyspace, caller: &Caller, request: &VolumeRequest) -> bool {
     if let VolumeOperation::UpdateStandby { id } = request.operation
         && let Some(worker) = worker_name(&keyspace.users(), &caller.identity)
@@ -145,6 +162,8 @@ fn may_copy(keyspace: &Keyspace, caller: &Caller, request: &VolumeRequest) -> bo
         });
     }
     may_change_all_jobs(keyspace, caller)
+        || request.operation == VolumeOperation::CompareProjectFiles
+            && owns_volumes(keyspace, caller, request)
 }
 
 /// Returns whether this cluster has granted a run. The task records of a restored copy name runs

@@ -3,15 +3,18 @@
 
 use crate::canonical::RELATIVE;
 use crate::findings::Section;
+use crate::release::stored_mount;
 use crate::service::Context;
 use crate::volumes::{anonymous, shortened};
-use crate::{Findings, PathKind, Project, Service, Source, Upload, host, nesting};
+use crate::{Findings, PathKind, Project, Service, Source, Upload, host, nesting, writable_files};
+use std::collections::BTreeMap;
 use std::path::Path;
 use synod_jobs_records::{JobSnapshot, VolumeMount};
+use synod_oci::project_files::ProjectFiles;
 use synod_oci::{Content, Mount, MountSource, VolumeSeed};
 
 /// Files outside the project that are often mounted, and that mean the same on every machine.
-const PORTABLE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+pub(crate) const PORTABLE: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 /// A bind mount as declared in the Compose file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +24,7 @@ pub(crate) struct Bind {
     pub target: String,
     pub read_only: bool,
     pub kind: PathKind,
-    /// The volume that it becomes, if it is a directory that a container writes to.
+    /// The volume that it becomes, if a container writes to it.
     pub volume: String,
     /// If the file does not declare it: the target of the mount whose directory contains it.
     pub parent: Option<String>,
@@ -38,11 +41,27 @@ impl Bind {
             parent: None,
         }
     }
+
+    /// Returns the source of its mount if it is a volume. The files have yet to be packed.
+    fn volume_source(&self) -> MountSource {
+        let name = Path::new(&self.source).file_name().unwrap_or_default();
+        let content = (self.kind != PathKind::Empty).then(Content::default);
+        MountSource::Volume(VolumeSeed::Project(Box::new(ProjectFiles {
+            file: (self.kind == PathKind::File).then(|| name.to_string_lossy().into_owned()),
+            revision: u64::from(content.is_some()),
+            content,
+            ..ProjectFiles::default()
+        })))
+    }
 }
 
 /// Returns the name of a writable directory's volume. It depends only on the directory's place in
 /// the project, so the data follows the directory when a service is renamed.
-pub(crate) fn volume_name(application: &str, source: &str, project_dir: &str) -> String {
+pub(crate) fn volume_name(
+    application: &str,
+    (source, kind): (&str, PathKind),
+    project_dir: &str,
+) -> String {
     let ancestors = Path::new(project_dir).ancestors().enumerate();
     let mut below =
         ancestors.filter_map(|(up, dir)| Some((up, Path::new(source).strip_prefix(dir).ok()?)));
@@ -51,6 +70,8 @@ pub(crate) fn volume_name(application: &str, source: &str, project_dir: &str) ->
     let readable = relative.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     // The checksum tells the directory `data` from the volume `data`, and `a-b` from `a/b`.
     let checksum = synod_base::crc32c(relative.as_bytes());
+    // A file must not find the volume of a directory that had its path.
+    let checksum = if kind == PathKind::File { !checksum } else { checksum };
     shortened(format!("{application}_{readable}-{checksum:08x}"), application.len() + "-x".len())
 }
 
@@ -74,6 +95,48 @@ fn may_be_of_directory(view: &JobSnapshot, job: &str, volume: &str) -> bool {
 }
 
 impl Project {
+    /// Keeps the volume of a mounted file that the project has renamed, or that this checkout lacks.
+    pub(crate) fn keep_file_volumes(&mut self, view: &JobSnapshot) {
+        let mounts = self.services.iter().flat_map(|service| &service.job.volumes);
+        let planned = Vec::from_iter(mounts.map(|mount| mount.name.clone()));
+        let exists = |name: &String| view.volumes.contains_key(&(name.clone(), 0));
+
+        let mut kept = BTreeMap::new();
+        for Service { job, binds, .. } in &self.services {
+            let Some(old) = view.record(&job.name).map(|record| &record.job) else { continue };
+            for bind in binds.iter().filter(|bind| bind.kind != PathKind::Directory) {
+                let volume = old.volumes.iter().find(|volume| volume.path == bind.target);
+                let mount = old.mount_at(&bind.target).filter(|it| it.volume_file().is_some());
+                if let Some((VolumeMount { name, .. }, mount)) = volume.zip(mount)
+                    && exists(name)
+                    && !exists(&bind.volume)
+                    && !planned.contains(name)
+                {
+                    kept.insert(bind.volume.clone(), (name, mount));
+                }
+            }
+        }
+
+        for service in &mut self.services {
+            for bind in service.binds.clone() {
+                let Some((name, old)) = kept.get(&bind.volume) else { continue };
+                let mut volumes = service.job.volumes.iter_mut();
+                let Some(volume) = volumes.find(|it| it.path == bind.target) else { continue };
+                volume.name.clone_from(name);
+
+                let mut source = bind.volume_source();
+                if bind.kind == PathKind::Empty {
+                    let own = stored_mount(view, &service.job.name, &bind.target);
+                    source =
+                        own.filter(|it| it.volume_file().is_some()).unwrap_or(old).source.clone();
+                } else if let MountSource::Volume(VolumeSeed::Project(files)) = &mut source {
+                    files.file = old.volume_file().map(str::to_owned);
+                }
+                set_source(service, &bind.target, &source);
+            }
+        }
+    }
+
     /// Keeps the volumes that older versions created for writable directories, which are named
     /// after a service and a mount path. Such a volume does not say which directory it was, so a
     /// service that may be the renamed owner of one is refused. So is a renamed directory.
@@ -85,9 +148,25 @@ impl Project {
             let yaml_path = format!("{}.volumes", service.path());
             let job = &mut service.job;
             for Bind { source, target, .. } in service.binds.iter().filter(|bind| !bind.read_only) {
+                if job.mount_at(target).is_some_and(|mount| mount.volume_file().is_some()) {
+                    continue;
+                }
                 let Some(volume) = job.volumes.iter_mut().find(|v| v.path == *target) else {
                     continue;
                 };
+
+                // Up to version 0.5, a service's second mount of a directory got a volume of its own.
+                let own = anonymous(&job.name, target).name;
+                let first = service.binds.iter().find(|it| it.source == *source && !it.read_only);
+                if first.is_some_and(|first| first.target != *target)
+                    && exists(&own)
+                    && may_be_of_directory(view, &job.name, &own)
+                {
+                    volume.name = own;
+                    volume.shared = false;
+                    continue;
+                }
+
                 if !exists(&volume.name) && exists(&anonymous(&job.name, target).name) {
                     let old = anonymous(&job.name, target).name;
                     if may_be_of_directory(view, &job.name, &old) {
@@ -168,35 +247,20 @@ pub(crate) fn mount(
         let message = format!("this machine has no {source}, so it is not mounted");
         return findings.ignore(&yaml_path, message);
     }
-    bind.volume = volume_name(service.job.application_name(), &source, input.directory);
-    if bind.kind == PathKind::File && !bind.read_only {
-        findings.ignore(&yaml_path, writable_copy(&path));
-        service.writable_files.push(path);
-        // Only a directory becomes a volume.
-        bind.read_only = true;
-    }
+    bind.volume =
+        volume_name(service.job.application_name(), (&source, bind.kind), input.directory);
     add(service, bind);
-}
-
-/// Returns the finding for a writable bind mount of a single file.
-pub(crate) fn writable_copy(path: &str) -> String {
-    format!(
-        "{path} is a single file, so each container gets a copy, and what it writes there is lost \
-         when it restarts; to keep that, mount the file's directory"
-    )
 }
 
 /// Adds the mount, the upload and the volume of a bind mount.
 pub(crate) fn add(service: &mut Service, bind: Bind) {
     let source = bind.source.clone();
     let path = bind.target.clone();
-    let content = match (bind.kind, bind.read_only) {
-        (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
-        (_, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
-        (_, true) => MountSource::Content(Content::default()),
+    let content = match bind.read_only {
+        true => MountSource::Content(Content::default()),
+        false => bind.volume_source(),
     };
-    let read_only = bind.read_only && !service.writable_files.contains(&path);
-    let mount = Mount { path: path.clone(), read_only, source: content };
+    let mount = Mount { path: path.clone(), read_only: bind.read_only, source: content };
     if mount.content().is_some() {
         service.uploads.push(Upload {
             path: path.clone(),
@@ -205,44 +269,28 @@ pub(crate) fn add(service: &mut Service, bind: Bind) {
         });
     }
     if !bind.read_only {
-        let is_mounted = service.job.volumes.iter().any(|volume| volume.name == bind.volume);
-        let volume = VolumeMount::new(&bind.volume, &path);
-        // Released versions keep the second mount of a directory in a volume of its own.
-        service.job.volumes.push(if is_mounted && bind.parent.is_none() {
-            anonymous(&service.job.name, &path)
-        } else {
-            volume
-        });
+        service.job.volumes.push(VolumeMount::new(&bind.volume, &path));
     }
     service.add_mount(mount);
     service.binds.push(bind);
 }
 
-/// Lists all bind mounts, each with its service's name and whether that service's writes must last.
-pub(crate) fn list(services: &[Service]) -> Vec<(String, bool, Bind)> {
-    let mut binds = Vec::new();
-    for Service { name, job, binds: own, .. } in services {
-        let lasts = job.is_service || job.schedule.is_some();
-        binds.extend(own.iter().map(|bind| (name.clone(), lasts, bind.clone())));
-    }
-    binds
+/// Lists the bind mounts of all services.
+pub(crate) fn list(services: &[Service]) -> Vec<Bind> {
+    services.iter().flat_map(|service| service.binds.clone()).collect()
 }
 
 /// Decides which bind mounts become volumes. Runs after it is known which services are one-off jobs.
 pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings) {
+    writable_files::resolve(services, findings);
     nesting::add_inner_mounts(services);
+
     let binds = list(services);
     for service in services {
         let path = format!("{}.volumes", service.path());
-        let lasts = service.job.is_service || service.job.schedule.is_some();
-        for bind in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
+        for bind in &service.binds.clone() {
             let Bind { source, target, .. } = bind;
-            let others = || binds.iter().filter(|(name, ..)| *name != service.name);
-            let sharers = || others().filter(|(.., other)| other.source == *source);
-            // A one-off job that is the only writer of existing files works on a copy.
-            let is_written = sharers().any(|(_, lasts, other)| {
-                !other.read_only && (*lasts || bind.kind == PathKind::Empty)
-            });
+            let is_written = binds.iter().any(|other| other.source == *source && !other.read_only);
             let has_inner = service.binds.iter().any(|inner| inner.parent.as_ref() == Some(target));
             match (bind.read_only, bind.kind) {
                 (true, _) if is_written => volume_instead_of_copy(service, bind),
@@ -255,15 +303,10 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
                     findings.refuse(&path, message)
                 }
                 (true, _) => continue,
-                (false, PathKind::Directory) if !lasts && !is_written => {
-                    copy_instead_of_volume(service, target);
-                    findings.ignore(&path, format!("writes to {target} are not persisted"));
-                }
                 (false, _) => {
                     let message = format!(
-                        "{source} is writable, so it becomes a volume. The files are copied only when \
-                         the volume is empty; add `:ro` to update them on every deployment, or list it \
-                         under `x-synod.host_paths` to use the directory on a node"
+                        "{source} is writable, so it becomes a volume on one machine; if nothing \
+                         writes to it, add `:ro`"
                     );
                     findings.ignore(&path, message);
                 }
@@ -272,25 +315,22 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
     }
 }
 
-fn set_source(service: &mut Service, path: &str, source: &MountSource) {
+pub(crate) fn set_source(service: &mut Service, path: &str, source: &MountSource) {
     let mounts = service.isolation().container.mounts.iter_mut();
     mounts.filter(|mount| mount.path == path).for_each(|mount| mount.source = source.clone());
 }
 
-/// Replaces the volume at `path` with a copy of the directory.
+/// Replaces the volume at `path` with a copy of the files.
 pub(crate) fn copy_instead_of_volume(service: &mut Service, path: &str) {
     set_source(service, path, &MountSource::Content(Content::default()));
     service.job.volumes.retain(|volume| volume.path != path);
 }
 
-/// Makes a read-only mount show the volume to which another service writes.
+/// Makes a read-only mount show the volume to which another mount writes.
 pub(crate) fn volume_instead_of_copy(service: &mut Service, bind: &Bind) {
-    let seed = if bind.kind == PathKind::Empty {
+    if bind.kind == PathKind::Empty {
         service.uploads.retain(|upload| upload.path != bind.target);
-        VolumeSeed::Empty
-    } else {
-        VolumeSeed::Content(Content::default())
-    };
-    set_source(service, &bind.target, &MountSource::Volume(seed));
+    }
+    set_source(service, &bind.target, &bind.volume_source());
     service.job.volumes.push(VolumeMount::new(&bind.volume, &bind.target));
 }

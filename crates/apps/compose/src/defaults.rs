@@ -1,8 +1,7 @@
 //! The reservations of a service that sets none, and the defaults that deployed services keep.
 
-use crate::{Findings, Service};
+use crate::Service;
 use synod_jobs_records::{Job, JobSnapshot};
-use synod_oci::MountSource;
 
 /// Docker reserves nothing, so these are about what an idle container uses. They set no limit.
 const MEMORY: u64 = 32 << 20;
@@ -32,8 +31,7 @@ impl Reservations {
 
 impl Service {
     /// Spares a service that an older version has deployed an update only for a changed default.
-    pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot, findings: &mut Findings) {
-        let path = format!("{}.volumes", self.path());
+    pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot) {
         let job = &mut self.job;
         let record = view.jobs.get(&job.name).map(|stored| &stored.record);
         let Some(record) = record.filter(|record| !record.stopped) else { return };
@@ -43,32 +41,6 @@ impl Service {
         }
         if self.reservations.cores_milli.is_none() && old.cores_milli == EARLIER_CORES_MILLI {
             job.cores_milli = EARLIER_CORES_MILLI;
-        }
-        // A service that fails may do so because it cannot write to the file.
-        let runs_well = !record.rollout.in_progress
-            && record.rollout.failed.is_none()
-            && view.failure(record, 0).is_none()
-            && view.task_counts(record)[3] == 0;
-        if !runs_well || old.command != job.command {
-            return;
-        }
-        let old_mounts = || old.isolation.iter().flat_map(|own| &own.container.mounts);
-        for mount in job.isolation.iter_mut().flat_map(|own| &mut own.container.mounts) {
-            let was_read_only = old_mounts().any(|old| {
-                old.path == mount.path
-                    && old.read_only
-                    && matches!(old.source, MountSource::Content(_))
-            });
-            if was_read_only && self.writable_files.contains(&mount.path) {
-                mount.read_only = true;
-                let copy = crate::bind_mounts::writable_copy(&mount.path);
-                findings.ignored.retain(|finding| finding.path != path || finding.message != copy);
-                let message = format!(
-                    "{} stays read-only, as it was deployed, until you stop the service and deploy it again",
-                    mount.path
-                );
-                findings.ignore(&path, message);
-            }
         }
     }
 }

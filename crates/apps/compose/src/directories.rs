@@ -4,7 +4,7 @@ use crate::volumes::Declared;
 use crate::{PathKind, Project, Service};
 use std::collections::BTreeMap;
 use synod_jobs_records::VolumeMount;
-use synod_oci::{Content, MountSource, VolumeSeed};
+use synod_oci::{MountSource, VolumeSeed};
 
 /// A local directory that has files, and that becomes one volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -13,8 +13,6 @@ pub struct Directory {
     pub source: String,
     /// The name of its volume.
     pub volume: String,
-    /// The uploaded archive from which the volume was filled, if any.
-    pub seed: Option<Content>,
 }
 
 impl Service {
@@ -54,17 +52,10 @@ impl Project {
                     continue;
                 };
 
-                let mut mounts = job.isolation.iter().flat_map(|own| &own.container.mounts);
-                let mount = mounts.find(|mount| mount.path == bind.target);
-                let seed = mount.and_then(|mount| mount.content());
-                let seed = seed.filter(|content| content.digest.is_some());
-
-                let directory = found.entry(&volume.name).or_insert_with(|| Directory {
+                found.entry(&volume.name).or_insert_with(|| Directory {
                     source: bind.source.clone(),
                     volume: volume.name.clone(),
-                    seed: None,
                 });
-                directory.seed = directory.seed.take().or(seed.cloned());
             }
         }
         found.into_values().collect()
@@ -102,7 +93,7 @@ impl Project {
         let prefix = format!("{}_", self.name);
         let mut message =
             "no service mounts this volume, so its settings have no effect".to_owned();
-        for Directory { source, volume, .. } in self.directories() {
+        for Directory { source, volume } in self.directories() {
             let key = volume.strip_prefix(&prefix).unwrap_or(&volume);
             message += &format!("; the volume of {source} is {key}");
         }

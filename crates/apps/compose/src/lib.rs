@@ -12,7 +12,8 @@
 //! - `document.rs`: merges a project's files. `project.rs` selects and orders the services.
 //! - `service.rs`: translates one service into a job, with `container.rs`, `networks.rs` and
 //!   `volumes.rs`. `extension.rs` reads its `x-synod`.
-//! - `bind_mounts.rs`, `directories.rs`: turn writable directories into volumes.
+//! - `bind_mounts.rs`, `writable_files.rs`, `directories.rs`: turn writable bind mounts into volumes.
+//!   `bind_volumes.rs` gives those the project's changed files.
 //! - `sharing.rs`: groups the services that share volumes.
 //! - `routing.rs`: turns published ports into routes.
 //! - `release.rs`, `plan.rs`: complete the jobs, and build the request for a release.
@@ -22,6 +23,7 @@
 //! **Must not know**: files, sockets, the clock, the process's environment.
 
 mod bind_mounts;
+mod bind_volumes;
 mod build;
 mod canonical;
 mod container;
@@ -56,8 +58,10 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 mod volumes;
+mod writable_files;
 mod yaml;
 
+pub use bind_volumes::BindVolume;
 pub use build::Build;
 pub use directories::Directory;
 pub use dockerfile::Dockerfile;
@@ -74,4 +78,4 @@ pub use sharing::{Group, check_replicas};
 pub use siblings::Siblings;
 pub use single_points::SinglePoint;
 pub use syntax::split_words;
-pub use volumes::add_image_volumes;
+pub use volumes::{add_image_volumes, image_volumes_of};

@@ -8,6 +8,7 @@ use crate::bind_mounts::{self, Bind};
 use crate::{PathKind, Project, Service, sharing};
 use std::path::Path;
 use synod_jobs_records::{Job, JobSnapshot};
+use synod_oci::{Mount, MountSource, VolumeSeed};
 
 fn is_below(inner: &str, outer: &str) -> bool {
     inner != outer && Path::new(inner).starts_with(outer)
@@ -18,24 +19,24 @@ fn mount_paths(job: &Job) -> Vec<String> {
     mounts.chain(job.volumes.iter().map(|volume| &volume.path)).cloned().collect()
 }
 
-/// Adds the inner directories that are written to, to each service that mounts an outer one.
+/// Adds the inner files and directories that are written to, to each service that mounts an outer one.
 pub(crate) fn add_inner_mounts(services: &mut [Service]) {
-    let mut all = bind_mounts::list(services);
-    all.retain(|(.., bind)| bind.kind != PathKind::File);
-    let is_shared = |owner: &String, inner: &Bind| {
-        let mut writers = all.iter().filter(|(_, lasts, bind)| {
-            !bind.read_only && (*lasts || inner.kind == PathKind::Empty)
-        });
-        writers.any(|(name, _, bind)| {
-            bind.source == inner.source || name != owner && is_below(&inner.source, &bind.source)
+    let all = bind_mounts::list(services);
+    let is_shared = |inner: &&Bind| {
+        // A service must not join another's machine only for its configuration file.
+        let is_configuration =
+            inner.kind == PathKind::File && Mount::is_configuration_path(&inner.target);
+        all.iter().filter(|bind| !bind.read_only).any(|bind| {
+            bind.source == inner.source
+                || !is_configuration && is_below(&inner.source, &bind.source)
         })
     };
-    let shared: Vec<_> = all.iter().filter(|(owner, _, bind)| is_shared(owner, bind)).collect();
+    let shared = Vec::from_iter(all.iter().filter(is_shared));
     for service in services {
         let declared = mount_paths(&service.job);
         for outer in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
-            for (owner, _, inner) in &shared {
-                if *owner == service.name || !is_below(&inner.source, &outer.source) {
+            for inner in &shared {
+                if !is_below(&inner.source, &outer.source) {
                     continue;
                 }
                 let rest = inner.source[outer.source.len()..].trim_start_matches('/');
@@ -50,7 +51,7 @@ pub(crate) fn add_inner_mounts(services: &mut [Service]) {
                 }
                 let read_only = outer.read_only;
                 let parent = Some(outer.target.clone());
-                bind_mounts::add(service, Bind { target, read_only, parent, ..inner.clone() });
+                bind_mounts::add(service, Bind { target, read_only, parent, ..(*inner).clone() });
             }
         }
     }
@@ -87,9 +88,15 @@ impl Project {
                     outer.target.clone() + rest,
                     outer.read_only,
                 );
-                let volume = bind_mounts::volume_name(&self.name, &bind.source, &self.directory);
-                if volume == inner.name && view.volumes.contains_key(&inner.key(0)) {
-                    found.push(Bind { volume, parent: Some(outer.target.clone()), ..bind });
+                let name = |kind| {
+                    bind_mounts::volume_name(&self.name, (&bind.source, kind), &self.directory)
+                };
+                let kind = [PathKind::Empty, PathKind::File]
+                    .into_iter()
+                    .find(|it| name(*it) == inner.name);
+                if let Some(kind) = kind.filter(|_| view.volumes.contains_key(&inner.key(0))) {
+                    let parent = Some(outer.target.clone());
+                    found.push(Bind { volume: inner.name.clone(), kind, parent, ..bind });
                 }
             }
         }
@@ -110,6 +117,11 @@ impl Project {
                 bind_mounts::add(service, inner.clone());
                 if inner.read_only {
                     bind_mounts::volume_instead_of_copy(service, &inner);
+                }
+                // Nobody has looked at the local directory, which must not count as emptied.
+                if inner.kind == PathKind::Empty {
+                    let source = MountSource::Volume(VolumeSeed::Empty);
+                    bind_mounts::set_source(service, &inner.target, &source);
                 }
                 has_changed = true;
             }
@@ -141,12 +153,11 @@ impl Project {
         }
         // A directory that nobody writes to any longer is a copy again.
         let all = bind_mounts::list(&self.services);
-        let is_written =
-            |source: &String| all.iter().any(|(.., b)| b.source == *source && !b.read_only);
+        let is_written = |source: &String| all.iter().any(|b| b.source == *source && !b.read_only);
         for service in &mut self.services {
             service.job.volume_group.clear();
             for bind in service.binds.clone() {
-                if bind.kind == PathKind::Directory && !is_written(&bind.source) {
+                if bind.kind != PathKind::Empty && !is_written(&bind.source) {
                     bind_mounts::copy_instead_of_volume(service, &bind.target);
                 }
             }

@@ -3,7 +3,7 @@
 use crate::{Project, Service};
 use serde::Serialize;
 use synod_jobs_records::JobSnapshot;
-use synod_oci::{Content, FileAccess, Mount, MountSource};
+use synod_oci::{Content, FileAccess, Mount};
 
 /// The source of local content.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -27,9 +27,8 @@ pub struct Upload {
 }
 
 /// Returns the mount at `path` of a job in the cluster.
-fn stored_mount<'a>(view: &'a JobSnapshot, job: &str, path: &str) -> Option<&'a Mount> {
-    let isolation = view.jobs.get(job)?.record.job.isolation.as_ref()?;
-    isolation.container.mounts.iter().find(|mount| mount.path == path)
+pub(crate) fn stored_mount<'a>(view: &'a JobSnapshot, job: &str, path: &str) -> Option<&'a Mount> {
+    view.jobs.get(job)?.record.job.mount_at(path)
 }
 
 impl Service {
@@ -49,40 +48,23 @@ impl Service {
         }
         stored.is_none()
     }
-
-    /// Keeps the stored seed of each existing volume, because new files would not be copied into
-    /// it.
-    fn keep_seeds(&mut self, view: &JobSnapshot) {
-        let job = &mut self.job;
-        for mount in &mut job.isolation.get_or_insert_default().container.mounts {
-            let volume = job.volumes.iter().find(|volume| volume.path == mount.path);
-            if volume.is_some_and(|volume| view.volumes.contains_key(&(volume.name.clone(), 0)))
-                && self.binds.iter().any(|bind| bind.target == mount.path)
-                && let Some(stored) = stored_mount(view, &job.name, &mount.path)
-                && matches!(stored.source, MountSource::Volume(_))
-            {
-                mount.source = stored.source.clone();
-                self.uploads.retain(|upload| upload.path != mount.path);
-            }
-        }
-    }
 }
 
 impl Project {
     /// Copies from the cluster the values that a deployment must not change: the instance count of
-    /// an autoscaled service, the names and seeds of existing volumes, and the node that has the
+    /// an autoscaled service, the names of existing volumes, and the node that has the
     /// host paths.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         self.name_nodes(view);
         self.drop_unsupported_restart_limits(view);
+        self.keep_file_volumes(view);
         self.keep_bind_volumes(view);
         self.keep_nesting(view);
         self.gather_local_ports(view);
         self.check_existing_volumes(view);
         for service in &mut self.services {
-            service.keep_seeds(view);
             service.keep_default_restart(view);
-            service.keep_earlier_defaults(view, &mut self.findings);
+            service.keep_earlier_defaults(view);
             if let Some(stored) =
                 view.jobs.get(&service.job.name).filter(|_| service.job.every_node)
             {

@@ -106,8 +106,6 @@ pub struct Service {
     pub(crate) restore_point: Option<bool>,
     /// The reservations that the file sets.
     pub(crate) reservations: Reservations,
-    /// The paths of its writable bind mounts of single files.
-    pub(crate) writable_files: Vec<String>,
     /// Its mounts of named tmpfs volumes, until it is known whether they are shared.
     pub(crate) tmpfs_volumes: Vec<VolumeMount>,
 }

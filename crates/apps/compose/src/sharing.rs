@@ -81,7 +81,11 @@ pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
             let owns = owners.get(&mount.name) == Some(&job.name)
                 && owners.remove(&mount.name).is_some()
                 || job.is_service && is_anonymous(job, mount);
-            job.volumes[index].shared = !owns;
+            // A dump command stands for all that its service owns, and knows nothing of a mounted file.
+            let is_beside_dump = job.command_in(DUMP_VARIABLE).is_some()
+                && job.count == 1
+                && job.mount_at(&mount.path).is_some_and(|mount| mount.volume_file().is_some());
+            job.volumes[index].shared = !owns || is_beside_dump;
         }
         let has_fixed_port = job.extras.ports.iter().any(|port| port.number.is_some());
         match (job.count > 1 || job.scaling.is_some(), job.volumes.iter().any(|mount| mount.shared))
@@ -89,7 +93,7 @@ pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
             (true, true) if has_fixed_port => findings.refuse(
                 &path,
                 "replicas that share a volume run on one machine, so they cannot publish a fixed \
-                 port: remove the host port, or use `x-synod.hosts`",
+                 port: remove the host port, use `x-synod.hosts`, or add `:ro` to the bind mounts",
             ),
             (true, true) if job.primary_check().is_some() => findings.refuse(
                 &path,

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use synod_jobs::model::releases;
 use synod_jobs_records::releases::{Action, PlannedStep};
 use synod_jobs_records::{Job, JobRecord, JobSnapshot, Stored, VolumeMount};
-use synod_oci::{Content, MountSource, VolumeSeed};
+use synod_oci::{Content, Mount};
 
 const SHOP: &str = r#"
 x-common: &common
@@ -459,15 +459,22 @@ fn the_expansion_of_aliases_is_bounded() {
 fn bind_mounts_become_content_or_volumes() {
     let project = read_service("volumes: ['./src:/a:ro', './src:/b', './new:/c', './app.conf:/d']");
     assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
-    assert_eq!(mounts(&project), ["myshop_src-3643e1b1:/b", "myshop_new-d743fc2e:/c"]);
+    let volumes = mounts(&project);
+    assert_eq!(volumes[..2], ["myshop_src-3643e1b1:/b", "myshop_new-d743fc2e:/c"]);
+    assert!(volumes[2].starts_with("myshop_app_conf-") && volumes[3] == "myshop_src-3643e1b1:/a");
+
     let container = &project.services[0].job.isolation.as_ref().unwrap().container.mounts;
-    let found: Vec<_> =
-        container.iter().map(|mount| (mount.source.clone(), mount.read_only)).collect();
-    let content = || MountSource::Content(Content::default());
-    let seeded = MountSource::Volume(VolumeSeed::Content(Content::default()));
-    let empty = MountSource::Volume(VolumeSeed::Empty);
-    assert_eq!(found, [(content(), true), (seeded, false), (empty, false), (content(), false)]);
+    let describe =
+        |mount: &Mount| (mount.read_only, mount.content().is_some(), mount.volume_file().is_some());
+    let found = Vec::from_iter(container.iter().map(describe));
+    assert_eq!(
+        found,
+        [(true, true, false), (false, true, false), (false, false, false), (false, true, true)]
+    );
     assert_eq!(project.services[0].uploads.len(), 3);
+
+    let copy = read_service("volumes: ['./src:/a:ro', './app.conf:/d:ro']");
+    assert!(mounts(&copy).is_empty(), "read-only mounts are not data");
 }
 
 #[test]

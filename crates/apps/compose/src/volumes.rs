@@ -243,38 +243,17 @@ pub fn add_image_volumes(
     for service in &mut project.services {
         let job = &service.job;
         let image_volumes = job.image.as_ref().and_then(|image| declared.get(&image.name));
-        let mut paths: BTreeSet<String> = match image_volumes {
-            Some(paths) => paths.iter().map(|path| clean(path)).collect(),
+        let paths: BTreeSet<String> = match image_volumes {
+            Some(paths) => paths.iter().cloned().collect(),
             None => {
                 let stored = view.jobs.get(&job.name).into_iter();
                 let mounts = stored.flat_map(|stored| &stored.record.job.volumes);
                 mounts.filter(|m| is_anonymous(job, m)).map(|m| m.path.clone()).collect()
             }
         };
-        // A volume mounted at a parent directory already covers the path, because nothing else is
-        // mounted there.
-        paths.retain(|path| {
-            !job.volumes.iter().any(|volume| Path::new(path).starts_with(&volume.path))
-        });
-        let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
-        paths
-            .retain(|path| !mounts.clone().any(|volume| Path::new(path).starts_with(&volume.path)));
 
-        // PostgreSQL 18 declares the parent of the usual mount point. With PGDATA in a volume, that stays empty.
-        if let Some(data) = job.postgres_mount() {
-            let deployed = view.jobs.get(&job.name).map(|stored| &stored.record.job);
-            paths.retain(|path| {
-                !Path::new(&data.path).starts_with(path)
-                    || deployed.is_some_and(|live| {
-                        live.volumes
-                            .iter()
-                            .any(|mount| mount.path == *path && is_anonymous(live, mount))
-                    })
-            });
-        }
-
-        for path in &paths {
-            add_image_volume(service, path, &mut project.findings);
+        for mount in image_volumes_of(job, &Vec::from_iter(paths), view) {
+            add_image_volume(service, mount, &mut project.findings);
         }
     }
     project.apply_volume_settings();
@@ -282,7 +261,35 @@ pub fn add_image_volumes(
     sharing::set_groups(&mut project.services);
 }
 
-fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
+/// Returns an anonymous volume for each of an image's `VOLUME` paths that a job's mounts do not cover.
+pub fn image_volumes_of(job: &Job, declared: &[String], view: &JobSnapshot) -> Vec<VolumeMount> {
+    let mut paths = BTreeSet::from_iter(declared.iter().map(|path| clean(path)));
+
+    // A volume mounted at a parent directory already covers the path, because nothing else is
+    // mounted there.
+    paths
+        .retain(|path| !job.volumes.iter().any(|volume| Path::new(path).starts_with(&volume.path)));
+    let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+    paths.retain(|path| !mounts.clone().any(|volume| Path::new(path).starts_with(&volume.path)));
+
+    // PostgreSQL 18 declares the parent of the usual mount point. With PGDATA in a volume, that stays empty.
+    if let Some(data) = job.postgres_mount() {
+        let deployed = view.jobs.get(&job.name).map(|stored| &stored.record.job);
+        paths.retain(|path| {
+            !Path::new(&data.path).starts_with(path)
+                || deployed.is_some_and(|live| {
+                    live.volumes
+                        .iter()
+                        .any(|mount| mount.path == *path && is_anonymous(live, mount))
+                })
+        });
+    }
+
+    paths.iter().map(|path| anonymous(&job.name, path)).collect()
+}
+
+fn add_image_volume(service: &mut Service, mount: VolumeMount, findings: &mut Findings) {
+    let path = mount.path.clone();
     let yaml_path = service.path();
     let subject = format!("the image's VOLUME {path}");
     let job = &mut service.job;
@@ -302,7 +309,6 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
         findings.refuse(&yaml_path, message);
         return;
     }
-    let mount = anonymous(&job.name, path);
     let name = mount.name.clone();
     job.volumes.push(mount);
     if let Err(error) = job.validate() {

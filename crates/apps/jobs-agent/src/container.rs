@@ -301,7 +301,7 @@ impl Container {
         let options = options.unwrap_or_default();
         spec.stdin = stdin_of(&options);
         let mut registry = None;
-        if options.mounts.iter().any(|mount| mount.content().is_some()) {
+        if options.mounts.iter().any(|it| it.content().is_some() || it.project_files().is_some()) {
             registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
         }
         spec.is_detached = !spec.is_attached && containers.runtime.can_detach(&options);
@@ -309,6 +309,8 @@ impl Container {
             is_detached: spec.is_detached,
             has_host_network: job.has_host_network(),
             name: name.clone(),
+            // The runs of a scheduled job are named `NAME.*`.
+            job_checksum: synod_base::crc32c(job.name.split('.').next().unwrap_or("").as_bytes()),
             bundle_dir: dir.clone(),
             hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.clone()),
             command: job.command.clone(),

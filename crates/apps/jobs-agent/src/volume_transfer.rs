@@ -32,6 +32,8 @@ use synod_jobs::exec::{FrameKind, StandbyPause, VOLUMES_DIR, VolumeOperation, Vo
 use synod_jobs::model::state::keys;
 use synod_jobs::model::volumes::orphans::is_assigned;
 use synod_jobs::{JobSnapshot, VolumeId};
+use synod_jobs_containers::compare_project_files;
+use synod_jobs_images::Registry;
 use synod_process::OpenFiles;
 use synod_volume_archive::{Exporter, Index, Pass, extract};
 use tokio::net::UnixStream;
@@ -46,6 +48,8 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TRANSFERS_MAX: usize = 8;
+/// Enough for the list of the largest upload.
+const PROPOSAL_BYTES_MAX: u64 = 128 << 20;
 /// The name of a volume's data while it is being received.
 const INCOMING_DIR: &str = "incoming";
 /// The number of bytes between checks of the disk's reserve.
@@ -84,6 +88,12 @@ async fn session(
         Ok(_) => check(&shared, &request).await,
         Err(_) => Err(format!("the node is busy with {TRANSFERS_MAX} other copies of volumes")),
     };
+    let registry = match request.operation {
+        VolumeOperation::CompareProjectFiles => {
+            Registry::discover(&shared.client, &shared.settings.name).await
+        }
+        _ => Err("the operation has no registry".into()),
+    };
     let connection = Connection::new(stream.into_std()?)?;
     let transfer = Transfer {
         jobs_dir: shared.settings.dir.clone(),
@@ -110,6 +120,9 @@ async fn session(
                 VolumeOperation::UpdateStandby { id } => transfer.update_standby(id, input, output),
                 VolumeOperation::PromoteStandby { id } => transfer.promote_standby(id, output),
                 VolumeOperation::RestorePoint { id } => transfer.restore_point(id),
+                VolumeOperation::CompareProjectFiles => {
+                    transfer.compare(&registry.map_err(io::Error::other)?, input, output)
+                }
                 VolumeOperation::DeleteReplaced { .. } => {
                     transfer.dirs().try_for_each(|dir| delete_dir(&dir))
                 }
@@ -134,6 +147,7 @@ async fn check(shared: &AgentContext, request: &VolumeRequest) -> Result<(), Str
         let is_assigned = is_assigned(&view.volumes, node, id);
         let is_allowed = match request.operation {
             VolumeOperation::Snapshot
+            | VolumeOperation::CompareProjectFiles
             | VolumeOperation::SendChanges
             | VolumeOperation::Send
             | VolumeOperation::UpdateStandby { .. } => is_assigned,
@@ -237,6 +251,19 @@ impl Transfer {
     fn entries(&self, entry: &str) -> BTreeMap<String, PathBuf> {
         let names = self.volumes.iter().map(|id| keys::label(&id.key()));
         names.zip(self.dirs().map(|dir| dir.join(entry))).collect()
+    }
+
+    fn compare(
+        &self,
+        registry: &Registry,
+        input: &mut dyn Read,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
+        let proposal = serde_json::from_reader(io::BufReader::new(input.take(PROPOSAL_BYTES_MAX)))?;
+        let dir = self.dirs().next().ok_or_else(|| io::Error::other("no volume was named"))?;
+
+        let comparison = compare_project_files(&dir.join(DATA_DIR), &proposal, registry)?;
+        Ok(serde_json::to_writer(output, &comparison)?)
     }
 
     /// Sends the files while the tasks run, until a pass is short.

@@ -175,6 +175,8 @@ pub enum VolumeOperation {
     PromoteStandby { id: u64 },
     /// Creates the directories from this node's part of a restore point.
     RestorePoint { id: u64 },
+    /// Reads a proposal of a project's files for one volume, and prints their comparison, both in JSON.
+    CompareProjectFiles,
 }
 
 /// The pause whose state a snapshot has.

@@ -10,7 +10,8 @@
 //!
 //! **Where to look**
 //! - `unpack.rs`: unpacks layers. `layer_store.rs` shares them between images.
-//! - `rootfs.rs`, `mounts.rs`: a task's writable layer, and its mounts.
+//! - `rootfs.rs`, `mounts.rs`: a task's writable layer, and its mounts. `project_files.rs` updates the volumes
+//!   of bind mounts.
 //! - `runtime.rs`: starts the container. `checker.rs` runs its health checks.
 //! - `network/`: gives a container its names, and records its calls
 //!   (`docs/internals/container-networking.md`). `network/fence.rs` fences it for a failover.
@@ -21,6 +22,7 @@
 
 mod checker;
 mod exec_dir;
+mod file_mounts;
 mod health_command;
 mod host;
 mod image_cache;
@@ -28,6 +30,7 @@ mod layer_store;
 mod memory_file;
 mod mounts;
 mod network;
+mod project_files;
 mod rootfs;
 mod runtime;
 mod ulimits;
@@ -43,6 +46,7 @@ pub use network::{
 };
 pub use network::{Answer, Binding, Bindings, Candidate};
 pub use network::{Destination, FenceLease, Member, Membership, PeerNames, ServiceName, Zone};
+pub use project_files::compare_project_files;
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask, find_init};
 pub use unpack::read_in_image;

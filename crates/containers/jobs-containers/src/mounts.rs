@@ -3,9 +3,10 @@
 //! **Invariant**: a volume is filled only while it is empty, and then completely or not at all.
 //! Its directory is never replaced, because another container may have it mounted.
 
-use crate::ContainerTask;
+use crate::project_files::Volume;
 use crate::rootfs::OpenDir;
 use crate::unpack::{self, Target};
+use crate::{ContainerTask, file_mounts};
 use rustix::fs::{
     CWD, Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with, syncfs,
 };
@@ -15,10 +16,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+use synod_jobs_images::Registry;
 use synod_oci::{
-    CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, Descriptor, FileAccess, Mount, MountSource,
-    RuntimeMount, User, VolumeSeed,
+    CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, FileAccess, Mount, MountSource, RuntimeMount, User,
+    VolumeSeed,
 };
 
 /// The directory in the bundle that holds the task's copies of content and files.
@@ -29,8 +30,9 @@ const STAGING: &str = "new";
 /// The extension of that directory once it is complete. An interrupted start leaves it to the next.
 const SEED: &str = "seed";
 
-/// Held while a volume is filled, because a stopped task's attempt to fill it may still be running.
-static FILL_LOCK: Mutex<()> = Mutex::new(());
+/// The extension of the file that is locked while a volume is filled or updated. A stopped task's attempt
+/// may still be running.
+const FILL_LOCK: &str = "filling";
 
 /// Creates the sources of all of a task's mounts. `image` is the image's root directory.
 pub(crate) fn prepare(
@@ -39,27 +41,27 @@ pub(crate) fn prepare(
     user: &User,
 ) -> Result<Vec<RuntimeMount>, String> {
     let mut mounts = Vec::new();
-    for (dir, path) in &task.volumes {
-        let options = task.options.mounts.iter().find(|mount| mount.path == *path);
-        let seed = match options {
-            Some(Mount { source: MountSource::Volume(seed), .. }) => seed,
-            _ => &VolumeSeed::Image,
-        };
-        let read_only = options.is_some_and(|mount| mount.read_only);
-        let in_image = image_dir(image, path).map_err(|e| format!("volume at {path}: {e}"))?;
-        fill_if_empty(
-            dir,
-            (seed, read_only),
-            in_image.as_ref().map(OpenDir::path).as_deref(),
-            task,
-            user,
-        )
-        .map_err(|e| format!("volume at {path}: {e}"))?;
+    for (number, (dir, path)) in task.volumes.iter().enumerate() {
+        let source = MountSource::Volume(VolumeSeed::Image);
+        let plain = Mount { path: path.clone(), read_only: false, source };
+        let mount = task.options.mounts.iter().find(|mount| mount.path == *path).unwrap_or(&plain);
+        let failed = |e: io::Error| format!("volume at {path}: {e}");
+
+        let in_image = image_dir(image, path).map_err(failed)?;
+        let in_image_path = in_image.as_ref().map(OpenDir::path);
+        fill(dir, mount, in_image_path.as_deref(), task, user).map_err(failed)?;
+
         // A volume that an image will fill has to stay empty.
-        if read_only && *seed != VolumeSeed::Image {
+        if mount.read_only && mount.source != plain.source {
             create_mount_points(dir, path, task);
         }
-        mounts.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));
+        let source = match mount.volume_file() {
+            Some(name) => {
+                file_mounts::prepare(&task.bundle_dir, number, &dir.join(name)).map_err(failed)?
+            }
+            None => dir.clone(),
+        };
+        mounts.push(RuntimeMount::bind(source.display().to_string(), path, mount.read_only));
     }
     for (index, Mount { path, read_only, source }) in task.options.mounts.iter().enumerate() {
         let dir = task.bundle_dir.join(MOUNTS_DIR).join(index.to_string());
@@ -87,8 +89,15 @@ pub(crate) fn prepare(
 /// do that in a read-only mount, and it reports a directory that is still missing.
 fn create_mount_points(source: &Path, path: &str, task: &ContainerTask) {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    for below in task.volumes.iter().filter_map(|(_, at)| Path::new(at).strip_prefix(path).ok()) {
+    for (_, at) in &task.volumes {
+        let Ok(below) = Path::new(at).strip_prefix(path) else { continue };
         let Ok(top) = openat(CWD, source, flags, Mode::empty()) else { return };
+
+        // The project's directory has the file on which a volume's file is mounted.
+        let mut mounts = task.options.mounts.iter();
+        if mounts.any(|mount| mount.path == *at && mount.volume_file().is_some()) {
+            continue;
+        }
         let _ = below.iter().try_fold(top, |dir, name| {
             let _ = mkdirat(&dir, name, Mode::from_raw_mode(0o755));
             openat(&dir, name, flags, Mode::empty())
@@ -106,13 +115,14 @@ fn write_file(dir: &Path, contents: &[u8], access: FileAccess) -> io::Result<Pat
 }
 
 /// Unpacks an archive into `dir`, and returns the path of its file or directory.
-fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Result<PathBuf> {
-    let (Some(digest), Some(registry)) = (content.digest.clone(), &task.registry) else {
-        return Err(io::Error::other("its content was not uploaded"));
-    };
-    let media_type = String::new();
-    let size = content.size;
-    let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
+pub(crate) fn unpack_content(
+    dir: &Path,
+    content: &Content,
+    task: &ContainerTask,
+) -> io::Result<PathBuf> {
+    let blob = Registry::content_blob(content)?;
+    let registry =
+        task.registry.as_ref().ok_or_else(|| io::Error::other("the registry is unknown"))?;
     fs::create_dir_all(dir)?;
     let mut budget = CONTENT_BYTES_MAX;
     unpack::apply_layer(Target::dir(dir), &blob, registry.layer(&blob), &mut budget)?;
@@ -138,6 +148,35 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(dir)?.next().is_none())
 }
 
+/// Gives a volume its initial files, or the changes of its project's files.
+fn fill(
+    dir: &Path,
+    mount: &Mount,
+    in_image: Option<&Path>,
+    task: &ContainerTask,
+    user: &User,
+) -> io::Result<()> {
+    let lock = File::options().create(true).append(true).open(dir.with_extension(FILL_LOCK))?;
+    lock.lock()?;
+
+    let fill_with = |seed| fill_if_empty(dir, (seed, mount.read_only), in_image, task, user);
+    let Some(files) = mount.project_files() else {
+        let MountSource::Volume(seed) = &mount.source else { return Ok(()) };
+        return fill_with(seed);
+    };
+
+    // A volume with a marker is empty only because a container has deleted its files.
+    let volume = Volume::open(dir)?;
+    let seed = match &files.content {
+        Some(content) if files.fills_empty_volume() && volume.marker()?.is_none() => {
+            VolumeSeed::Content(content.clone())
+        }
+        _ => VolumeSeed::Empty,
+    };
+    fill_with(&seed)?;
+    volume.update(&files, &mount.path, task)
+}
+
 /// Seeds an empty volume with its initial files and sets its owner. `in_image` is the image's
 /// directory at the volume's path.
 fn fill_if_empty(
@@ -149,10 +188,6 @@ fn fill_if_empty(
 ) -> io::Result<()> {
     let staging = volume.with_extension(STAGING);
     let complete = volume.with_extension(SEED);
-    if !is_empty(volume)? && !complete.exists() {
-        return Ok(());
-    }
-    let _filling = FILL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     if complete.exists() {
         return move_into(volume, &complete);
     }

@@ -138,6 +138,9 @@ pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, 
     if let Err(e) = prepared {
         return (NOT_RUNNABLE, format!("cannot mount the image's files: {e}"));
     }
+    if let Err(e) = crate::file_mounts::attach(bundle) {
+        return (NOT_RUNNABLE, format!("cannot mount a file of a volume: {e}"));
+    }
     // Many programs look for this file to learn that they run in a container.
     let _ = File::create_new(root.join(".dockerenv"));
     let Some((program, arguments)) = command.split_first() else {

@@ -46,6 +46,8 @@ pub struct ContainerRuntime {
 pub struct ContainerTask {
     /// The task's name, unique on the node.
     pub name: String,
+    /// The checksum of its job's name, by which a volume remembers the job.
+    pub job_checksum: u32,
     /// The task's bundle directory, which will be created.
     pub bundle_dir: PathBuf,
     /// The host name, if the container is isolated in a [`crate::Network`].

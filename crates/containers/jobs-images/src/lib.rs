@@ -5,11 +5,12 @@
 //!
 //! **Where to look**
 //! - `registry.rs`: looks up, pulls and pushes images.
-//! - `content.rs`: packs mounted files.
+//! - `content.rs`: packs mounted files. `content_tree.rs` lists them.
 //!
 //! **Must not know**: jobs, how a container runs.
 
 mod content;
+mod content_tree;
 mod registry;
 
 pub use content::Archive;

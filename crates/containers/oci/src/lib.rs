@@ -6,12 +6,14 @@
 //! **Where to look**
 //! - `reference.rs`, `manifest.rs`, `config.rs`: the formats of images.
 //! - `spec.rs`: the runtime spec. `seccomp.rs` has its filter of system calls.
+//! - `project_files/`: merges a project's changes into the volume of a writable bind mount.
 //!
 //! **Must not know**: files, sockets, where images are stored.
 
 mod config;
 mod manifest;
 mod options;
+pub mod project_files;
 mod reference;
 pub mod seccomp;
 mod spec;

@@ -1,6 +1,7 @@
 //! The settings of a container that override its image or the defaults.
 
 use crate::Digest;
+use crate::project_files::ProjectFiles;
 use crate::spec::CAPABILITIES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -159,8 +160,10 @@ pub enum VolumeSeed {
     Image,
     /// Nothing.
     Empty,
-    /// A directory of the release.
+    /// A directory of the release, whose later changes do not reach the volume.
     Content(Content),
+    /// A file or directory of the release, whose changes are merged into the volume.
+    Project(Box<ProjectFiles>),
 }
 
 /// A tar archive among the registry's blobs, whose only top-level entry is [`CONTENT_ENTRY`].
@@ -193,6 +196,7 @@ impl Mount {
             MountSource::Content(content) | MountSource::Volume(VolumeSeed::Content(content)) => {
                 Some(content)
             }
+            MountSource::Volume(VolumeSeed::Project(files)) => files.content.as_ref(),
             _ => None,
         }
     }
@@ -203,8 +207,38 @@ impl Mount {
             MountSource::Content(content) | MountSource::Volume(VolumeSeed::Content(content)) => {
                 Some(content)
             }
+            MountSource::Volume(VolumeSeed::Project(files)) => files.content.as_mut(),
             _ => None,
         }
+    }
+
+    /// Returns the files that the project has for this mount's volume, if any.
+    pub fn project_files(&self) -> Option<ProjectFiles> {
+        match &self.source {
+            MountSource::Volume(VolumeSeed::Project(files)) => Some((**files).clone()),
+            MountSource::Volume(VolumeSeed::Content(content)) => {
+                Some(ProjectFiles { content: Some(content.clone()), ..ProjectFiles::default() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the file in its volume, if only that file is mounted.
+    pub fn volume_file(&self) -> Option<&str> {
+        match &self.source {
+            MountSource::Volume(VolumeSeed::Project(files)) => files.file.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a path in a container is where programs keep their configuration.
+    pub fn is_configuration_path(path: &str) -> bool {
+        path.starts_with("/etc/") || path.starts_with("/usr/local/etc/")
+    }
+
+    /// Returns whether the mount is a configuration file that is kept in a volume.
+    pub fn is_configuration_file(&self) -> bool {
+        self.volume_file().is_some() && Mount::is_configuration_path(&self.path)
     }
 
     /// Returns the path on the machine, if the mount is one of the machine's files or devices.
@@ -228,6 +262,9 @@ impl Mount {
                 "mount {path:?}: expected an absolute path such as /data, without control \
                  characters or empty, `.` or `..` components"
             ));
+        }
+        if self.volume_file().is_some_and(|name| !is_name(name) || name.contains('/')) {
+            return Err(format!("mount {path}: the file in its volume needs a plain name"));
         }
         if self.content().is_some_and(|content| content.size > CONTENT_BYTES_MAX) {
             return Err(format!("mount {path}: the size exceeds {} MiB", CONTENT_BYTES_MAX >> 20));

@@ -4,8 +4,9 @@ mod reseed;
 
 use crate::exec::start_session;
 use crate::{Context, OpResult};
-use synod_jobs_client::exec::{VolumeOperation, VolumeRequest};
-use synod_jobs_records::{JobSnapshot, VolumeId};
+use synod_jobs_client::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation, VolumeRequest};
+use synod_jobs_records::{JobSnapshot, VolumeId, VolumeKey};
+use synod_oci::project_files::{Comparison, Proposal};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
@@ -41,6 +42,35 @@ pub async fn start_with(
         is_incremental,
     };
     start_session(context, &offer.address, &request, input).await
+}
+
+/// Asks a volume's node what a merge of a project's files would do.
+pub async fn compare_project_files(
+    context: &Context,
+    view: &JobSnapshot,
+    key: &VolumeKey,
+    proposal: &Proposal,
+) -> OpResult<Comparison> {
+    let record = &view.volumes.get(key).ok_or("the volume does not exist")?.record;
+    let request = (VolumeOperation::CompareProjectFiles, vec![VolumeId::new(key, record)]);
+
+    let question = serde_json::to_vec(proposal).map_err(|e| e.to_string())?;
+    let pieces = Vec::from_iter(question.chunks(FRAME_BYTES_MAX).chain([&[][..]]));
+    let (input, frames) = mpsc::channel(pieces.len());
+    for piece in pieces {
+        input.try_send(FrameKind::Stdin.encode(piece)).map_err(|e| e.to_string())?;
+    }
+
+    let output = start(context, view, &record.node, request, frames).await?;
+    let (stdout, mut pieces) = mpsc::channel::<Vec<u8>>(1);
+    let mut answer = Vec::new();
+    let collect = async {
+        while let Some(piece) = pieces.recv().await {
+            answer.extend(piece);
+        }
+    };
+    tokio::join!(receive(output, stdout, false), collect).0?;
+    serde_json::from_slice(&answer).map_err(|e| e.to_string())
 }
 
 /// Forwards the stdout of a command or an operation, and fails unless it exits with 0. Only a

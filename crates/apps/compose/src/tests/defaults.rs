@@ -38,22 +38,6 @@ fn named_image_is_pulled_if_it_is_not_built() {
 }
 
 #[test]
-fn single_file_is_writable_unless_its_service_runs_well_without_that() {
-    let settings = "volumes: ['./app.conf:/data/app.conf']";
-    let new = read_service(settings);
-    assert!(!first_mount(&new).read_only && mounts(&new).is_empty());
-    let old = read_service("volumes: ['./app.conf:/data/app.conf:ro']");
-    for is_failing in [false, true] {
-        let mut project = new.clone();
-        let mut view = cluster([old.services[0].job.clone()]);
-        view.jobs.values_mut().for_each(|stored| stored.record.rollout.in_progress = is_failing);
-        project.carry_over(&view);
-        assert_eq!(first_mount(&project).read_only, !is_failing);
-        assert_eq!(project.findings.ignored.len(), 1, "{:?}", project.findings);
-    }
-}
-
-#[test]
 fn tmpfs_volume_is_in_memory_unless_it_is_shared() {
     let project = |other: &str| {
         read(&format!(

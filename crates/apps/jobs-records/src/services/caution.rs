@@ -8,7 +8,6 @@
 
 use crate::{Job, JobRecord, JobSnapshot, Rollout, TaskState};
 use serde::{Deserialize, Serialize};
-use synod_oci::MountSource;
 
 /// How an update spares data. The later variant includes the earlier one.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,7 +40,11 @@ impl Caution {
 impl Job {
     /// Returns the volumes and host paths that it can write to.
     fn written_stores(&self) -> impl Iterator<Item = &str> {
-        let volumes = self.volumes.iter().filter(|mount| !self.is_read_only(mount));
+        // No release migrates a configuration file, and one that breaks it should be rolled back.
+        let volumes = self.volumes.iter().filter(|volume| {
+            let mount = self.mount_at(&volume.path);
+            !mount.is_some_and(|mount| mount.read_only || mount.is_configuration_file())
+        });
         volumes.map(|mount| mount.name.as_str()).chain(self.written_host_paths())
     }
 
@@ -53,10 +56,7 @@ impl Job {
     /// Returns the fingerprints of its uploaded files, any of which may be a script.
     fn uploaded_files(&self) -> Vec<String> {
         let mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
-        let mounted = mounts.filter_map(|mount| match &mount.source {
-            MountSource::Content(content) => Some(content.fingerprint.clone()),
-            _ => None,
-        });
+        let mounted = mounts.filter_map(|mount| Some(mount.content()?.fingerprint.clone()));
         mounted.chain(self.upload().map(|content| content.fingerprint)).collect()
     }
 

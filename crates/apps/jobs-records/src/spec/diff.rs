@@ -16,6 +16,7 @@ fn differing<T: Serialize>(old: &T, new: &T) -> BTreeSet<String> {
 fn mount_word(mount: &Mount) -> &'static str {
     match mount.source {
         MountSource::Content(_) => "files",
+        MountSource::Volume(_) if mount.project_files().is_some() => "files",
         MountSource::File { .. } => "secrets",
         MountSource::Volume(_) | MountSource::Host(_) => "volumes",
         MountSource::Tmpfs(_) => "tmpfs",

@@ -250,6 +250,12 @@ impl Isolation {
         let mut container = self.container.clone();
         // Nobody could type into the job, so a program that reads its input would wait for ever.
         (container.tty, container.stdin_open) = (false, false);
+        for mount in container.mounts.iter_mut().filter(|mount| mount.is_configuration_file()) {
+            if let Some(content) = mount.content().cloned() {
+                mount.source = MountSource::Content(content);
+                mount.read_only = true;
+            }
+        }
         container.mounts.retain(|mount| !matches!(mount.source, MountSource::Volume(_)));
         Isolation {
             application: self.application.clone(),

@@ -3,6 +3,7 @@
 use crate::{Job, VolumeKey};
 use serde::{Deserialize, Serialize};
 use synod_jobs_placement::validate_name;
+use synod_oci::Mount;
 
 /// Maximum volumes per job.
 const VOLUMES_MAX: usize = 32;
@@ -118,10 +119,14 @@ impl Job {
         self.volumes.iter().any(|mount| mount.shared) || !self.volume_group.is_empty()
     }
 
+    /// Returns the settings of the mount at a path in the container. A plain volume has none.
+    pub fn mount_at(&self, path: &str) -> Option<&Mount> {
+        self.isolation.as_ref()?.container.mounts.iter().find(|mount| mount.path == path)
+    }
+
     /// Returns whether a task's container mounts this volume read-only.
     pub fn is_read_only(&self, volume: &VolumeMount) -> bool {
-        let mut mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
-        mounts.any(|mount| mount.path == volume.path && mount.read_only)
+        self.mount_at(&volume.path).is_some_and(|mount| mount.read_only)
     }
 
     /// Returns a volume that both jobs can write to.

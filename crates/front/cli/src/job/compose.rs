@@ -7,6 +7,7 @@ mod builder;
 mod context_digest;
 mod directories;
 pub(super) mod discover;
+mod edits;
 mod images;
 mod inputs;
 mod load;
@@ -97,7 +98,8 @@ async fn prepare(
     }
     check_findings(connect, project)?;
     if args.adopt.is_none() {
-        directories::warn_about_edits(application, project, &view).await;
+        edits::check(application, project, &view, (args, &uploads.trees)).await;
+        check_findings(connect, project)?;
         directories::warn_about_docker(project, &view).await;
     }
     if !connect.is_json() && !project.findings.ignored.is_empty() {

@@ -330,6 +330,27 @@ fn team_manages_releases_and_previews_without_root() {
     releases("colleague preview");
 }
 
+fn mounted_files(cases: &str) {
+    require_program("nft", "apt-get install nftables");
+    let cases = Vec::from_iter(cases.split(' ').map(str::to_owned));
+    run("data.mounted_files", &["deb/runc", "deb/busybox-static"], &cases);
+}
+
+#[test]
+fn edits_reach_mounted_files_and_spare_what_containers_have_written() {
+    mounted_files("directory single_file replicas imported");
+}
+
+#[test]
+fn writes_of_jobs_and_to_an_images_volume_are_kept() {
+    mounted_files("one_off image_volume");
+}
+
+#[test]
+fn migration_does_not_meet_the_server_that_initialises_its_database() {
+    mounted_files("first_check");
+}
+
 fn keep_data(lookalike: &str) {
     require_program("nft", "apt-get install nftables");
     run("data.lookalikes", &["deb/runc", "deb/busybox-static"], &[lookalike.to_owned()]);

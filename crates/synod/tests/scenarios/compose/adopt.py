@@ -686,12 +686,14 @@ def directories() -> None:
     said = deploy()
     listed = synod("job", "exec", "files-web", "--", "sh", "-c", "sha256sum /uploads/media/*; wc -c /uploads/video /a/file /b/file", input="")
     assert sums | {str(280 << 20)} <= set(listed.split()), listed
-    assert "warning: your changes" not in deploy()
+    assert "files-web: unchanged" in deploy()
 
     for name, text in (("theme/site.css", "second"), ("theme/logo.svg", "first"), ("uploads/new.txt", "new")):
         (project / name).write_text(text)
-    said = deploy()
-    assert "files-web: unchanged" in said and "changes to site.css are" in said and "changes to new.txt are" in said, said
+    succeeded, said = attempt("deploy", str(project / "compose.yaml"))
+    assert not succeeded and "changes to new.txt cannot be merged" in said, said
+    synod("cp", project / "uploads/new.txt", "files/web:/uploads")
+    assert "updates site.css in" in deploy()
 
     file["services"]["web"]["volumes"] = ["./uploads:/uploads"]
     [key] = re.findall(r"give volume (uploads-\w+) .* under the top-level `volumes`", deploy())

@@ -16,8 +16,11 @@ Service = dict[str, Any]
 IDLE = "trap 'exit 0' TERM; sleep 900 & wait"
 
 
-def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None) -> None:
-    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program."""
+def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None, volume: str = "") -> None:
+    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program.
+
+    With `volume`, the image declares `VOLUME /NAME`, and its tag is that name.
+    """
     busybox = packaged("busybox-static", "bin/busybox")
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
@@ -36,7 +39,7 @@ def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1"
     config = {
         "os": "linux",
         "architecture": run("dpkg", "--print-architecture").strip(),
-        "config": {"Env": ["PATH=/bin", f"RELEASE={release}"]},
+        "config": {"Env": ["PATH=/bin", f"RELEASE={release}"]} | ({"Volumes": {f"/{volume}": {}}} if volume else {}),
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getvalue()).hexdigest()}"]},
     }
     registry, media_type = Registry(address, *login), f"{MEDIA_TYPE}.manifest.v1+json"
@@ -46,7 +49,7 @@ def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1"
         "config": registry.upload("box", json.dumps(config).encode(), "config.v1+json"),
         "layers": [registry.upload("box", gzip.compress(layer.getvalue(), mtime=0), "layer.v1.tar+gzip")],
     }
-    registry.send("PUT", "/v2/box/manifests/1", json.dumps(manifest).encode(), media_type)
+    registry.send("PUT", f"/v2/box/manifests/{volume or 1}", json.dumps(manifest).encode(), media_type)
 
 
 def box(script: str, *volumes: str, **settings: object) -> Service:

@@ -1,7 +1,7 @@
 //! Prepares a service that is in the Compose file, but not deployed, for `synod run`.
 
 use super::uploads::Uploads;
-use super::{ComposeArgs, check_findings, discover, images, load, local_machine};
+use super::{ComposeArgs, check_findings, discover, edits, images, load, local_machine};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::follow::Application;
@@ -64,11 +64,16 @@ impl Undeployed {
         project.local_machine = local_machine();
         let uploads = Uploads::read(&view, &mut project);
         check_findings(connect, &project)?;
+
+        let name = project.name.clone();
+        let application = Application { connect, jobs: &jobs, name: &name };
+        edits::check(application, &mut project, &view, (&deploy.compose, &uploads.trees)).await;
+        check_findings(connect, &project)?;
         if let Some(advice) = images::pin(&deploy, &jobs, &view, &mut project).await?.advice {
             return Err(advice);
         }
         check_findings(connect, &project)?;
-        uploads.store(Application { connect, jobs: &jobs, name: &project.name }, &project).await?;
+        uploads.store(application, &project).await?;
 
         let mut job = project.selected().next().ok_or("the service has left the file")?.job.clone();
         provide_secrets(connect, &jobs, &uploads, &mut job).await?;

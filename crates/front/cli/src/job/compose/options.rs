@@ -43,6 +43,13 @@ pub(in crate::job) struct ComposeArgs {
     /// Do not copy the volumes before a release that may migrate their data
     #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub no_restore_point: bool,
+    /// Where both you and a container have changed a mounted file, replace the container's version with
+    /// yours. PATH is a local file or directory; repeatable
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["down", "print_config", "adopt"], help_heading = "Compose files")]
+    pub prefer_local: Vec<PathBuf>,
+    /// Leave out your changes to this mounted file or directory, and keep what its volume has; repeatable
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["down", "print_config", "adopt"], help_heading = "Compose files")]
+    pub prefer_volume: Vec<PathBuf>,
     /// Deploy only this service and those that it depends on; repeatable
     #[arg(long = "service", value_name = "NAME", conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub services: Vec<String>,

@@ -12,6 +12,8 @@ use synod_compose::{Project, Service, Source, Upload};
 use synod_jobs_client::ZoneLookup;
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{Archive, JobSnapshot, Registry};
+use synod_oci::Mount;
+use synod_oci::project_files::Tree;
 
 /// Maximum size of a secret or config in bytes. Equals the size limit of the cluster's files.
 const FILE_BYTES_MAX: u64 = 256 << 10;
@@ -22,6 +24,8 @@ pub(super) struct Uploads {
     /// The archives that the cluster lacks, by fingerprint.
     archives: BTreeMap<String, Archive>,
     streams: Streams,
+    /// The entries of the files and directories that become volumes, by their local paths.
+    pub trees: BTreeMap<String, Tree>,
     /// See [`synod_jobs_records::releases::Deployment::secrets`].
     pub secrets: BTreeMap<String, Option<String>>,
 }
@@ -67,8 +71,8 @@ impl Uploads {
                 project.findings.refuse(&service_path, error);
             }
             for upload in std::mem::take(&mut service.uploads) {
-                match pack(&upload) {
-                    Ok(archive) => uploads.add_archive(service, &upload.path, archive, view),
+                match pack(&upload).and_then(|it| uploads.add_archive(service, &upload, it, view)) {
+                    Ok(()) => {}
                     Err(error) => {
                         let advice = match upload.access {
                             None => {
@@ -98,24 +102,40 @@ impl Uploads {
     fn add_archive(
         &mut self,
         service: &mut Service,
-        path: &str,
+        Upload { path, source, .. }: &Upload,
         archive: Archive,
         view: &JobSnapshot,
-    ) {
+    ) -> CliResult {
+        if let Some(files) = service.job.mount_at(path).and_then(Mount::project_files)
+            && let Source::File(source) = source
+            && !self.trees.contains_key(source)
+        {
+            let tree = Archive::read_tree(&archive.bytes[..], files.file.as_deref());
+            self.trees.insert(source.clone(), tree.map_err(|e| e.to_string())?);
+        }
+
         let fingerprint = archive.content.fingerprint.clone();
         let content = self.archives.get(&fingerprint).unwrap_or(&archive).content.clone();
         if service.set_content(path, &content, view) {
             self.archives.entry(fingerprint).or_insert(archive);
         }
+        Ok(())
     }
 
     /// Stores the archives in the cluster's registry, and fills the volumes of large directories.
     pub async fn store(&self, application: Application<'_>, project: &Project) -> CliResult {
-        if !self.archives.is_empty() {
+        // A volume that keeps its files needs no archive.
+        let isolations = project.selected().flat_map(|service| &service.job.isolation);
+        let mounts = isolations.flat_map(|isolation| &isolation.container.mounts);
+        let used = Vec::from_iter(mounts.filter_map(Mount::content));
+        let archives =
+            Vec::from_iter(self.archives.values().filter(|it| used.contains(&&it.content)));
+
+        if !archives.is_empty() {
             let registry = Registry::discover(&application.jobs.client(), "").await?;
-            let bytes = self.archives.values().map(|archive| archive.content.size).sum();
+            let bytes = archives.iter().map(|archive| archive.content.size).sum();
             note(&format!("uploading {} of mounted files", format_bytes(bytes)));
-            for archive in self.archives.values() {
+            for archive in archives {
                 registry.upload_content(application.name, archive).await?;
             }
         }

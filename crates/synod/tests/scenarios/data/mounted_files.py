@@ -1,0 +1,211 @@
+"""mounted_files.py SYNOD PEERS [CASE...]: the user and the containers both change a project's mounted files."""
+
+import json
+import os
+import tarfile
+from pathlib import Path
+
+from scenarios.harness.base import key_pair, main, start_cluster, synod, wait_for
+from scenarios.harness.boxes import IDLE, Service, after, box, check, push_box, serve
+from scenarios.harness.cases import attempt, run_cases
+
+BOX = {"image": "box:1", "pull_policy": "never"}
+WORK = Path(os.environ.get("WORK", "."))
+
+
+def enter(name: str, files: dict[str, str]) -> None:
+    (WORK / name).mkdir()
+    os.chdir(WORK / name)
+    write(files)
+
+
+def write(files: dict[str, str]) -> None:
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def try_deploy(services: dict[str, Service], *options: str) -> tuple[bool, str]:
+    write({"compose.yaml": json.dumps({"services": {name: service | BOX for name, service in services.items()}})})
+    return attempt("deploy", "--min-healthy-time=0s", *options)
+
+
+def deploy(services: dict[str, Service], *options: str) -> str:
+    succeeded, said = try_deploy(services, *options)
+    assert succeeded, said
+    return said
+
+
+def refused(services: dict[str, Service], *words: str) -> None:
+    succeeded, said = try_deploy(services)
+    assert not succeeded and all(word in said for word in ("nothing was deployed", *words)), said
+
+
+def inside(service: str, script: str) -> str:
+    return wait_for(service, lambda: synod("exec", "-T", service, "sh", "-c", f"{script}; echo")).strip()
+
+
+def files_in(service: str, directory: str) -> dict[str, str]:
+    lines = inside(service, f"cd {directory}; grep -r . .").splitlines()
+    return dict(line.removeprefix("./").split(":") for line in lines)
+
+
+def volumes() -> dict[str, str]:
+    """Returns the node of each volume of this project."""
+    rows = map(json.loads, synod("volume", "list", "--output=json").splitlines())
+    return {row["volume"]: row["node"] for row in rows if row["volume"].startswith(Path.cwd().name)}
+
+
+def move() -> str:
+    [(volume, node)] = volumes().items()
+    synod("volume", "move", volume, "n2" if node == "n1" else "n1")
+    return volume
+
+
+def back_up() -> list[str]:
+    """Returns the options that name the backups."""
+    target = [str(Path("backups.synod").resolve()), "--key-file=backup.key"]
+    synod("backup", "key", "backup.key")
+    synod("backup", "create", "--to", *target)
+    return target
+
+
+def directory() -> None:
+    enter("site", {"html/index": "1", "html/notes": "1", "html/old/page": "1", "html/cache": "1"})
+    services = {"web": box(IDLE, "./html:/www"), "proxy": box(IDLE, "./html:/static:ro")}
+    deploy(services)
+    inside("web", "echo theirs >/www/upload; echo theirs >/www/notes; rm /www/cache")
+    assert "update" not in deploy(services)
+
+    write({"html/index": "2", "html/new/page": "2"})
+    Path("html/old/page").unlink()
+    assert "deletes old/page" in deploy(services)
+    expected = {"index": "2", "notes": "theirs", "upload": "theirs", "new/page": "2"}
+    synod("restart", "web")
+    assert files_in("web", "/www") == files_in("proxy", "/static") == expected
+
+    synod("rollback")
+    assert files_in("web", "/www") == {"index": "1", "notes": "theirs", "upload": "theirs", "old/page": "1"}
+
+    # The volume knows its base on another machine too.
+    move()
+    write({"html/index": "3", "html/notes": "mine"})
+    refused(services, "changed notes in", "--prefer-local ./html/notes", "--prefer-volume ./html/notes")
+    assert files_in("web", "/www")["index"] == "1"
+    deploy(services, "--prefer-volume", "html/notes")
+    assert files_in("web", "/www") == expected | {"index": "3"}
+    assert "update" not in deploy(services)
+
+    write({"html/notes": "mine again"})
+    deploy(services, "--prefer-local", "./html/notes")
+    inside("web", "echo later >/www/notes")
+    synod("restart", "web")
+    assert files_in("web", "/www")["notes"] == "later"
+
+    Path("html").rename("elsewhere")
+    refused(services, "missing or empty")
+
+
+def single_file() -> None:
+    enter("notes", {"app.db": "first\n"})
+    services = {"app": box(IDLE, "./app.db:/app.db")}
+    deploy(services)
+    write({"app.db": "seed\n"})
+    deploy(services)
+    inside("app", "echo row >>/app.db")
+
+    synod("restart", "app")
+    services["app"]["environment"] = {"RELEASE": "2"}
+    deploy(services)
+    volume = move()
+    assert inside("app", "cat /app.db").split() == ["seed", "row"]
+
+    backups = back_up()
+    inside("app", "echo mistake >/app.db")
+    synod("volume", "restore", volume, "--from", *backups, "--replace")
+    assert inside("app", "cat /app.db").split() == ["seed", "row"]
+
+    write({"app.db": "stale\n"})
+    refused(services, "app.db", "--prefer-volume ./app.db")
+    Path("app.db").unlink()
+    assert "notes-app: unchanged" in deploy(services)
+
+
+def replicas() -> None:
+    enter("front", {"nginx.conf": "1", "counter": ""})
+    proxy = box(IDLE, "./nginx.conf:/etc/nginx/nginx.conf", scale=2)
+    services = {"proxy": proxy, "app": box(IDLE, "./counter:/counter", scale=2)}
+    deploy(services)
+    assert len(volumes()) == 1
+    assert "Read-only" in inside("proxy", "(echo 2 >/etc/nginx/nginx.conf) 2>&1")
+
+    # An instance that is replaced must go on sharing the file with the other.
+    write({"nginx.conf": "2", "counter": "start\n"})
+    deploy(services)
+    for number in "01":
+        inside(f"app/{number}", f"echo {number} >>/counter")
+    assert inside("app/0", "cat /counter").split() == ["start", "0", "1"]
+    assert inside("proxy", "cat /etc/nginx/nginx.conf") == "2"
+
+
+def imported() -> None:
+    """No release knows the files from which an imported or adopted volume has started."""
+    enter("moved", {"data/table": "stale", "data/log": "stale", "live/table": "live"})
+    services = {"db": box(IDLE, "./data:/data")}
+    plan = json.loads(deploy(services, "--dry-run", "--output=json").splitlines()[0])
+    synod("volume", "import", plan["volumes"][0]["volume"], "live", "--application=moved")
+    deploy(services)
+
+    write({"data/settings": "1"})
+    deploy(services)
+    assert files_in("db", "/data") == {"table": "live", "settings": "1"}
+
+
+def one_off() -> None:
+    enter("nightly", {"backups/.gitkeep": "", "dump.sh": "echo 1 >/backups/first"})
+    dump = box("sh /dump.sh", "./backups:/backups", "./dump.sh:/dump.sh")
+    services = {"dump": dump, "web": box(IDLE, depends_on=after(dump="completed_successfully"))}
+    deploy(services)
+    write({"dump.sh": "echo 2 >/backups/second"})
+    deploy(services)
+    synod("run", "-T", "dump", "touch", "/backups/third", input="")
+
+    [volume] = (name for name in volumes() if "backups" in name)
+    backups = back_up()
+    synod("run", "-T", "dump", "rm", "/backups/first", input="")
+    synod("volume", "restore", volume, "--from", *backups, "--replace")
+    synod("volume", "export", volume, "dumps.tar")
+    with tarfile.open("dumps.tar") as tar:
+        assert {Path(name).name for name in tar.getnames()} >= {".gitkeep", "first", "second", "third"}
+
+
+def image_volume() -> None:
+    enter("db", {})
+    options = ["--image=box:data", "--no-port", "--min-healthy-time=0s"]
+    command = ["--command", "sh", "-c", IDLE]
+    succeeded, said = attempt("deploy", "db", *options, "--count=2", *command)
+    assert not succeeded and "--volume db_data:/data" in said, said
+
+    synod("deploy", "db", *options, *command)
+    inside("db", "echo row >/data/table")
+    synod("restart", "db")
+    synod("deploy", "db", "--env=RELEASE=2")
+    assert inside("db", "cat /data/table") == "row"
+
+
+def first_check() -> None:
+    """As in PostgreSQL's image, the check also passes for the temporary server that runs the init scripts."""
+    enter("shop", {})
+    database = box(f"touch /up; sleep 3; rm /up; sleep 1; touch /up /schema; {serve('/')}", healthcheck=check("test -e /up", interval="10s"))
+    migration = box("wget -qO- db/schema", depends_on=after(db="healthy"))
+    deploy({"db": database, "migrate": migration, "web": box(IDLE, depends_on=after(migrate="completed_successfully"))})
+
+
+def test() -> None:
+    machines = start_cluster(2, "--jobs")
+    push_box(f"{machines[0].address}:9000", key_pair())
+    push_box(f"{machines[0].address}:9000", key_pair(), volume="data")
+    run_cases(directory, single_file, replicas, imported, one_off, image_volume, first_check)
+
+
+main(test)
