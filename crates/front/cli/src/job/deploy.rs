@@ -225,7 +225,8 @@ impl DeployArgs {
             self.service.no_port = self.is_worker(file, &view);
         }
         self.must_isolate = view.requires_isolation();
-        let mut job = self.job(file.as_ref(), current.filter(|job| job.is_service))?;
+        let current = current.filter(|job| job.is_service);
+        let mut job = self.job(file.as_ref(), current)?;
         if !self.take_over {
             view.check_namesakes(&job)?;
         }
@@ -245,6 +246,14 @@ impl DeployArgs {
         if self.pull.is_some() && job.image.is_none() {
             note(&format!("--pull is ignored, because {} has no image", self.name));
         }
+
+        let image_volumes = volumes::of_image(&self.connect, &jobs, (&job, &view)).await?;
+        if !image_volumes.is_empty() {
+            self.service.add_volumes(image_volumes);
+            job = Job { image: job.image, ..self.job(file.as_ref(), current)? };
+            super::volume_command::warn_about_orphans(&view, &job);
+        }
+
         let files = if self.upload { Some(upload::store(&client, &job).await?) } else { None };
         let change = |current: Option<&Job>| {
             let mut job = self.job(file.as_ref(), current)?;
@@ -252,7 +261,6 @@ impl DeployArgs {
             Ok(Job { image: pinned.clone().or(job.image.clone()), ..job })
         };
         volumes::warn_of_older_nodes(&view, &job);
-        volumes::warn_of_unmounted_volumes(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
             note(&format!(
                 "{arg} comes after --command, so it is passed to the program; if it is meant for \

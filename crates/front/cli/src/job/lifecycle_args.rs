@@ -90,6 +90,11 @@ const PORT_ARG_IDS: [&str; 9] = [
 ];
 
 impl ServiceArgs {
+    /// Acts as if these volumes had been given with `--volume`.
+    pub fn add_volumes(&mut self, volumes: Vec<VolumeMount>) {
+        self.volumes.extend(volumes);
+    }
+
     /// Overrides the job's settings with the flags that were given. `current` is the deployed
     /// version, and `hosts` are the routes of this deployment.
     pub fn apply(&self, mut job: Job, current: Option<&Job>, hosts: &[String]) -> Job {
