@@ -66,7 +66,7 @@ def ten_versions_take_little_more_than_one(program: dict[str, bytes]) -> None:
 def deploy_pulls_and_isolates(program: dict[str, bytes]) -> None:
     storage = {"filesystem": {"rootdirectory": os.path.abspath("origin")}}
     Path("origin.yml").write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": ORIGIN}}))
-    start("origin", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "origin.yml")
+    process = start("origin", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "origin.yml")
     wait_for("the registry", lambda: get(ORIGIN, "/v2/"))
     origin = Registry(ORIGIN, "", "")
     base = origin.upload("app", layer(program), "layer.v1.tar")
@@ -89,6 +89,12 @@ def deploy_pulls_and_isolates(program: dict[str, bytes]) -> None:
     push(origin, "latest", base, {"app/version": b"third"})
     serves("second", "--pull=never", "--take-over")
     serves("third")
+
+    process.kill()
+    process.wait()
+    refusal = synod("deploy", check=False)
+    assert "nothing was deployed" in refusal and "--pull missing" in refusal, refusal
+    serves("third", "--pull=missing")
 
 
 def test() -> None:

@@ -105,10 +105,11 @@ pub(super) async fn pin(
                 Some(host) if args.dry_run => note(&format!("{name} would be pulled from {host}")),
                 Some(host) => match pull(&registry, &name, &host, &architectures).await {
                     Ok(pulled) => digest = Some(pulled),
-                    // Someone may have pushed the copy because its registry is out of reach.
-                    Err(error) if digest.is_some() && policy.is_none() => note(&printable(
-                        &format!("warning: using the cluster's copy of {name}: {error}"),
-                    )),
+                    Err(error) if digest.is_some() => {
+                        return Err(printable(&format!(
+                            "nothing was deployed: {name}: {error}; to deploy the cluster's copy, which may be older, pass `--pull missing`"
+                        )));
+                    }
                     Err(error) => failure = Some(error),
                 },
             }
