@@ -83,13 +83,28 @@ impl ImageCopy<'_> {
         self.copy(source, &destination, report).await
     }
 
+    /// A node of another architecture needs more of the same manifest.
+    fn origin(&self, manifest: &Digest) -> Digest {
+        digest_of(format!("{manifest} {}", self.architectures.join(" ")).as_bytes())
+    }
+
     async fn copy(
         &self,
         mut source: Source<'_>,
         destination: &Repository,
         report: &dyn Fn(PullEvent<'_>),
     ) -> Result<Digest, String> {
+        // Docker Hub counts each GET of a manifest as a pull, but no HEAD.
+        if let Some((digest, Provenance::Pulled { origin: Some(origin) })) =
+            destination.find_tag(self.copy_tag).await?
+            && source.digest(self.reference).await?.is_some_and(|it| self.origin(&it) == origin)
+            && destination.has_image(&digest).await == Ok(true)
+        {
+            return Ok(digest);
+        }
+
         let mut top = fetch(&mut source, self.reference).await?;
+        let provenance = Provenance::Pulled { origin: Some(self.origin(&digest_of(&top.text))) };
         if let Manifest::Index(entries) = &top.manifest {
             let chosen = select_platforms(entries, self.architectures)?;
             for entry in chosen.iter().map(|index| &entries[*index]) {
@@ -97,7 +112,12 @@ impl ImageCopy<'_> {
                 let image = fetch(&mut source, digest).await?;
                 copy_blobs(&mut source, destination, &image.manifest, report).await?;
                 destination
-                    .put_manifest(digest, &image.media_type, image.text, &Provenance::Pulled)
+                    .put_manifest(
+                        digest,
+                        &image.media_type,
+                        image.text,
+                        &Provenance::Pulled { origin: None },
+                    )
                     .await?;
             }
             // The cluster's registry accepts an index only if it has every manifest that the index
@@ -113,9 +133,7 @@ impl ImageCopy<'_> {
             copy_blobs(&mut source, destination, &top.manifest, report).await?;
         }
         let digest = digest_of(&top.text);
-        destination
-            .put_manifest(self.copy_tag, &top.media_type, top.text, &Provenance::Pulled)
-            .await?;
+        destination.put_manifest(self.copy_tag, &top.media_type, top.text, &provenance).await?;
         Ok(digest)
     }
 }

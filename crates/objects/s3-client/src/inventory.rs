@@ -20,7 +20,10 @@ pub enum Provenance {
     #[default]
     Pushed,
     /// A deployment has copied it from another registry.
-    Pulled,
+    Pulled {
+        /// Identifies that registry's manifest, and the architectures that were copied from it.
+        origin: Option<Digest>,
+    },
     /// A deployment has built it.
     Built {
         /// Identifies the files and settings, unless some of them could not be read.
@@ -43,7 +46,7 @@ impl Provenance {
     pub fn name(&self) -> &'static str {
         match self {
             Provenance::Pushed => "pushed",
-            Provenance::Pulled => "pulled",
+            Provenance::Pulled { .. } => "pulled",
             Provenance::Built { .. } => "built",
         }
     }
@@ -83,6 +86,6 @@ impl StoredImage {
 
     /// Returns whether a deployment has stored it, and so can store it again.
     pub fn is_replaceable(&self) -> bool {
-        matches!(self.provenance, Some(Provenance::Pulled | Provenance::Built { .. }))
+        matches!(self.provenance, Some(Provenance::Pulled { .. } | Provenance::Built { .. }))
     }
 }

@@ -178,6 +178,26 @@ impl Repository {
         Ok(Some((digest?, provenance)))
     }
 
+    /// Returns whether all blobs of an image, or of the images in an index, are there.
+    pub(super) async fn has_image(&self, digest: &Digest) -> Result<bool, String> {
+        let mut waiting = vec![digest.clone()];
+        while let Some(digest) = waiting.pop() {
+            let (media_type, text) = self.read_manifest(&digest).await?;
+            let manifest = synod_oci::Manifest::parse(&media_type, &text)?;
+            if let synod_oci::Manifest::Index(entries) = manifest {
+                waiting.extend(entries.into_iter().map(|entry| entry.digest));
+                continue;
+            }
+
+            for blob in manifest.required_blobs() {
+                if !self.has_blob(&blob.digest).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns a manifest's media type and text.
     async fn read_manifest(&self, digest: &Digest) -> Result<(String, Bytes), String> {
         let request = self.request(Method::GET, &format!("manifests/{digest}"));

@@ -10,12 +10,12 @@ use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, RETRY_AFTER,
     WWW_AUTHENTICATE,
 };
-use http::{Request, Response, StatusCode, Uri};
+use http::{HeaderName, Method, Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
 use std::time::{Duration, SystemTime};
-use synod_oci::{Descriptor, MEDIA_TYPES};
+use synod_oci::{Descriptor, Digest, MEDIA_TYPES};
 
 /// Maximum number of requests in one attempt, including redirects.
 const REQUESTS_MAX: usize = 10;
@@ -166,6 +166,23 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Returns a manifest's digest without fetching it, or `None` if the registry does not tell.
+    pub async fn digest(&mut self, reference: &str) -> Result<Option<Digest>, String> {
+        let path = format!("manifests/{reference}");
+        let mut retries = 0;
+        loop {
+            match self.request(Method::HEAD, &path, &MEDIA_TYPES.join(", "), 0).await {
+                Ok(response) => {
+                    let name = HeaderName::from_static("docker-content-digest");
+                    return Ok(header(&response, name).parse().ok());
+                }
+                // The GET that follows succeeds, or explains the failure.
+                Err(Failure::Permanent(_)) => return Ok(None),
+                Err(failure) => self.back_off(failure, &mut retries).await?,
+            }
+        }
+    }
+
     /// Returns a manifest's media type and text.
     pub async fn manifest(&mut self, reference: &str) -> Result<(String, Bytes), String> {
         let mut retries = 0;
@@ -178,8 +195,9 @@ impl<'a> Source<'a> {
     }
 
     async fn try_manifest(&mut self, reference: &str) -> Result<(String, Bytes), Failure> {
-        let response =
-            self.get(&format!("manifests/{reference}"), &MEDIA_TYPES.join(", "), 0).await?;
+        let response = self
+            .request(Method::GET, &format!("manifests/{reference}"), &MEDIA_TYPES.join(", "), 0)
+            .await?;
         let media_type = header(&response, CONTENT_TYPE).split(';').next().unwrap_or_default();
         let media_type = media_type.trim().to_owned();
         Ok((media_type, read_small(response).await?))
@@ -199,8 +217,9 @@ impl<'a> Source<'a> {
 
     /// Requests content from this offset on. It starts at the registry each time, because the URL
     /// of a redirect expires.
-    async fn get(
+    async fn request(
         &mut self,
+        method: Method,
         path: &str,
         accept: &str,
         offset: u64,
@@ -210,7 +229,8 @@ impl<'a> Source<'a> {
         let mut has_new_token = false;
         for _ in 0..REQUESTS_MAX {
             let is_registry = url.starts_with(&self.origin);
-            let mut request = Request::get(url.as_str()).header(ACCEPT, accept);
+            let mut request =
+                Request::builder().method(&method).uri(url.as_str()).header(ACCEPT, accept);
             if offset > 0 {
                 request = request.header(RANGE, format!("bytes={offset}-"));
             }
@@ -308,7 +328,7 @@ impl<'a, 'b> Download<'a, 'b> {
     /// Requests the bytes that are missing. A registry may ignore the range, and send all of them.
     async fn open(&mut self) -> Result<(Incoming, u64), Failure> {
         let path = format!("blobs/{}", self.blob.digest);
-        let response = self.source.get(&path, "*/*", self.received).await?;
+        let response = self.source.request(Method::GET, &path, "*/*", self.received).await?;
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return Ok((response.into_body(), 0));
         }

@@ -128,8 +128,8 @@ async fn only_unused_images_of_deployments_expire_and_their_data_stays_for_a_day
     let built = Provenance::Built { inputs: None, bases: BTreeMap::new() };
     let released = store(&docker, "kept", &built).await;
     store(&docker, "unused", &built).await;
-    store(&docker, "pull-1", &Provenance::Pulled).await;
-    store(&docker, "pull-2", &Provenance::Pulled).await;
+    store(&docker, "pull-1", &Provenance::Pulled { origin: None }).await;
+    store(&docker, "pull-2", &Provenance::Pulled { origin: None }).await;
     store(&docker, "pushed", &Provenance::Pushed).await;
 
     let mut release = WriteBatch::default();

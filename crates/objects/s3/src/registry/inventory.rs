@@ -255,7 +255,9 @@ pub(super) async fn remove_unused(
 fn candidates(mut images: Vec<StoredImage>, now: u64) -> Vec<StoredImage> {
     // An administrator may have pulled an image for teams, which cannot pull it again.
     let mut last_pulls = BTreeMap::<String, (u64, i64)>::new();
-    for image in images.iter().filter(|image| image.provenance == Some(Provenance::Pulled)) {
+    for image in
+        images.iter().filter(|image| matches!(image.provenance, Some(Provenance::Pulled { .. })))
+    {
         let last = last_pulls.entry(image.repository.clone()).or_default();
         *last = (image.stored_ms, image.revision).max(*last);
     }

@@ -90,6 +90,10 @@ def deploy_pulls_and_isolates(program: dict[str, bytes]) -> None:
     serves("second", "--pull=never", "--take-over")
     serves("third")
 
+    pulls = Path("origin.log").read_text().count('"GET /v2/app/manifests/')
+    serves("third")
+    assert Path("origin.log").read_text().count('"GET /v2/app/manifests/') == pulls > 0
+
     process.kill()
     process.wait()
     refusal = synod("deploy", check=False)

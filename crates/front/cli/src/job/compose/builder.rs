@@ -72,7 +72,7 @@ impl<'a> Builder<'a> {
         let is_outdated = match &stored {
             Some((_, Provenance::Built { .. })) => true,
             Some((digest, Provenance::Pushed)) => repository.is_own_build(digest).await?,
-            Some((_, Provenance::Pulled)) | None => false,
+            Some((_, Provenance::Pulled { .. })) | None => false,
         };
         let impossible = |cause: &str| {
             let reason = format!("cannot build image {name}, because {cause}");
