@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_records::releases::FailureAction;
 use synod_jobs_records::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage, VolumeMount};
 
-/// Docker sets no memory limit by default. A job always has one, so this is effectively unlimited.
-const UNLIMITED_MEMORY: u64 = 1 << 40;
 /// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE_MS: u64 = 10_000;
 
@@ -467,7 +465,7 @@ fn apply_deploy(
     let (limit, mut limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
     let (reserved, mut reservations) =
         memory(service, "mem_reservation", &mut resources, "reservations", findings);
-    job.memory_max = Some(limit.unwrap_or(UNLIMITED_MEMORY));
+    job.memory_max = Some(limit.unwrap_or(Job::UNLIMITED_MEMORY));
     let cores = reservations.parse("cpus", findings, millicores).filter(|cores| *cores > 0);
     let reserved = Reservations { memory: reserved, cores_milli: cores };
     reserved.apply(job);

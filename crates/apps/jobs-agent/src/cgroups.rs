@@ -427,9 +427,17 @@ fn create_v2_parent(base: &Path, name: &str) -> io::Result<PathBuf> {
     Ok(dir)
 }
 
+/// Runtimes size their heaps by the limit that they find, so a huge one is not as good as none.
+fn memory_setting(limits: &ResourceLimits, unlimited: &str) -> String {
+    match limits.memory_max {
+        synod_jobs::Job::UNLIMITED_MEMORY => unlimited.to_owned(),
+        bytes => bytes.to_string(),
+    }
+}
+
 fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
     // `memory.high` stays unset: without swap, it stalls a task that is still within its limit.
-    write(dir, "memory.max", limits.memory_max)?;
+    write(dir, "memory.max", memory_setting(limits, "max"))?;
     write(dir, "memory.low", limits.memory)?;
     // An OOM kill takes the whole task, not just one process.
     write(dir, "memory.oom.group", 1)?;
@@ -444,9 +452,9 @@ fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
 
 fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
     let [memory, cpu, pids] = dirs else { return Ok(()) };
-    write(memory, "memory.limit_in_bytes", limits.memory_max)?;
+    write(memory, "memory.limit_in_bytes", memory_setting(limits, "-1"))?;
     // Include swap, if swap accounting is on.
-    let _ = write(memory, "memory.memsw.limit_in_bytes", limits.memory_max);
+    let _ = write(memory, "memory.memsw.limit_in_bytes", memory_setting(limits, "-1"));
     write(
         cpu,
         "cpu.shares",

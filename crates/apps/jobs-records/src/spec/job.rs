@@ -271,6 +271,9 @@ impl Port {
 }
 
 impl Job {
+    /// The value of `memory_max` that stands for no limit, which is Docker's default.
+    pub const UNLIMITED_MEMORY: u64 = 1 << 40;
+
     /// Returns a service with default settings. It reserves little CPU, because most servers are
     /// idle most of the time.
     pub fn service(name: &str) -> Job {

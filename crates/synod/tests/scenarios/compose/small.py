@@ -24,6 +24,8 @@ def idle_services_fit() -> None:
     services = {f"s{number}": box(IDLE) | BOX for number in range(12)}
     deploy("idle", services)
     assert deploy("idle", services).count(": unchanged") >= len(services)
+    limit = inside("idle/s0", "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes")
+    assert limit == "max" or int(limit) > 1 << 62, limit
     synod("deploy", "--down")
 
 
