@@ -169,6 +169,8 @@ def one_off() -> None:
     write({"dump.sh": "echo 2 >/backups/second"})
     deploy(services)
     synod("run", "-T", "dump", "touch", "/backups/third", input="")
+    succeeded, said = attempt("run", "--detach", "dump", "sh", stdin="touch /backups/fourth")
+    assert not succeeded and "cannot read stdin" in said, said
 
     [volume] = (name for name in volumes() if "backups" in name)
     backups = back_up()

@@ -6,7 +6,7 @@ use crate::CliResult;
 use crate::job::exec::{ExecArgs, terminal_kind, uses_terminal};
 use crate::job::exec_output::Printer;
 use crate::job::logs::{wait_ended, watch_views};
-use crate::job::spec_args::one_off_job;
+use crate::job::spec_args::{check_no_input, one_off_job};
 use crate::job::{ready, show, with_timeout};
 use clap::Args;
 use std::hash::{BuildHasher, RandomState};
@@ -63,6 +63,11 @@ pub struct RunArgs {
 
 impl RunArgs {
     pub(super) async fn run(mut self) -> CliResult {
+        // No process stays to forward the input, and a program that finds none would end with success.
+        if self.detach {
+            check_no_input(&self.target)?;
+        }
+
         let finder = self.project.open(Intent::Change).await?;
         self.process.no_tty |= finder.connect.is_json();
         let Finder { connect, jobs, .. } = &finder;
