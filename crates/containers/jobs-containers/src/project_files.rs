@@ -102,7 +102,7 @@ impl Volume<'_> {
         let mut value = [0; MARKER_BYTES_MAX];
         match sys::fgetxattr(&self.root, MARKER, &mut value) {
             // A container can overwrite the attribute, and then only loses the base.
-            Ok(length) => Ok(serde_json::from_slice(&value[..length]).ok()),
+            Ok(length) => Ok(synod_facts::if_readable(&value[..length])),
             Err(Errno::NODATA | Errno::NOTSUP | Errno::RANGE) => Ok(None),
             Err(e) => Err(e.into()),
         }
@@ -199,7 +199,7 @@ impl Volume<'_> {
         applied?;
 
         if !conflicts.is_empty() {
-            tracing::warn!(task = %task.name, target, conflicts, "kept files that a container has changed");
+            tracing::warn!(task = %task.name, file = conflicts, "kept files that a container has changed");
         }
         sys::syncfs(&self.root)?;
         self.mark(&next_marker)
