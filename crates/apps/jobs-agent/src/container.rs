@@ -174,8 +174,8 @@ impl ContainerSupport {
         run_dir: &Path,
     ) -> Option<JoinSet<()>> {
         let bundle = &bundle_dir(run_dir);
-        let isolation = job.isolation.as_ref().filter(|_| !job.has_host_network())?;
-        let mut tasks = self.directory.publish(&shared.client, isolation, bundle);
+        job.isolation.as_ref().filter(|_| !job.has_host_network())?;
+        let mut tasks = self.directory.publish(&shared.client, bundle);
         if let Some(gateway) = GatewayWriter::new(shared, job, bundle) {
             tasks.spawn(synod_task::boxed(gateway.refresh()));
         }

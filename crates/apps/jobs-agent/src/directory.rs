@@ -9,13 +9,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Client, InstanceRecord, Mirror};
 use synod_jobs::api::RELAY_SECRET_PATH;
-use synod_jobs::model::services::applications::{
-    Applications, applications, calls_in_clear_text, reachable,
-};
-use synod_jobs::model::state::keys::{self, OFFERS};
+use synod_jobs::model::services::applications::{Applications, applications};
+use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{Entries, Isolation, Job, JobRecord, NodeOffer};
-use synod_jobs_containers::{NameTable, Services};
+use synod_jobs::{Entries, Job, JobRecord};
 use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -28,19 +25,13 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time for which changes are batched.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// The same for a container that release 0.3 started, which has a table of all names for itself. It is
-/// well below the time for which a draining instance waits for its callers to learn of it.
-const TABLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Lets one container at a time update its names, so that the runtime can renew sessions in between.
+/// Lets one container at a time update its keys, so that the runtime can renew sessions in between.
 static UPDATE_TURN: Mutex<()> = Mutex::const_new(());
 
 /// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
 /// fail any calls.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long clear text is still accepted after the last node that needs it is gone. A node has no
-/// offer while it restarts, but its containers keep running.
-const CLEAR_TEXT_GRACE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, PartialEq, Eq, Default)]
 pub(crate) struct Listing {
@@ -49,8 +40,6 @@ pub(crate) struct Listing {
     pub owners: Arc<NameOwners>,
     /// The jobs whose volumes fail over.
     pub fenced_jobs: Arc<BTreeSet<String>>,
-    /// Whether the cluster has relays without TLS.
-    has_old_relays: bool,
 }
 
 /// The latest listing, or `None` until all of it has been read.
@@ -60,10 +49,6 @@ pub(crate) type Updates = watch::Receiver<Option<Listing>>;
 #[derive(PartialEq, Eq)]
 pub(crate) struct Peers {
     pub secret: String,
-    /// Empty, unless release 0.3 has started the container.
-    pub services: Services,
-    /// Whether relays of release 0.2 may call it.
-    pub has_old_relays: bool,
 }
 
 /// A node's view of the applications. It starts watching the cluster on first use, so it costs
@@ -92,7 +77,7 @@ impl Directory {
         let mut updates = self.subscribe(client);
         let loaded = async { updates.wait_for(Option::is_some).await.is_ok() };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, loaded).await;
-        peers_of(&mut updates, None).ok_or_else(|| {
+        peers_of(&mut updates).ok_or_else(|| {
             format!(
                 "this node cannot list the application's services; it needs read access to \
                  {SERVICES} and write access to {JOBS}"
@@ -101,27 +86,15 @@ impl Directory {
     }
 
     /// Keeps the keys in a container's bundle current until the result is dropped.
-    pub fn publish(&self, client: &Client, isolation: &Isolation, bundle: &Path) -> JoinSet<()> {
+    pub fn publish(&self, client: &Client, bundle: &Path) -> JoinSet<()> {
         let mut task = JoinSet::new();
-        let has_own_table = NameTable::load(bundle).is_ok_and(|table| table.membership.is_none());
-        let isolation = has_own_table.then(|| isolation.clone());
-        task.spawn(synod_task::boxed(publish(
-            self.subscribe(client),
-            isolation,
-            bundle.to_owned(),
-        )));
+        task.spawn(synod_task::boxed(publish(self.subscribe(client), bundle.to_owned())));
         task
     }
 }
 
-/// `isolation` is that of a container with a table of its own.
-fn peers_of(updates: &mut Updates, isolation: Option<&Isolation>) -> Option<Peers> {
-    let Listing { secret, applications, has_old_relays, .. } =
-        updates.borrow_and_update().clone()?;
-    let mut services = isolation.map(|one| reachable(&applications, one)).unwrap_or_default();
-    let apis = isolation.into_iter().flat_map(crate::gateway::names);
-    services.extend(apis.map(|name| (name.to_owned(), Vec::new())));
-    Some(Peers { secret, services, has_old_relays })
+fn peers_of(updates: &mut Updates) -> Option<Peers> {
+    Some(Peers { secret: updates.borrow_and_update().as_ref()?.secret.clone() })
 }
 
 /// Polls the relay secret. It is not stored in a key, so it cannot be watched.
@@ -142,36 +115,6 @@ async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
     }
 }
 
-/// Reports whether any node has relays that call others without TLS.
-async fn watch_old_relays(mut offers: Mirror, sender: watch::Sender<Option<bool>>) {
-    let report = |is_old: bool| sender.send_if_modified(|old| old.replace(is_old) != Some(is_old));
-    let mut grace_ends = None;
-    loop {
-        let changed = tokio::select! {
-            changed = offers.changed() => changed,
-            () = sleep_until(grace_ends.unwrap_or_else(Instant::now)), if grace_ends.is_some() => {
-                grace_ends = None;
-                report(false);
-                continue;
-            }
-        };
-        if let Err(e) = changed {
-            tracing::debug!(error = %e, "cannot watch the offers of nodes");
-            tokio::time::sleep(RETRY_DELAY).await;
-            continue;
-        }
-        let mut all =
-            offers.entries().values().filter_map(|entry| decode::<NodeOffer>(&entry.value));
-        let is_old = all.any(|offer| calls_in_clear_text(&offer));
-        if !is_old && *sender.borrow() == Some(true) {
-            grace_ends.get_or_insert(Instant::now() + CLEAR_TEXT_GRACE);
-        } else {
-            grace_ends = None;
-            report(is_old);
-        }
-    }
-}
-
 /// Mirrors the jobs and their instances. Keeps the last list while the cluster is unreachable.
 async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     let mut records = client.mirror(JOB_RECORDS);
@@ -179,8 +122,6 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     let (secret_sender, mut secrets) = watch::channel(None);
     let mut poller = JoinSet::new();
     poller.spawn(synod_task::boxed(poll_secret(client.clone(), secret_sender)));
-    let (old_sender, mut old_relays) = watch::channel(None);
-    poller.spawn(synod_task::boxed(watch_old_relays(client.mirror(OFFERS), old_sender)));
     let mut jobs = Vec::new();
     let mut decoded_revision = 0;
     let mut owners = Arc::default();
@@ -191,7 +132,6 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
             changed = records.changed() => Some(changed),
             changed = instances.changed() => Some(changed),
             Ok(()) = secrets.changed() => Some(Ok(())),
-            Ok(()) = old_relays.changed() => Some(Ok(())),
             () = sleep_until(due), if is_outdated => None,
         };
         if let Some(Err(e)) = changed {
@@ -200,8 +140,8 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
             continue;
         }
         is_outdated = Instant::now() < due;
-        let known = secrets.borrow().clone().zip(*old_relays.borrow());
-        if let Some((secret, has_old_relays)) = known.filter(|_| !is_outdated)
+        let secret = secrets.borrow().clone();
+        if let Some(secret) = secret.filter(|_| !is_outdated)
             && records.revision() > 0
             && instances.revision() > 0
         {
@@ -213,8 +153,7 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
             let applications = by_application.into();
             let fenced_jobs = fenced_jobs(&jobs).into();
             let owners = owners.clone();
-            let latest =
-                Some(Listing { secret, applications, owners, fenced_jobs, has_old_relays });
+            let latest = Some(Listing { secret, applications, owners, fenced_jobs });
             if *sender.borrow() != latest {
                 sender.send_replace(latest);
             }
@@ -246,26 +185,25 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> 
         .collect()
 }
 
-async fn publish(mut updates: Updates, isolation: Option<Isolation>, bundle: PathBuf) {
+async fn publish(mut updates: Updates, bundle: PathBuf) {
     let mut written = None;
     let mut has_warned = false;
     loop {
         let turn = UPDATE_TURN.lock().await;
         tokio::task::yield_now().await;
-        let peers = peers_of(&mut updates, isolation.as_ref());
+        let peers = peers_of(&mut updates);
         let new = peers.as_ref().filter(|_| peers != written);
         let result = new.map_or(Ok(()), |new| IsolatedTask::update(&bundle, new));
         drop(turn);
         if let Err(e) = result {
             if !std::mem::replace(&mut has_warned, true) {
                 let file = bundle.display();
-                tracing::warn!(%file, error = %e, "cannot update a container's service names");
+                tracing::warn!(%file, error = %e, "cannot update a container's keys");
             }
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         (written, has_warned) = (peers, false);
-        tokio::time::sleep(TABLE_INTERVAL).await;
         if updates.changed().await.is_err() {
             return;
         }
@@ -276,6 +214,7 @@ async fn publish(mut updates: Updates, isolation: Option<Isolation>, bundle: Pat
 mod tests {
     use super::*;
     use synod_client::Entry;
+    use synod_jobs::Isolation;
 
     #[test]
     fn unreadable_service_keeps_its_names_and_a_deleted_one_does_not() {

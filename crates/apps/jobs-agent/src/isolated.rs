@@ -108,8 +108,8 @@ impl IsolatedTask {
             let target = target.unwrap_or(host);
             network.published.push((host, target));
             if let Some(public) = port.routed_number() {
-                // A client that arrives without a header can write its own. A balancer of version 0.4
-                // sends none, and asks for the public number, so the relay must not know that number.
+                // A client that arrives without a header can write its own. So the relay
+                // must not know the public number, by which a caller without one would ask.
                 let is_proxied = isolation.proxy_protocol.contains(&public);
                 network.routed.push((if is_proxied { host } else { public }, target));
                 proxied_ports.extend(is_proxied.then_some((public, host)));
@@ -178,16 +178,12 @@ impl IsolatedTask {
         let extra = Vec::from_iter(extra);
         let membership = self.network.membership.clone();
         let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
-        self.save_peers(&table, peers)?;
+        self.save_peers(table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
 
-    fn save_peers(&self, table: &NameTable, peers: &Peers) -> io::Result<()> {
-        let mut table = table.with_services(&peers.services);
-        table.admission = Some(Admission {
-            keys: RelayKeys::derive(&peers.secret, &self.relay_id),
-            accepts_clear_text: peers.has_old_relays && !self.requires_tls,
-        });
+    fn save_peers(&self, mut table: NameTable, peers: &Peers) -> io::Result<()> {
+        table.admission = Some(Admission::new(RelayKeys::derive(&peers.secret, &self.relay_id)));
         table.save(&self.network.dir)
     }
 
@@ -196,24 +192,19 @@ impl IsolatedTask {
         decode(&settings).ok_or_else(|| io::Error::other(format!("{SETTINGS_FILE} is invalid")))
     }
 
-    /// Updates the relay's keys and the service names of the running container in `bundle`.
+    /// Updates the relay's keys of the running container in `bundle`.
     pub fn update(bundle: &Path, peers: &Peers) -> io::Result<()> {
         let task = IsolatedTask::load(bundle)?;
         let key = derive_key(&peers.secret, &task.relay_id);
         if key != task.network.current_key() {
             task.network.replace_key(&key)?;
         }
-        task.save_peers(&NameTable::load(bundle)?, peers)
+        task.save_peers(NameTable::load(bundle)?, peers)
     }
 
     /// Returns the network settings of the container in `bundle`, if that is isolated.
     pub fn network_of(bundle: &Path) -> Option<NetworkSpec> {
         IsolatedTask::load(bundle).ok().map(|task| task.network)
-    }
-
-    /// Returns whether `bundle` has a container whose relay cannot use TLS.
-    pub fn has_old_relay(bundle: &Path) -> bool {
-        IsolatedTask::load(bundle).is_ok_and(|task| task.network.tls_keys.is_none())
     }
 
     /// Returns whether the registered port of the container in `bundle` listens only on loopback.
@@ -468,7 +459,6 @@ mod tests {
         assert_eq!(exposure(RELAY_PORT, None, true), (TlsSupport::Calls, vec![]));
     }
 
-    /// A balancer of version 0.4 asks the relay for the public number, or dials the first host port.
     #[test]
     fn port_with_the_proxy_protocol_is_out_of_reach_for_a_balancer_without_it() {
         let ports = [Port::routed(25), Port::routed(2222)];

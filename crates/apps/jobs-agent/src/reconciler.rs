@@ -1,8 +1,6 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
 use crate::adopt::{AdoptableRuns, RunManifest, count_unfenced_strays, may_have_shim};
-use crate::container::bundle_dir;
-use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
 use crate::{
@@ -14,7 +12,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Error};
-use synod_jobs::model::services::applications::RELAY_TLS_ATTRIBUTE;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::state::runs::run_name;
@@ -46,8 +43,6 @@ pub(crate) struct Agent {
     /// Command channels by run name ([`run_name`]). An entry lives as long as its grant.
     commands: BTreeMap<String, mpsc::Sender<TaskCommand>>,
     runners: JoinSet<Option<Handover>>,
-    /// The bundles of the adopted runs whose relays may lack TLS.
-    old_bundles: Vec<PathBuf>,
     /// What the node's record says about the containers' network, once this agent has written it.
     reported: Option<NodeNetwork>,
     /// Whether a run may have outlived its grant. Counting such runs reads every manifest.
@@ -62,17 +57,13 @@ impl Agent {
         adoptable: AdoptableRuns,
         granted: impl Fn(&str) -> bool,
     ) -> Agent {
-        let bundles = adoptable.keys().map(|run| bundle_dir(&shared.settings.dir.join(run)));
-        let old_bundles = bundles.collect();
         let mut agent = Agent {
             shared,
             commands: BTreeMap::new(),
             runners: JoinSet::new(),
-            old_bundles,
             reported: None,
             may_have_strays: true,
         };
-        agent.advertise_relay_tls();
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
             let shared = agent.shared.clone();
             let name = job.name.clone();
@@ -112,17 +103,6 @@ impl Agent {
 
         let mut offer = self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
         offer.unfenced_strays.replace(count) != Some(count)
-    }
-
-    /// Adds [`RELAY_TLS_ATTRIBUTE`] to the offer once the last old relay has ended. Returns whether
-    /// that changed the offer.
-    fn advertise_relay_tls(&mut self) -> bool {
-        self.old_bundles.retain(|bundle| IsolatedTask::has_old_relay(bundle));
-        let mut offer = self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
-        let (name, value) = RELAY_TLS_ATTRIBUTE;
-        self.old_bundles.is_empty()
-            && self.shared.containers.is_some()
-            && offer.attributes.insert(name.into(), value.into()).is_none()
     }
 
     /// Runs tasks until the session ends. Shims kill the tasks that must not outlive the session.
@@ -171,8 +151,7 @@ impl Agent {
                 let result = tokio::select! {
                     () = shared.session.over() => return,
                     Some(_) = self.runners.join_next(), if !self.runners.is_empty() => {
-                        let has_new_count = self.count_strays();
-                        if self.advertise_relay_tls() || has_new_count {
+                        if self.count_strays() {
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         }
                         Ok(())

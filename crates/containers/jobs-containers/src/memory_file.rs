@@ -32,7 +32,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads such a file, or the ordinary one of a keeper of version 0.4.
+/// Reads such a file.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     // A dead keeper's ID may have gone to a process whose descriptor is a pipe, or a huge file.
     if let Ok(descriptor) = fs::read_link(path)

@@ -14,7 +14,7 @@ pub const PROXY_PROTOCOL_TAG: &str = "synod-proxy-protocol=";
 /// The callers that a relay accepts by TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TlsSupport {
-    /// None: it is a relay of release 0.2.
+    /// The instance announces no TLS.
     None,
     /// Other relays. The instance has no port for balancers.
     Calls,
@@ -83,7 +83,7 @@ pub struct Announcement {
     /// The public ID from which its keys are derived.
     pub id: String,
     pub tls: TlsSupport,
-    /// The container's own address. One that release 0.3 started has none.
+    /// The container's own address.
     pub container: Option<Ipv4Addr>,
     pub visitors: ShownVisitors,
 }

@@ -18,7 +18,7 @@ pub struct Endpoint {
     pub address: String,
     /// The relay's secret key for a connection without TLS.
     pub key: String,
-    /// The relay's secret key for TLS. A relay of release 0.2 has none.
+    /// The relay's secret key for TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
     /// The instance's job, used to label request metrics.
@@ -29,7 +29,7 @@ pub struct Endpoint {
     pub instance: String,
     #[serde(default)]
     pub route: Route,
-    /// The container's own address. One that release 0.3 started has none.
+    /// The container's own address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<Ipv4Addr>,
     /// Whether it has yet to pass its first health check.

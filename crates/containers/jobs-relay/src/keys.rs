@@ -1,6 +1,6 @@
 //! Derives the keys of relays from the cluster's relay secret.
 //!
-//! Release 0.2 sends `derive_key(secret, id)` in clear text, for any ID that it finds in the registry.
+//! A caller on the same machine sends `derive_key(secret, id)` in clear text.
 //! The other keys therefore differ in the HMAC's key, and not only in its message.
 
 use ring::hmac;

@@ -7,7 +7,7 @@
 use std::io::{self, ErrorKind};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The name in ALPN. Relays of release 0.4 ignore it, and carry the connection.
+/// The name in ALPN.
 pub(crate) const PROTOCOL: &[u8] = b"synod-shortcut";
 /// The code of [`Order::Carry`]. The other orders have the codes of their shortcuts.
 const CARRY: u8 = 0;

@@ -171,7 +171,6 @@ impl Conntrack {
             original,
             Attribute::CtaTupleReply(tuple(Protocol::Tcp, called, client)),
             translation(server),
-            // It counts as established, so it also passes the rules of an agent of release 0.4.
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply),
             Attribute::CtaMark(PASS_MARK),
             Attribute::CtaTimeout(PASS_TIMEOUT),

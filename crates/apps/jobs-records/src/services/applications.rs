@@ -2,9 +2,8 @@
 //! instances that each network's service names resolve to.
 
 use crate::spec::isolation::instance_host;
-use crate::{Isolation, Job, JobRecord, JobSnapshot, NodeOffer};
+use crate::{Job, JobRecord, JobSnapshot};
 use std::collections::BTreeMap;
-use synod_jobs_placement::ISOLATION_ATTRIBUTE;
 use synod_jobs_relay::{Announcement, RelayKeys, TlsSupport, derive_key};
 use synod_jobs_relay::{Endpoint, Route, Services};
 use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
@@ -12,7 +11,7 @@ use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 /// The number of a service's instances that have a name of their own.
 const NAMED_INSTANCES_MAX: u32 = 128;
 
-/// The attribute of a node on which every relay calls others by TLS.
+/// The attribute without which the previous version's relays would accept clear text from a node.
 pub const RELAY_TLS_ATTRIBUTE: (&str, &str) = ("synod.relay-tls", "1");
 
 /// The services on each application network, by network ID.
@@ -21,12 +20,6 @@ pub type Applications = BTreeMap<String, Services>;
 /// Returns the tag by which an instance announces its relay.
 pub fn relay_tag(port: u16, id: &str) -> String {
     format!("{RELAY_TAG}{port}/{id}")
-}
-
-/// Returns whether a node has, or may start, a relay that calls others without TLS.
-pub fn calls_in_clear_text(NodeOffer { attributes, .. }: &NodeOffer) -> bool {
-    attributes.contains_key(ISOLATION_ATTRIBUTE.0)
-        && !attributes.contains_key(RELAY_TLS_ATTRIBUTE.0)
 }
 
 /// Returns an instance's relay, if it has one.
@@ -122,31 +115,6 @@ pub fn applications(
     all_names
 }
 
-/// Returns the services that a container can reach: those on any of its networks. A name on one of
-/// the application's own networks shadows the same name on a shared network, where any member can
-/// claim it.
-pub fn reachable(applications: &Applications, isolation: &Isolation) -> Services {
-    let merge = |shared: bool| {
-        let mut merged = Services::new();
-        // The ID of a shared network has no application before its slash.
-        let ids = isolation.network_ids().into_iter().map(|(id, _)| id);
-        let networks =
-            ids.filter(|id| id.starts_with('/') == shared).filter_map(|id| applications.get(&id));
-        for (name, endpoints) in networks.flatten() {
-            let merged_endpoints = merged.entry(name.clone()).or_default();
-            for endpoint in endpoints {
-                if !merged_endpoints.contains(endpoint) {
-                    merged_endpoints.push(endpoint.clone());
-                }
-            }
-        }
-        merged
-    };
-    let mut services = merge(true);
-    services.extend(merge(false));
-    services
-}
-
 fn fixed_ports(job: &Job) -> impl Iterator<Item = u16> {
     job.extras.ports.iter().filter_map(|port| port.claimed_number())
 }
@@ -221,6 +189,7 @@ impl JobSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Isolation;
     use crate::{NetworkMembership, Port, Stored, VolumeMount, VolumeRecord};
 
     fn stored<T>(record: T) -> Stored<T> {
@@ -277,27 +246,6 @@ mod tests {
     }
 
     #[test]
-    fn name_on_a_shared_network_does_not_shadow_own_service() {
-        let endpoint = |service: &str| Endpoint { service: service.into(), ..Endpoint::default() };
-        let network = |service: &str| Services::from([("db".into(), vec![endpoint(service)])]);
-        let by_name = Applications::from([
-            ("shop/back".into(), network("shop-db")),
-            ("/edge".into(), network("blog-db")),
-        ]);
-        let networks = [("edge", true), ("back", false)].map(|(name, shared)| NetworkMembership {
-            name: name.into(),
-            shared,
-            aliases: Vec::new(),
-        });
-        let web = Isolation {
-            application: "shop".into(),
-            networks: networks.into(),
-            ..Isolation::default()
-        };
-        assert_eq!(reachable(&by_name, &web), network("shop-db"));
-    }
-
-    #[test]
     fn a_container_reaches_only_the_services_on_its_networks() {
         let job_on_networks = |application: &str, name: &str, networks: &[&str]| {
             let join = |network: &&str| NetworkMembership {
@@ -322,8 +270,12 @@ mod tests {
         };
         let by_name = applications(&[&db, &web, &other].map(job), "secret", |_| Vec::new());
         let names = |settings: &Isolation| {
-            let names = reachable(&by_name, settings).into_keys();
-            names.filter(|name| !name.contains('-')).collect::<Vec<_>>().join(" ")
+            let networks = settings.network_ids().into_iter().map(|(id, _)| &by_name[&id]);
+            let mut names = Vec::from_iter(networks.flat_map(|services| services.keys().cloned()));
+            names.retain(|name| !name.contains('-'));
+            names.sort();
+            names.dedup();
+            names.join(" ")
         };
         assert_eq!(names(&db), "db db.back web web.back");
         assert_eq!(names(&other), "cache cache.back cache.edge web web.edge");

@@ -128,7 +128,6 @@ impl VolumeRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::records::encode;
     use crate::{PinnedImage, Stored, VolumeMount};
 
     #[test]

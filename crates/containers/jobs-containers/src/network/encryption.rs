@@ -15,8 +15,14 @@ const DIALERS_MAX: usize = 512;
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct Admission {
     pub keys: RelayKeys,
-    /// Whether other machines may call without TLS, as relays of release 0.2 do.
-    pub accepts_clear_text: bool,
+    /// Always false. A keeper of the previous version cannot read the table without it.
+    accepts_clear_text: bool,
+}
+
+impl Admission {
+    pub fn new(keys: RelayKeys) -> Admission {
+        Admission { keys, accepts_clear_text: false }
+    }
 }
 
 /// TLS settings by key. They hold the sessions that can be resumed.

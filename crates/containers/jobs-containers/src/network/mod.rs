@@ -69,7 +69,6 @@ const CONNECTIONS_MAX: u32 = 8_192;
 const OPEN_FILES_LIMIT: u64 = 65_536;
 /// The file in the bundle that holds the relay's key after a rotation.
 const KEY_FILE: &str = "relay-key";
-const DOWNGRADE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time connections get to deliver their last bytes after the container has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,7 +80,7 @@ pub struct NetworkSpec {
     pub dir: PathBuf,
     /// The key that callers without TLS must present, until [`NetworkSpec::replace_key`] is called.
     pub key: String,
-    /// The keys for TLS, unless the [`NameTable`] has later ones. A relay of release 0.2 has none.
+    /// The keys for TLS, unless the [`NameTable`] has later ones.
     #[serde(default)]
     pub tls_keys: Option<RelayKeys>,
     /// The container port that balancers reach through the relay.
@@ -109,7 +108,7 @@ pub struct NetworkSpec {
     /// A file whose existence makes the published TCP ports refuse connections.
     #[serde(default)]
     pub closed_while: Option<PathBuf>,
-    /// Its address and its networks. A container that release 0.3 started has none.
+    /// Its address and its networks.
     #[serde(default)]
     pub membership: Option<Membership>,
     /// Its first lease, if its packets may pass only while it has one.
@@ -281,19 +280,7 @@ async fn run(
         calls.clone(),
     )?;
     RelayedCalls::start(&router, &spec.dir, membership, bindings, calls, connections.clone())?;
-    let bundle = spec.dir.clone();
     Relay::start([container, router.clone()], attachment, spec, connections)?;
     let _ = ready.send(());
-    tokio::select! {
-        error = recorder.run() => Err(error),
-        () = until_downgraded(&bundle) => Err(io::Error::other("the node's release has no router for it")),
-    }
-}
-
-/// Returns once an agent of release 0.3 has rewritten the container's table. The other nodes no longer
-/// know the router then, so the container has to start again.
-async fn until_downgraded(bundle: &Path) {
-    while !NameTable::load(bundle).is_ok_and(|table| table.membership.is_none()) {
-        tokio::time::sleep(DOWNGRADE_POLL_INTERVAL).await;
-    }
+    Err(recorder.run().await)
 }

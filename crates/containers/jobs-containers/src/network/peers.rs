@@ -137,10 +137,6 @@ impl PeerNames {
                 job.or_else(|| self.zones.job(address))
                     .map_or(Destination::Internal, Destination::Service)
             }
-            IpAddr::V4(address) if range.is_none() && matches!(address.octets(), [198, 19, ..]) => {
-                let instance = self.table.service(address).and_then(|(_, all)| all.first());
-                instance.map_or(Destination::Internal, |one| Destination::Service(&one.service))
-            }
             _ if address.is_loopback() => Destination::Internal,
             _ => Destination::Host,
         }

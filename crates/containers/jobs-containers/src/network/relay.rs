@@ -1,9 +1,8 @@
 //! Carries TCP connections into a container: those to its published ports, and those from balancers,
 //! monitors, health checks and the relays of other containers. Most balancers get [`shortcuts`] instead.
 //!
-//! Callers on other machines use TLS, as [`synod_jobs_relay`] describes. A caller without TLS sends
-//! the relay's key before the port, and gets the same reply. Relays of release 0.2 do that, so it must
-//! not change.
+//! Callers on other machines use TLS, as [`synod_jobs_relay`] describes. A caller on this machine may
+//! instead send the relay's key before the port, and gets the same reply.
 
 use super::calls::Meter;
 use super::encryption::{BalancerLock, TlsCache};
@@ -155,7 +154,7 @@ impl Relay {
             return self.answer(&mut stream, request, visitor.unwrap_or(from), peer).await;
         }
         let is_local = from.is_loopback() || from == to;
-        if !is_local && admission.is_some_and(|admission| !admission.accepts_clear_text) {
+        if !is_local {
             return Err(ErrorKind::PermissionDenied.into());
         }
         let key = self.spec.current_key();

@@ -1,5 +1,5 @@
-//! Carries the calls of a container that the router cannot: those to the cluster's own APIs, to
-//! containers of release 0.3, and to nodes that WireGuard does not reach.
+//! Carries the calls of a container that the router cannot: those to the cluster's own APIs, and to
+//! nodes that WireGuard does not reach.
 
 use super::bindings::BindingLog;
 use super::calls::{CallLog, Meter};

@@ -69,7 +69,12 @@ fn binding_of(keyspace: &Keyspace, caller: &Caller) -> Result<Option<Certificate
     let Principal::User(user) = &caller.identity else { return Ok(None) };
     let Some(serial) = user.serial() else { return Ok(None) };
 
+    // A member that is not upgraded would refuse such a pair.
     let published = keyspace.handle().published();
+    if !published.cluster_version().is_recorded() {
+        return Ok(None);
+    }
+
     let record = published.page(&single_key(synod_join::key_of_serial(serial)), 1, usize::MAX);
     let is_credential = !record.map_err(|e| e.to_string())?.is_empty();
 

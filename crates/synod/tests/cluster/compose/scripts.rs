@@ -851,9 +851,9 @@ fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
 }
 
 #[test]
-fn relays_accept_clear_text_only_while_an_old_container_runs() {
+fn relays_of_a_manual_cluster_accept_no_clear_text() {
     require_program("nft", "apt-get install nftables");
-    run("containers.old_relays", &["deb/runc", "deb/busybox-static"], &[]);
+    run("containers.manual_cluster_tls", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]

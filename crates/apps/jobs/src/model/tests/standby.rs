@@ -5,7 +5,7 @@ use crate::model::state::records::encode;
 use crate::model::tests::rollout::World;
 use crate::model::tests::volume::{database, lose, run};
 use crate::model::volumes::operations::{Evacuation, EvacuationStep, Purpose};
-use crate::model::volumes::placement::{admit, volume_removal};
+use crate::model::volumes::placement::volume_removal;
 use crate::model::volumes::standby::planned::{
     has_only_standby_volumes, plan_move_for_reboot, plan_move_to_standby,
 };

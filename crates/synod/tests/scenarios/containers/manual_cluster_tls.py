@@ -1,5 +1,4 @@
-"""A cluster that was set up by hand encrypts calls too, and keeps its containers' ports open. Its
-relays accept the clear text of release 0.2 only while a container of that release runs."""
+"""A cluster that was set up by hand encrypts calls too, and its relays refuse clear text from other machines."""
 
 import hmac
 import json
@@ -8,13 +7,13 @@ import socket
 from pathlib import Path
 
 from scenarios.harness.base import SCALE, SYNOD, get, key_pair, main, run, start, start_cluster, synod, wait_for
-from scenarios.harness.boxes import IDLE, box, push_box, serve
+from scenarios.harness.boxes import box, push_box, serve
 from scenarios.harness.capture import Capture
 
 PAGE = "marker-of-the-page"
 
 
-def call_as_old_relay(host: str, port: int, key: str) -> bool:
+def call_in_clear_text(host: str, port: int, key: str) -> bool:
     try:
         with socket.create_connection((host, port), 10 * SCALE) as stream:
             stream.sendall(key.encode() + (80).to_bytes(2, "big") + b"GET / HTTP/1.0\r\n\r\n")
@@ -30,12 +29,9 @@ def test() -> None:
     web = box(f"echo {PAGE} >/index.html; {serve('/')}", image="box:1", pull_policy="never")
     web["deploy"] = {"placement": placement, "update_config": {"monitor": "1s"}}
     web["x-synod"] = {"hosts": ["shop.example"], "port": 80}
-    old = box(IDLE, image="box:1", pull_policy="never")
-    old["deploy"] = {"placement": {"constraints": ["node.hostname == n2"]}, "update_config": {"monitor": "1s"}}
-    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web, "old": old}}))
+    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
     synod("deploy", "compose.yaml")
     record = json.loads(synod("get", "synod/service/shop-web/", "--prefix", "--print-value-only"))
-    assert PAGE in get(record["address"], "/")
 
     # Without WireGuard's port, calls take the relays.
     run(*first.enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp dport 2380 drop; }; }")
@@ -52,21 +48,7 @@ def test() -> None:
     key = hmac.new(secret.encode(), relay_id.encode(), "sha256").hexdigest()[:32]
     assert (second.address, (first.address, int(port))) in capture.servers(is_tls=True)
     assert not capture.has(f"\r\n{PAGE}") and not capture.has(key)
-
-    def accepts() -> bool:
-        return call_as_old_relay(first.address, int(port), key)
-
-    assert not accepts()
-    # The next agent adopts the container with the settings that release 0.2 would have left.
-    (file,) = Path().glob("**/shop-old.*/*/container/isolation.json")
-    settings = json.loads(file.read_text())
-    del settings["network"]["tls_keys"]
-    file.write_text(json.dumps(settings))
-    second.crash()
-    wait_for("clear text", accepts)
-    assert not call_as_old_relay(first.address, int(port), key[::-1])
-    synod("job", "stop", "shop-old")
-    wait_for("the end of the upgrade", lambda: not accepts(), 120)
+    assert not call_in_clear_text(first.address, int(port), key)
 
 
 main(test)
