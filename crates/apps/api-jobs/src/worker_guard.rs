@@ -1,12 +1,12 @@
 //! Authorizes requests to read a worker's task output or to run commands in its tasks.
 //!
 //! A cluster with users requires a [ticket](crate::tickets). The worker's key is accepted only
-//! while the cluster issues no tickets, because it has no users or its nodes are too old. If no
-//! node responds, access is denied.
+//! while the cluster issues no tickets, because it has no users. If no node says so, access is
+//! denied.
 
 use crate::tickets::{INVALID, NO_USERS, VALID, VERIFY_EXEC_PATH, VERIFY_PATH, query_param};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use synod_client::http::get_over;
 use synod_client::{Access, address_of};
@@ -32,16 +32,12 @@ pub struct Verifier {
     access: Access,
     /// The endpoint that responded last, which is tried first.
     preferred: AtomicUsize,
-    /// Set once a node has verified a ticket, so that an older node cannot re-enable the key.
-    has_seen_tickets: AtomicBool,
 }
 
 impl Verifier {
     /// Creates a verifier that asks the nodes at these endpoints.
     pub fn new(endpoints: Vec<String>, access: Access) -> Verifier {
-        let preferred = AtomicUsize::new(0);
-        let has_seen_tickets = AtomicBool::new(false);
-        Verifier { endpoints, access, preferred, has_seen_tickets }
+        Verifier { endpoints, access, preferred: AtomicUsize::new(0) }
     }
 
     /// Returns whether the cluster is known to issue tickets.
@@ -59,12 +55,9 @@ impl Verifier {
     }
 
     async fn verify_at(&self, endpoint: &str, subject: &str, ticket: &str) -> Verdict {
-        // Any user who may read jobs knows the key, so exec requests never fall back to it.
-        let allows_fallback = endpoint == VERIFY_PATH;
         let path = format!("{endpoint}?task={}&ticket={}", url_encode(subject), url_encode(ticket));
         let first = self.preferred.load(Relaxed);
         let count = self.endpoints.len();
-        let mut fallback = Verdict::Unreachable;
         for offset in 0..count {
             let index = (first + offset) % count;
             let response =
@@ -74,22 +67,15 @@ impl Verifier {
                 (200, VALID) => Verdict::Valid,
                 (200, INVALID) => Verdict::Invalid,
                 (200, NO_USERS) => Verdict::NoTickets,
-                // An older node without the endpoint.
-                (401 | 403 | 404, _) if allows_fallback && !self.has_seen_tickets.load(Relaxed) => {
-                    fallback = Verdict::NoTickets;
-                    continue;
-                }
                 _ => continue,
             };
             self.preferred.store(index, Relaxed);
-            self.has_seen_tickets.fetch_or(verdict != Verdict::NoTickets, Relaxed);
             return verdict;
         }
-        fallback
+        Verdict::Unreachable
     }
 
-    /// Sends no password, because a rejection of the worker's own user would look like a node
-    /// without the endpoint.
+    /// Sends no password, because the endpoint is public.
     async fn fetch(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
         let stream = self.access.dial(endpoint, "http/1.1").await.ok()?;
         let (status, _, body) = get_over(stream, address_of(endpoint), path).await.ok()?;
@@ -164,12 +150,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn key_fallback_ends_once_a_node_verifies_tickets() {
-        let old = node(&[(401, ""), (401, ""), (401, "")]);
-        let upgraded = node(&[(401, ""), (200, INVALID), (503, ""), (200, NO_USERS)]);
-        let verifier = Verifier::new(vec![old, upgraded], Access::default());
+    async fn key_counts_only_if_a_node_says_that_there_are_no_users() {
+        let refusing = node(&[(401, ""), (404, ""), (403, "")]);
+        let working = node(&[(401, ""), (200, INVALID), (503, ""), (200, NO_USERS)]);
+        let verifier = Verifier::new(vec![refusing, working], Access::default());
         for expected in
-            [Verdict::NoTickets, Verdict::Invalid, Verdict::Unreachable, Verdict::NoTickets]
+            [Verdict::Unreachable, Verdict::Invalid, Verdict::Unreachable, Verdict::NoTickets]
         {
             assert_eq!(verifier.verify("a.0.1", "").await, expected);
         }

@@ -232,7 +232,7 @@ impl Project {
                     && !view.holds_fixed_port(&service.job.name, number)
                 {
                     self.findings.refuse(&format!("{}.ports", service.path()), format!(
-                        "{number}: this port belongs to the balancers, which are stopped or run an older version on {machines}. Start or upgrade them. If you have turned them off for good, pass --anyway"
+                        "{number}: this port belongs to the balancers, which are stopped on {machines}. Start them. If you have turned them off for good, pass --anyway"
                     ));
                 }
             }

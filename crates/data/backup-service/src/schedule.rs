@@ -295,19 +295,12 @@ impl Scheduler {
         {
             return Ok(());
         }
-        if step == Step::Trial {
-            // An upgrade gets some time before the trials that it prevents count as failed.
-            let is_recent = due_ms(step, &runs, &self.config)
-                .is_some_and(|due| now_ms().saturating_sub(due) < TRIAL_RETRY_MS);
-            if read_key(handle, LAST_BACKUP_KEY)?.is_none()
-                || is_recent && super::trials::obstacle(handle)?.is_some()
-            {
-                return Ok(());
-            }
+        if step == Step::Trial && read_key(handle, LAST_BACKUP_KEY)?.is_none() {
+            return Ok(());
         }
 
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let operation = self.operation(step, runs.get(step.name()))?;
+        let operation = self.operation(step, runs.get(step.name()));
         let unchanged = Condition::Modified(runs_key.into(), stored.mod_revision);
         let claimed = self.runner.claim(&operation, Some(running_key), unchanged.clone()).await?;
         let Some(claim) = claimed else { return Ok(()) };
@@ -324,8 +317,8 @@ impl Scheduler {
         written.and(released).map_err(|e| e.to_string())
     }
 
-    /// Returns a step's operation. If the step cannot run, the operation has already failed.
-    fn operation(&self, step: Step, last: Option<&Run>) -> Result<Operation, String> {
+    /// Returns a step's operation.
+    fn operation(&self, step: Step, last: Option<&Run>) -> Operation {
         let began_ms = now_ms();
         let is_early =
             |last: &Run| all_trials_due_ms(last, &self.config).is_none_or(|due| due > began_ms);
@@ -341,13 +334,7 @@ impl Scheduler {
         };
 
         let id = format!("{:012x}", RandomState::new().hash_one(began_ms) >> 16);
-        let mut operation = Operation::scheduled(id, command, &self.config.name, began_ms);
-        if step == Step::Trial
-            && let Some(reason) = super::trials::obstacle(self.keyspace.handle())?
-        {
-            operation.end(Err(reason), began_ms);
-        }
-        Ok(operation)
+        Operation::scheduled(id, command, &self.config.name, began_ms)
     }
 
     /// Runs a step's operation. Returns nothing if the step stays due, as when the claim was lost.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use synod_backup::trials::TRIAL_LOCK_KEY;
 use synod_client::{Access, Client, Condition};
 use synod_jobs_client::{JobClient, now_ms};
-use synod_jobs_records::state::keys::{OFFERS, PENDING_LOADS};
+use synod_jobs_records::PendingLoad;
+use synod_jobs_records::state::keys::PENDING_LOADS;
 use synod_jobs_records::state::records::decode;
 use synod_jobs_records::volumes::trial::{end_trials, trial_must_give_way};
-use synod_jobs_records::{NodeOffer, PendingLoad};
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::KeyValue;
@@ -18,24 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>, String> {
     let page = handle.published().page(&prefix_range(prefix.as_bytes()), usize::MAX, usize::MAX);
     page.map_err(|e| format!("cannot read {prefix}: {e}"))
-}
-
-/// Returns why an older version, which reports no disk, prevents trials. As a member, it would take a
-/// trial's service for one that fails. As a worker, it only gets no trial itself.
-pub(super) fn obstacle(handle: &MemberHandle) -> Result<Option<String>, String> {
-    let offers = list(handle, OFFERS)?;
-    let published = handle.published();
-    let is_older = |kv: &KeyValue| {
-        decode::<NodeOffer>(&kv.value).is_none_or(|offer| offer.disk_space.is_none())
-    };
-    let are_all_older = offers.iter().all(is_older);
-    for kv in offers.iter().filter(|kv| is_older(kv)) {
-        let node = String::from_utf8_lossy(&kv.key[OFFERS.len()..]).into_owned();
-        if are_all_older || published.members().values().any(|member| member.name == node) {
-            return Ok(Some(format!("trials cannot run until {node} is upgraded")));
-        }
-    }
-    Ok(None)
 }
 
 async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result<(), String> {

@@ -169,9 +169,6 @@ fn request_any(runtime: &Runtime, context: &Context, method: &Method) -> OpResul
                         "{text}: a backup contains all data, so it requires the root role"
                     ));
                 }
-                Ok(Err((404, _))) => {
-                    "this node is too old for `synod backup`: upgrade it".to_owned()
-                }
                 Ok(Err((_, reason))) | Err(reason) => reason,
             };
         failures.push(format!("{}: {reason}", address_of(endpoint)));
@@ -286,7 +283,6 @@ impl<'a> ClusterObjects<'a> {
                     self.nodes = Some(nodes);
                     return Ok(data);
                 }
-                Ok((501, _)) => "this node is too old for `synod backup`".to_owned(),
                 Ok((status, body)) => s3_error(status, &body),
                 Err(reason) => reason,
             };

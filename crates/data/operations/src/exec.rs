@@ -135,7 +135,6 @@ pub async fn fetch_ticket(context: &Context, request: &str) -> OpResult<String> 
         let response = context.access.post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
         let error = match tokio::time::timeout(context.time_limit(), response).await {
             Ok(Ok((200, _, ticket))) => return Ok(String::from_utf8_lossy(&ticket).into_owned()),
-            Ok(Ok((404, ..))) => "this node is too old for `exec`: upgrade it".into(),
             Ok(Ok((_, _, reason))) => String::from_utf8_lossy(&reason).trim_end().to_owned(),
             Ok(Err(e)) => e.to_string(),
             Err(elapsed) => elapsed.to_string(),

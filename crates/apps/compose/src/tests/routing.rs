@@ -67,7 +67,7 @@ fn port_80_is_refused_while_no_balancer_reports() {
     let mut routed = behind_balancers("ports: ['80:80']");
     fixed.refuse_uncertain_web_ports(&silent, &cluster([]));
     routed.refuse_uncertain_web_ports(&silent, &cluster([]));
-    assert!(only_refusal(&fixed).contains("older version on a"));
+    assert!(only_refusal(&fixed).contains("stopped on a"));
     assert_eq!(summary(&routed), "routed-80; *");
 }
 

@@ -48,9 +48,6 @@ fn parse<T: DeserializeOwned>(status: u16, text: String) -> CliResult<T> {
     match (status, text.trim_end()) {
         (200, json) => serde_json::from_str(json).map_err(|e| format!("invalid response: {e}")),
         (401 | 403, reason) => Err(format!("{reason}; this requires the root role")),
-        (404 | 501, _) | (400, "unknown method") => {
-            Err("this node is too old for credentials: upgrade it first".to_owned())
-        }
         (_, reason) => Err(reason.to_owned()),
     }
 }

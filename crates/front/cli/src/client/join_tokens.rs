@@ -55,7 +55,6 @@ fn check_response(status: u16, text: String) -> CliResult<String> {
     match status {
         200 => Ok(text),
         401 | 403 => Err(format!("{}; this requires the root role", text.trim_end())),
-        404 | 501 => Err("this node is too old for join tokens: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     }
 }
@@ -94,9 +93,6 @@ impl JoinTokenArgs {
 async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     let text = post(connect, TOKENS_PATH, json!(request)).await?;
     let new: NewToken = serde_json::from_str(&text).map_err(|e| e.to_string())?;
-    if request.machines && new.info.scope.is_worker() {
-        return Err("this node is too old for --machines: upgrade it first".into());
-    }
     connect.print(json!(new), &new.token);
     if connect.is_json() {
         return Ok(());

@@ -75,7 +75,6 @@ pub(crate) type CheckFn = fn(u16, String) -> CliResult<String>;
 pub(crate) fn check_status(status: u16, text: String) -> CliResult<String> {
     match status {
         200 => Ok(text),
-        404 | 501 => Err("this node is too old for this command: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     }
 }

@@ -57,14 +57,12 @@ impl SecretsArgs {
 async fn status(connect: &ConnectArgs) -> CliResult<(String, String)> {
     let accept = |status: u16, text: String| match status {
         200 => Ok(text.trim_end().to_owned()),
-        404 => Err("this node is too old to seal secrets: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     };
     get_hedged(connect, SECRETS_PATH, accept).await.map_err(HedgeFailure::lines)
 }
 
-/// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and a
-/// sealed cluster has no such nodes.
+/// Fails unless the cluster is sealed.
 pub(super) async fn require_sealed(connect: &ConnectArgs) -> CliResult {
     let (endpoint, state) = status(connect).await?;
     if state == SEALED {

@@ -27,7 +27,7 @@ pub(super) async fn fetch(connect: &ConnectArgs, machine: Option<&str>) -> CliRe
 /// Runs `synod doctor --what-if`.
 pub(super) async fn run(connect: &ConnectArgs, machine: Option<&str>) -> CliResult {
     let report = fetch(connect, machine).await.map_err(|reasons| {
-        format!("no node gave a prediction. It needs permission to see jobs, and a node after version 0.4:\n{reasons}")
+        format!("no node gave a prediction. It needs permission to see jobs:\n{reasons}")
     })?;
     if let Some(name) = machine.filter(|_| report.machines.is_empty()) {
         return Err(format!(

@@ -702,7 +702,7 @@ impl RolloutProgress {
         } else if healthy == desired && record.rollout.previous.is_none() {
             messages.push(format!(
                 "all instances of {name} are healthy, but the scheduler has not marked the deployment complete: the scheduler \
-                 may be overloaded, or running an older version"
+                 may be overloaded"
             ));
         }
         messages.into_iter().for_each(|message| self.say(message));

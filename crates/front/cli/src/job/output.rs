@@ -75,7 +75,7 @@ impl OutputClient {
         let reason = match tokio::time::timeout(timeout, self.get(address, run, &query)).await {
             Ok(Ok((200, _, body))) => match serde_json::from_slice(&body) {
                 Ok(page) => return Ok(Some(page)),
-                Err(_) => "the node is too old to search output".into(),
+                Err(e) => format!("invalid response: {e}"),
             },
             Ok(Ok((404, ..))) => return Ok(None),
             Ok(Ok((_, _, body))) => String::from_utf8_lossy(&body).trim_end().to_owned(),
@@ -100,15 +100,12 @@ impl OutputClient {
         let mut reason = "no endpoint answers".to_owned();
         for endpoint in &self.connect.reachable_first().await.endpoints {
             let response = tokio::time::timeout(timeout, access().get(endpoint, &path)).await;
-            let Ok(Ok((status, _, body))) = response else { continue };
+            let Ok(Ok((_, _, body))) = response else { continue };
 
             match serde_json::from_slice::<MaskedLogs>(&body) {
                 Ok(logs) => {
                     logs.warnings.iter().for_each(|warning| note(warning));
                     return Some(logs);
-                }
-                Err(_) if matches!(status, 200 | 403 | 404) => {
-                    reason = "the node may be too old".into()
                 }
                 Err(_) => reason = String::from_utf8_lossy(&body).trim_end().to_owned(),
             }

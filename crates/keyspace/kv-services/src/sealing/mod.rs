@@ -1,8 +1,7 @@
 //! Encrypts secrets before they reach the log. See `docs/decisions/0014-sealed-secrets.md`.
 //!
 //! **Invariants**
-//! - A cluster is sealed if and only if [`KEYRING`] exists. It is created only when no member is
-//!   known to be too old for it.
+//! - A cluster is sealed if and only if [`KEYRING`] exists.
 //! - On a node that cannot open the keyring, operations that need it fail. The node never falls
 //!   back to clear text, and creates a new key only when root declares the old one lost.
 

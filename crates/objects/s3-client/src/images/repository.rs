@@ -90,7 +90,6 @@ impl Repository {
         match self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().as_u16() {
             204 => Ok(true),
             404 => Ok(false),
-            200 => Err("the registry runs an older version: upgrade all nodes".into()),
             status => Err(format!("the cluster's registry returned status {status}")),
         }
     }
@@ -244,9 +243,6 @@ impl Repository {
         let client = Repository::new(account, IMAGES_PATH)?;
         let request = client.request(Method::GET, "list");
         let response = client.send(request, Bytes::new(), LIST_TIMEOUT).await?;
-        if response.status().as_u16() == 404 {
-            return Err("the registry runs an older version: upgrade all nodes".into());
-        }
         if !response.status().is_success() {
             return check_success(response).await.map(|()| Vec::new());
         }

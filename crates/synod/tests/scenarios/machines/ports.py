@@ -195,7 +195,7 @@ def test() -> None:
         for machine in (a, b):
             machine.run("systemctl stop synod-proxy")
         plan = deployment(a, "new", "'80:80'") + " --dry-run || true"
-        wait_for("the refusal", lambda: "stopped or run an older version on a, b" in a.run(plan), 60)
+        wait_for("the refusal", lambda: "stopped on a, b" in a.run(plan), 60)
 
 
 main(test)

@@ -49,7 +49,6 @@ pub(super) enum SessionCommand {
 fn parse<T: DeserializeOwned>(status: u16, text: String) -> CliResult<T> {
     match status {
         200 => serde_json::from_str(&text).map_err(|e| format!("invalid response: {e}")),
-        404 | 501 => Err("this node is too old to give the console a host name".into()),
         _ => Err(text.trim_end().to_owned()),
     }
 }
