@@ -166,6 +166,7 @@ impl JobApi {
                 json!(PingResponse {
                     reads_all_images: Some(permissions.reads_all_images()),
                     is_confined: permissions.is_confined(),
+                    is_upgraded: self.is_upgraded(),
                 })
             }
             "read" => json!(self.read(parse(request)?, caller).await?),

@@ -364,6 +364,11 @@ impl JobClient {
         matches!(self.ping().await, Ok(response) if response.is_confined)
     }
 
+    /// Returns false while the cluster has nodes of the previous version, or migrates its data.
+    pub async fn is_upgraded(&self) -> Result<bool, JobError> {
+        Ok(self.ping().await?.is_upgraded)
+    }
+
     /// Fails unless a node with a quorum answers.
     pub async fn check_ready(&self) -> Result<(), JobError> {
         self.ping().await.map(drop)

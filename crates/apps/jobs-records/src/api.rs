@@ -163,6 +163,9 @@ pub struct PingResponse {
     /// Whether the keys of routes and balancers are closed to the caller.
     #[serde(default)]
     pub is_confined: bool,
+    /// Whether all nodes run this node's version, and the stored data is migrated.
+    #[serde(default)]
+    pub is_upgraded: bool,
 }
 
 #[derive(Serialize, Deserialize, Default)]

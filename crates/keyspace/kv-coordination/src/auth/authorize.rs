@@ -74,8 +74,8 @@ impl fmt::Display for DenialReason {
             DenialReason::NoPermission => "none of the user's roles grants this permission",
             DenialReason::NotOwner => "the resource belongs to another user",
             DenialReason::Guest => {
-                "permission denied: this cluster belongs to the user who started it, and others may \
-                 only use keys outside synod/. Start your own with `synod up --port-offset 1000`"
+                "this cluster belongs to the user who started it, and others may only \
+                 use keys outside synod/. Start your own with `synod up --port-offset 1000`"
             }
             DenialReason::Policy => "a policy or an ACL forbids the request",
         })

@@ -96,6 +96,17 @@ def directory() -> None:
     assert files_in("web", "/www") == expected | {"index": "3"}
     assert "update" not in deploy(services)
 
+    # The advice for several conflicts keeps the other edits.
+    inside("web", "echo theirs >/www/index")
+    write({"html/index": "mine", "html/notes": "mine too", "html/new": "mine"})
+    advice = "--prefer-volume ./html/index --prefer-volume ./html/notes"
+    refused(services, advice)
+    assert "leaves out your changes to index, notes" in deploy(services, *advice.split())
+    assert files_in("web", "/www") == expected | {"index": "theirs", "new": "mine"}
+    write({"html/index": "3"})
+    Path("html/new").unlink()
+    deploy(services, "--prefer-local", "html/index")
+
     write({"html/notes": "mine again"})
     deploy(services, "--prefer-local", "./html/notes")
     inside("web", "echo later >/www/notes")

@@ -3,10 +3,12 @@
 use super::ComposeArgs;
 use super::directories::any_entry;
 use crate::job::follow::Application;
+use crate::job::with_timeout;
 use crate::{CliResult, host};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
 use synod_compose::{BindVolume, Project};
 use synod_jobs_records::{Archive, JobSnapshot, VolumeKey};
 use synod_oci::project_files::{
@@ -16,6 +18,8 @@ use synod_operations::volume_transfer::compare_project_files;
 
 /// The files that a message names.
 const NAMES_MAX: usize = 5;
+/// The conflicts that advice names one by one.
+const ADVISED_MAX: usize = 20;
 /// The paths that a job's spec may list as left out.
 const LEFT_OUT_MAX: usize = 500;
 
@@ -33,6 +37,13 @@ pub(super) async fn check(
             let message = "--prefer-local and --prefer-volume need a path of a writable bind mount";
             project.findings.refuse(&path.display().to_string(), message);
         }
+    }
+
+    // A node that is not upgraded can neither compare these files nor read their mounts.
+    if let Some(volume) = volumes.first()
+        && let Err(reason) = check_upgraded(application).await
+    {
+        return project.findings.refuse(&volume.source, reason);
     }
 
     for volume in &volumes {
@@ -64,6 +75,22 @@ pub(super) async fn check(
             project.findings.refuse(&volume.source, reason);
         }
     }
+}
+
+async fn check_upgraded(Application { connect, jobs, .. }: Application<'_>) -> CliResult {
+    if with_timeout(connect, jobs.is_upgraded()).await? {
+        return Ok(());
+    }
+
+    let progress = match jobs.client().fetch(UPGRADE_PATH).await {
+        Ok(body) => {
+            let status = serde_json::from_slice::<UpgradeStatus>(&body);
+            status.map_err(|e| format!("invalid response: {e}"))?.progress()
+        }
+        // The previous version has no such page.
+        Err(_) => Some("upgrade all nodes".to_owned()),
+    };
+    progress.map_or(Ok(()), |progress| Err(format!("an upgrade is not finished: {progress}")))
 }
 
 /// Returns the place of the user's `path` in a mount's volume, which is empty if it covers the whole mount.
@@ -183,6 +210,14 @@ impl Check<'_> {
             ));
         }
 
+        if !asked.volume.is_empty() {
+            let names = list(&self.left_out(&proposal, &merge).await?);
+            if !names.is_empty() {
+                let message = format!("the deployment leaves out your changes to {names}");
+                project.findings.ignore(&volume.source, message);
+            }
+        }
+
         project.deploy_files(volume, Some((&proposal.files, marker.as_ref())), view);
         for (verb, is_removal) in [("updates", false), ("deletes", true)] {
             let changes = merge.changes.iter();
@@ -261,21 +296,45 @@ impl Check<'_> {
     fn describe_conflicts(&self, proposal: &Proposal, conflicts: &BTreeSet<String>) -> String {
         let volume = &self.volume.name;
         let names = list(conflicts);
-        let is_single = conflicts.len() == 1 && proposal.files.file.is_none();
-        let path =
-            self.argument(conflicts.first().filter(|_| is_single).map_or("", String::as_str));
 
         if proposal.tree.keys().all(|name| name.starts_with('.')) && proposal.files.file.is_none() {
+            let path = self.argument("");
             return format!(
                 "the directory is missing or empty here, but volume {volume} has {names}. To keep the \
                  volume's files, pass --prefer-volume {path}; to delete them, pass --prefer-local {path}"
             );
         }
+
+        // Advising their directory instead would also leave out the edits that have no conflict.
+        let flags = |flag: &str| {
+            let places: Vec<&str> = match &proposal.files.file {
+                Some(_) => vec![""],
+                None if conflicts.len() > ADVISED_MAX => {
+                    return format!(
+                        "{flag} with each file, or with a directory for all files in it"
+                    );
+                }
+                None => conflicts.iter().map(String::as_str).collect(),
+            };
+            let flags = places.into_iter().map(|place| format!("{flag} {}", self.argument(place)));
+            Vec::from_iter(flags).join(" ")
+        };
         format!(
             "both you and a container have changed {names} in volume {volume}. To keep the container's \
-             version, pass --prefer-volume {path}; to replace it with yours, pass --prefer-local {path}. \
-             `synod cp` fetches the container's version"
+             version, pass {}; to replace it with yours, pass {}. `synod cp` fetches the container's version",
+            flags("--prefer-volume"),
+            flags("--prefer-local")
         )
+    }
+
+    /// Returns the edits that `merge` lacks because the user prefers the volume's files.
+    async fn left_out(&self, proposal: &Proposal, merge: &Merge) -> CliResult<BTreeSet<String>> {
+        let files = ProjectFiles { preferences: Preferences::default(), ..proposal.files.clone() };
+        let whole = Proposal { files, tree: proposal.tree.clone(), is_partial: false };
+        let Merge { changes, conflicts } = self.compare(&whole).await?.merge;
+
+        let edited = changes.into_keys().chain(conflicts);
+        Ok(edited.filter(|path| !merge.changes.contains_key(path)).collect())
     }
 
     fn describe_unmergeable(&self, edited: &[String]) -> String {

@@ -34,6 +34,9 @@ impl Undeployed {
         let file = self.file.or_else(|| discover::find_file(&mut self.args));
         let file = file.ok_or("there is no Compose file in this directory")?;
         let mut deploy = default_arguments()?;
+        // The preferences are about this service's mounts, which its dependencies may lack.
+        let prefer_local = std::mem::take(&mut self.args.prefer_local);
+        let prefer_volume = std::mem::take(&mut self.args.prefer_volume);
         deploy.compose = self.args;
         deploy.connect = connect.clone();
 
@@ -65,6 +68,8 @@ impl Undeployed {
         let uploads = Uploads::read(&view, &mut project);
         check_findings(connect, &project)?;
 
+        deploy.compose.prefer_local = prefer_local;
+        deploy.compose.prefer_volume = prefer_volume;
         let name = project.name.clone();
         let application = Application { connect, jobs: &jobs, name: &name };
         edits::check(application, &mut project, &view, (&deploy.compose, &uploads.trees)).await;

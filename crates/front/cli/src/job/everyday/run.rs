@@ -10,6 +10,7 @@ use crate::job::spec_args::{check_no_input, one_off_job};
 use crate::job::{ready, show, with_timeout};
 use clap::Args;
 use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::time::Duration;
 use synod_cli_base::note;
 use synod_jobs_client::exec::Builtin;
@@ -55,6 +56,14 @@ pub struct RunArgs {
     /// Do not start the dependencies of a service that is not deployed
     #[arg(long)]
     no_deps: bool,
+    /// For a service that is not deployed: where both you and a container have changed a mounted file,
+    /// replace the container's version with yours; repeatable
+    #[arg(long, value_name = "PATH")]
+    prefer_local: Vec<PathBuf>,
+    /// For a service that is not deployed: leave out your changes to this mounted file or directory;
+    /// repeatable
+    #[arg(long, value_name = "PATH")]
+    prefer_volume: Vec<PathBuf>,
     #[command(flatten)]
     process: ProgramArgs,
     #[command(flatten)]
@@ -72,7 +81,11 @@ impl RunArgs {
         self.process.no_tty |= finder.connect.is_json();
         let Finder { connect, jobs, .. } = &finder;
         let service = match self.project.undeployed(&finder, &self.target).await? {
-            Some(undeployed) => Box::pin(undeployed.prepare(connect, !self.no_deps)).await?,
+            Some(mut undeployed) => {
+                undeployed.args.prefer_local.clone_from(&self.prefer_local);
+                undeployed.args.prefer_volume.clone_from(&self.prefer_volume);
+                Box::pin(undeployed.prepare(connect, !self.no_deps)).await?
+            }
             None => self.deployed_spec(&finder).await?,
         };
 
