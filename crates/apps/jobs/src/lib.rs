@@ -7,7 +7,8 @@
 //!
 //! **Where to look**
 //! - `model/scheduling/`: which task runs where. Start at `model/scheduling/decide.rs`. Beside it,
-//!   `rebalance.rs` moves instances, and `what_if.rs` predicts a machine's loss.
+//!   `rebalance.rs` moves instances, and `what_if.rs` predicts a machine's loss
+//!   with `projection.rs`, which runs the scheduler on a copy.
 //! - `model/services/`: rollouts and autoscaling. `model/periodic/` starts the scheduled jobs.
 //! - `model/releases/`: the releases of whole applications (`docs/internals/releases.md`).
 //! - `model/tests/`: the simulations, which also cover the rules in `synod-jobs-records`.

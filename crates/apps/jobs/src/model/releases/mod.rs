@@ -27,6 +27,7 @@ mod points;
 mod ports;
 mod probes;
 mod rollback;
+mod room;
 mod route_plan;
 mod routes;
 mod submit;

@@ -3,18 +3,17 @@
 use super::advance::{change_of, prepare_step};
 use super::progress::serves;
 use super::record::{Baseline, FailurePolicy, fingerprint, size_of, sized};
+use super::room::{check_room, store, vacate};
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::turns::describe_waits;
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
-use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, Stored, TaskState, Visibility};
+use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum routes of a release.
 const ROUTES_MAX: usize = 1_000;
-/// The number of jobs without room for which the reason is sought. Each takes a scheduling round.
-const EXPLAINED_MAX: usize = 3;
 
 /// By job: the jobs that it waits for, each with whether that has to be healthy.
 pub(super) type Order<'a> = BTreeMap<&'a str, BTreeMap<&'a str, bool>>;
@@ -152,37 +151,6 @@ fn must_rerun(view: &JobSnapshot, service: &Service<Job>, wanted: &Wanted, steps
     false
 }
 
-/// Pretends that a job has stopped, and holds nothing.
-fn vacate(view: &mut JobSnapshot, job: &str) {
-    view.grants.retain(|(_, name, _), _| name != job);
-    view.tasks.retain(|(name, _), _| name != job);
-    view.jobs.entry(job.to_owned()).and_modify(|stored| stored.record.stopped = true);
-}
-
-/// Fails if the pending tasks of one of these jobs fit nowhere.
-fn check_room(mut view: JobSnapshot, jobs: &BTreeSet<&str>, now_ms: u64) -> Result<(), JobError> {
-    let state = view.cluster_state(now_ms);
-    let placements = synod_jobs_placement::plan(&state, usize::MAX).placements;
-    let placed: BTreeSet<usize> = placements.iter().map(|placement| placement.request).collect();
-    let pending = state.pending.iter().enumerate().filter(|(index, _)| !placed.contains(index));
-    let left: BTreeSet<&str> = pending.map(|(_, request)| request.job.as_str()).collect();
-    for name in left.intersection(jobs).take(EXPLAINED_MAX) {
-        let Some(stored) = view.jobs.get(*name).cloned() else { continue };
-        vacate(&mut view, name);
-        let trial = view.dry_run_at(&stored.record.job, now_ms);
-        if let Some(reason) = trial.pending_reason.filter(|_| trial.victims.is_empty()) {
-            let reason =
-                view.redact(reason, Visibility::Applications(&|_: &str| false)).to_string();
-            return Err(JobError::Invalid(format!(
-                "{name}: there is no room for it beside the other services (pass --anyway to wait for room): {}",
-                Vec::from_iter(reason.lines().map(str::trim)).join("; ")
-            )));
-        }
-        view.jobs.insert((*name).to_owned(), stored);
-    }
-    Ok(())
-}
-
 fn about(job: &str, error: JobError) -> JobError {
     match error {
         JobError::Denied(reason) => JobError::Denied(format!("{job}: {reason}")),
@@ -260,7 +228,11 @@ impl Draft<'_> {
             self.submission.plan.steps.push(PlannedStep { job: job.clone(), action, changes });
             specs.extend((action != Action::Unchanged).then_some((action, spec)));
         }
-        self.check_steps(wanted, &specs)?;
+        let records = self.check_steps(wanted, &specs)?;
+        if wanted.checks_room {
+            check_room(view, &steps.all, records, now_ms)?;
+        }
+
         describe_waits(view, &steps.all).into_iter().for_each(|wait| self.notice(wait));
         self.report_untouched_failures(wanted);
         Ok(steps.all)
@@ -293,12 +265,17 @@ impl Draft<'_> {
             || wanted.kind == ReleaseKind::Deployment && wanted.selected.contains(job)
     }
 
-    /// Takes the steps on a copy of the cluster's state.
-    fn check_steps(&self, wanted: &Wanted, specs: &[(Action, Job)]) -> Result<(), JobError> {
+    /// Takes the steps on a copy of the cluster's state. Returns the records of the services and
+    /// schedules, as they are after their rollouts.
+    fn check_steps(
+        &self,
+        wanted: &Wanted,
+        specs: &[(Action, Job)],
+    ) -> Result<Vec<JobRecord>, JobError> {
         let view = self.cluster.jobs;
         let now_ms = self.cluster.now_ms;
         let mut future = view.clone();
-        let mut placed = BTreeSet::new();
+        let mut records = Vec::new();
         wanted.stop.iter().for_each(|job| vacate(&mut future, job));
         let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
         for (action, spec) in specs {
@@ -321,28 +298,14 @@ impl Draft<'_> {
             let Some(mut record) = record.filter(|record| record.job.is_lasting()) else {
                 continue;
             };
-            let is_resized = |live: &JobRecord| live.job.resources() != record.job.resources();
-            if live
-                .is_none_or(|live| live.stopped || is_resized(live) || live.job.count < spec.count)
-                && !spec.every_node
-            {
-                placed.insert(name);
-            }
-            if live.is_some_and(is_resized) {
-                vacate(&mut future, name);
-            }
-            (record.rollout.in_progress, record.rollout.release, record.rollout.previous) =
-                (false, None, None);
-            let created =
-                view.jobs.get(name).map_or(view.fence_revision + 1, |stored| stored.created);
-            future
-                .jobs
-                .insert(name.to_owned(), Stored { record, created, modified: created, session: 0 });
+
+            record.rollout.in_progress = false;
+            record.rollout.release = None;
+            record.rollout.previous = None;
+            store(&mut future, record.clone());
+            records.push(record);
         }
-        match wanted.checks_room && !placed.is_empty() {
-            true => check_room(future, &placed, now_ms),
-            false => Ok(()),
-        }
+        Ok(records)
     }
 
     /// Plans to stop jobs, each after those that depend on it.

@@ -6,6 +6,7 @@ pub(crate) mod every_node;
 pub mod incremental;
 pub(crate) mod mass_loss;
 pub mod oom;
+pub(crate) mod projection;
 pub mod rebalance;
 pub mod stall;
 pub mod what_if;

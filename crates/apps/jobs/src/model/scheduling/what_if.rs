@@ -4,26 +4,19 @@ pub use synod_jobs_records::scheduling::what_if::{
     DataCopy, LossReport, MachineLoss, Outcome, ServiceLoss, StopCause, VolumeLoss, WHAT_IF_PATH,
 };
 
-use crate::model::scheduling::decide::{Transaction, handle_lost_tasks, placements};
-use crate::model::scheduling::mass_loss::DELAY_MAX_MS;
+use crate::model::scheduling::projection::reschedule;
 use crate::model::state::keys;
 use crate::model::volumes::placement::{volume_user, volumes_of};
 use crate::model::volumes::standby::failover::plan_failover;
 use crate::model::volumes::standby::failover::status::failover_status;
 use crate::model::volumes::standby::standby_copy;
 use crate::model::volumes::switch::volume_group;
-use crate::{
-    Job, JobRecord, JobSnapshot, TaskRecord, TaskState, Visibility, VolumeCopies, VolumeKey,
-    VolumeRecord,
-};
+use crate::{Job, JobRecord, JobSnapshot, Visibility, VolumeCopies, VolumeKey, VolumeRecord};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::{Change, Entry};
 use synod_jobs_placement::free_capacity;
 
 /// Maximum machines in a report. Each takes a copy of the snapshot.
 const MACHINES_MAX: usize = 50;
-/// Maximum scheduling rounds for one machine. What they have not placed counts as missing.
-const ROUNDS_MAX: usize = 200;
 
 /// What a prediction needs besides the jobs.
 pub struct Surroundings<'a> {
@@ -288,37 +281,4 @@ fn has_suitable_node(view: &JobSnapshot, job: &Job) -> bool {
     view.offers.values().any(|offer| {
         constraints.iter().all(|constraint| constraint.matches(&offer.record.attributes))
     })
-}
-
-/// Runs the scheduler until it has nothing more to place.
-fn reschedule(view: &mut JobSnapshot, now_ms: u64) {
-    for _ in 0..ROUNDS_MAX {
-        let mut txns = handle_lost_tasks(view, now_ms);
-        txns.retain(|txn| !txn.is_refused(view));
-        if txns.is_empty() {
-            txns = placements(view, now_ms + DELAY_MAX_MS);
-        }
-        if txns.is_empty() {
-            return;
-        }
-
-        txns.into_iter().for_each(|txn| simulate(view, txn));
-    }
-}
-
-/// Applies a transaction, and does the agents' part: a task that is asked to stop does so.
-fn simulate(view: &mut JobSnapshot, txn: Transaction) {
-    for change in txn.changes {
-        let Change::Put(key, value, session) = change else { continue };
-        let Some(key) = keys::parse(key.as_bytes()) else { continue };
-        let revision = view.fence_revision + 1;
-        view.apply(key, Some(&Entry { value, created: revision, modified: revision, session }));
-    }
-
-    let stopped = view.grants.extract_if(.., |_, grant| grant.record.stop_reason.is_some());
-    for ((_, job, number), _) in Vec::from_iter(stopped) {
-        if let Some(task) = view.tasks.get_mut(&(job, number)) {
-            task.record = TaskRecord::transition(Some(&task.record), TaskState::Waiting);
-        }
-    }
 }

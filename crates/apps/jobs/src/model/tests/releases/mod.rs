@@ -6,6 +6,7 @@ mod history;
 mod ports;
 mod probes;
 mod removal;
+mod room;
 mod siblings;
 mod simulation;
 mod upgrades;
@@ -316,21 +317,6 @@ fn release_that_a_variable_overtakes_is_still_undone_when_it_fails() {
     world.settle();
     assert_eq!(states(&world)[..2], [RunState::Succeeded, RunState::Failed]);
     assert_eq!(world.running(), whole(1));
-}
-
-#[test]
-fn plan_refuses_services_that_fit_only_one_at_a_time() {
-    let mut world = World::new();
-    let mut deployment = file(1).deployment(&world.view);
-    deployment
-        .services
-        .iter_mut()
-        .flat_map(|one| &mut one.spec)
-        .for_each(|spec| spec.memory = 600 << 20);
-    let error = world.plan(Intent::Deploy(deployment.clone().into())).unwrap_err().to_string();
-    assert!(error.contains("no room") && error.contains("memory"), "{error}");
-    deployment.anyway = true;
-    assert!(world.plan(Intent::Deploy(deployment.into())).is_ok());
 }
 
 #[test]
