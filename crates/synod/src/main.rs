@@ -266,8 +266,10 @@ mod tests {
             variables: Vec::new(),
             cluster: vec!["--endpoints 127.0.0.1:1 --cacert ca.pem --user ann".into()],
             cluster_commands: synod_cli_base::scope::cluster_commands(&cli),
-            application: vec!["-p staging".into()],
-            compose: vec!["other.yaml --override more.yaml --env-file env --profile all".into()],
+            name: Some("1".into()),
+            application: vec!["-p 1".into()],
+            environment: vec!["--env-file env".into()],
+            compose: vec!["other.yaml --override more.yaml --profile all".into()],
         };
         let value = |name: &str| match name {
             "task" => "m-00000",

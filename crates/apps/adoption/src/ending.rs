@@ -95,6 +95,8 @@ impl Ending {
         cause: Option<&str>,
     ) -> Result<String, String> {
         let start = format!("run {} on Docker's machine", start_command(name, seen, containers));
+        let deploy = synod_advice::deploy_application(name);
+        let down = synod_advice::deploy_down(name);
 
         match self {
             Ending::Adopted => Ok(format!(
@@ -104,7 +106,7 @@ impl Ending {
                 "{name} has been adopted already, so nothing was copied. From now on, deploy it without --adopt"
             )),
             Ending::Stopped => Err(format!(
-                "{name} has been adopted already, but does not run on Synod: `synod deploy` starts it"
+                "{name} has been adopted already, but does not run on Synod: {deploy} starts it"
             )),
             Ending::Returned => Err(format!(
                 "{name} was not adopted, and is back under Docker: {}{}",
@@ -134,10 +136,10 @@ impl Ending {
                 "the cluster may still be starting {name}, so Docker's containers are left as they are: run this command again"
             )),
             Ending::Undecided if seen.running.is_empty() => Err(format!(
-                "{name} is not healthy on Synod, and visitors may have written to it, so you have to choose. To go on with Synod, repair the file and run `synod deploy`. To go back to Docker's older data, run `synod deploy --down`, and then {start}"
+                "{name} is not healthy on Synod, and visitors may have written to it, so you have to choose. To go on with Synod, repair the file and run {deploy}. To go back to Docker's older data, run {down}, and then {start}"
             )),
             Ending::Undecided => Err(format!(
-                "{name} runs both on Synod and under Docker, and each may have data that the other lacks. To go on with Synod, run {} on Docker's machine. To go on with Docker, run `synod deploy --down`",
+                "{name} runs both on Synod and under Docker, and each may have data that the other lacks. To go on with Synod, run {} on Docker's machine. To go on with Docker, run {down}",
                 stop_command(&seen.running, containers)
             )),
         }

@@ -73,7 +73,7 @@ fn choose_user<'a>(
         _ if job.isolation.is_some() => Ok(None),
         _ if job.image.is_some() => Err(format!(
             "{node} runs only isolated containers, because its worker has --task-user: pass \
-             --isolate to `synod deploy`, or --application NAME to `synod job run`"
+             --isolate to `synod deploy NAME`, or --application NAME to `synod job run`"
         )),
         (Some(only), Some(user)) if user != only => Err(format!(
             "{node} runs programs only as {only}, because its worker has --task-user: leave out \

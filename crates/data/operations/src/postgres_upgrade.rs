@@ -185,7 +185,8 @@ fn finish(jobs: &Jobs<'_>, request: &DatabaseUpgrade) -> OpResult {
         ));
     }
     if !request.undo {
-        context.advise("with the old tag, `synod deploy --undo-database-upgrade` returns to it");
+        let undo = synod_advice::deploy_undo_upgrade(job.application_name());
+        context.advise(&format!("with the old tag, {undo} returns to it"));
     }
     healthy?;
 

@@ -229,7 +229,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let wait = "wait: the certificate authority has asked for a pause, and the balancers order again when \
          it ends. To stay within its rate limits, experiment with its staging directory";
     let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
-         443, as those of `synod init` do. `synod deploy` of your Compose file, or `synod route set \
+         443, as those of `synod init` do. A deployment of your Compose file, or `synod route set \
          HOST SERVICE --certificate auto`, then retries at once";
     let wildcard =
         "a wildcard is validated through its zone's DNS provider: see `synod dns status`";

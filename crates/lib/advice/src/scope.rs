@@ -5,8 +5,6 @@ const UNSCOPED: &str =
     "context demo etcd help init join login logout proxy server takeover tool up worker";
 /// The commands that take their application from the current directory.
 const OF_APPLICATION: &str = "cp env errors exec logs port-forward ps release releases restart rollback run scale secret start stop";
-/// The options that show that `deploy` is about a Compose file.
-const OF_COMPOSE: &str = "--down --dry-run --print-config --profile --pull --service";
 /// The words after which the rest of a command line can be another program's.
 const BEFORE_PROGRAM: &str = "-- --command exec run";
 
@@ -20,8 +18,12 @@ pub struct Scope {
     pub cluster: Vec<String>,
     /// The commands that take those flags, such as `job stop`.
     pub cluster_commands: Vec<String>,
-    /// The flags that select the application.
+    /// The application that this process is about, if any.
+    pub name: Option<String>,
+    /// The flags that select the application. There are none if the directory implies it.
     pub application: Vec<String>,
+    /// The flags that select the application's variables.
+    pub environment: Vec<String>,
     /// The arguments that select the files and profiles of `deploy`.
     pub compose: Vec<String>,
 }
@@ -55,18 +57,14 @@ impl Scope {
 
     /// Returns the whole command for the arguments in `line`.
     fn complete(&self, line: &str) -> String {
-        let words: Vec<&str> = line.split(' ').collect();
+        let mut words: Vec<&str> = line.split(' ').collect();
         if !selects_cluster(words[0]) || line.contains('\n') {
             return format!("synod {line}");
         }
         let commands = self.cluster_commands.iter().map(|name| Vec::from_iter(name.split(' ')));
         let depth = commands.filter(|name| words.starts_with(name)).map(|name| name.len()).max();
-        let mut flags: Vec<&String> = Vec::new();
-        if words[0] == "deploy" && words.get(1).is_none_or(|word| is_in(OF_COMPOSE, word)) {
-            flags.extend(self.compose.iter().chain(&self.application));
-        } else if is_in(OF_APPLICATION, words[0]) && !names_application(&words) {
-            flags.extend(&self.application);
-        }
+
+        let mut flags = self.application_flags(&mut words);
         flags.extend(self.cluster.iter().filter(|_| depth.is_some()));
         let has_program = words.iter().any(|word| is_in(BEFORE_PROGRAM, word));
         let position = match has_program && words[0] != "secret" {
@@ -80,6 +78,33 @@ impl Scope {
         all.extend(&words[position..]);
         all.join(" ")
     }
+
+    /// Returns the flags that keep a command with its application. Removes the words that they replace.
+    fn application_flags(&self, words: &mut Vec<&str>) -> Vec<&String> {
+        if is_in(OF_APPLICATION, words[0]) {
+            let application = self.application.iter().filter(|_| !names_application(words));
+            return application.chain(&self.environment).collect();
+        }
+        if !deploys_compose_file(words) {
+            return Vec::new();
+        }
+
+        if let Some(at) = words.iter().position(|word| *word == "-p") {
+            // These files and variables may be production's, and must not reach another application.
+            if words.get(at + 1).copied() != self.name.as_deref() {
+                return Vec::new();
+            }
+            words.drain(at..words.len().min(at + 2));
+        }
+        self.compose.iter().chain(&self.environment).chain(&self.application).collect()
+    }
+}
+
+/// Returns whether a command is a `deploy` that names neither a service nor a file.
+fn deploys_compose_file(words: &[&str]) -> bool {
+    words[0] == "deploy"
+        && words.get(1).is_none_or(|word| word.starts_with('-'))
+        && !words.contains(&"--upload")
 }
 
 /// Returns whether a command has `-p`, or an argument such as `shop/web`. `web/0` is an instance.
@@ -117,6 +142,33 @@ mod tests {
             assert_eq!(scope.apply(&message), format!("run `synod {scoped}` now"));
             assert_eq!(Scope::default().apply(&message), message);
         }
+    }
+
+    #[test]
+    fn deployment_gets_the_whole_context_of_its_own_application_only() {
+        let scope = Scope {
+            name: Some("staging".into()),
+            application: vec!["-p staging".into()],
+            environment: vec!["--env-file e".into()],
+            compose: vec!["a.yaml --profile b".into()],
+            ..Scope::default()
+        };
+        for (bare, scoped) in [
+            ("deploy --any-flag", "deploy --any-flag a.yaml --profile b --env-file e -p staging"),
+            (
+                "deploy -p staging --down",
+                "deploy --down a.yaml --profile b --env-file e -p staging",
+            ),
+            ("deploy -p shop --down", "deploy -p shop --down"),
+            ("deploy --upload --command X", "deploy --upload --command X"),
+            ("rollback -p staging --to 1", "rollback -p staging --to 1 --env-file e"),
+            ("release list", "release list -p staging --env-file e"),
+        ] {
+            assert_eq!(scope.apply(&format!("`synod {bare}`")), format!("`synod {scoped}`"));
+        }
+
+        let implied = Scope { name: Some("shop".into()), ..Scope::default() };
+        assert_eq!(implied.apply("`synod deploy -p shop --down`"), "`synod deploy --down`");
     }
 
     #[test]

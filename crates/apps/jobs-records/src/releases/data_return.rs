@@ -319,9 +319,8 @@ impl DataReturn {
             }
         }
 
-        let first = switches
-            .pop()
-            .ok_or("no volume would change: use `synod rollback` without --with-data")?;
+        let first =
+            switches.pop().ok_or("no volume would change: roll back without --with-data")?;
         let switch = switches.into_iter().try_fold(first, VolumeSwitch::join)?;
         Ok(ReturnPlan {
             switch: switch.with_release(self.clone()),

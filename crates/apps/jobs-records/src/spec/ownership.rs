@@ -93,7 +93,7 @@ impl JobSnapshot {
     /// Checks that a spec does not replace another application's service, or get that application's
     /// data, merely because the names are equal.
     pub fn check_namesakes(&self, job: &Job) -> Result<(), String> {
-        let advice = "choose another name, or pass --take-over to `synod deploy`";
+        let advice = "choose another name, or deploy with --take-over";
         let current = self.jobs.get(&job.name).map(|stored| &stored.record);
         let is_foreign = |owner: &str| owner != job.application_name();
         if let Some(JobRecord { job: other, .. }) = current

@@ -80,12 +80,17 @@ impl Job {
     }
 }
 
-fn misfit(service: &str, runs: u32, copied: u32) -> String {
+fn misfit(job: &Job, runs: u32, copied: u32) -> String {
+    let service = &job.name;
+    let application = job.application_name();
     let way = match copied < runs {
         true => format!(
-            "put {copied} back in the file, run `synod deploy --undo-database-upgrade`, restore, and upgrade again"
+            "put {copied} back in the file, run {}, restore, and upgrade again",
+            synod_advice::deploy_undo_upgrade(application)
         ),
-        false => format!("first upgrade to {copied} with `synod deploy --upgrade-database`"),
+        false => {
+            format!("first upgrade to {copied} with {}", synod_advice::deploy_upgrade(application))
+        }
     };
     format!(
         "this data is of PostgreSQL {copied}, and {service} runs {runs}, which cannot read it. To use it, \
@@ -138,16 +143,17 @@ pub fn check_postgres_major(view: &JobSnapshot, job: &Job) -> Result<(), String>
 
     match job.postgres_major() {
         Some(wanted) if wanted > held => Err(format!(
-            "{fact}, which {wanted} cannot read. `synod deploy --upgrade-database` converts it, and \
-             keeps the old data"
+            "{fact}, which {wanted} cannot read. {} converts it, and keeps the old data",
+            synod_advice::deploy_upgrade(job.application_name())
         )),
         Some(wanted) if wanted < held => {
             let is_kept = former_major(&view.volumes, &mount.name)
                 .is_some_and(|former| former.major == wanted);
             let way = match is_kept {
                 true => format!(
-                    "With {wanted} in the file, `synod deploy --undo-database-upgrade` returns to the \
-                     old data, without what was written since the upgrade"
+                    "With {wanted} in the file, {} returns to the old data, without what was \
+                     written since the upgrade",
+                    synod_advice::deploy_undo_upgrade(job.application_name())
                 ),
                 false => format!("To go down a version, see {MANUAL}"),
             };
@@ -177,7 +183,7 @@ pub fn check_postgres_copy(
 
     let live = postgres_data(view, &job.name).map(|(major, _)| major);
     match live.into_iter().chain(job.postgres_major()).find(|runs| *runs != copied) {
-        Some(runs) => Err(misfit(&job.name, runs, copied)),
+        Some(runs) => Err(misfit(job, runs, copied)),
         None => Ok(()),
     }
 }
@@ -188,7 +194,7 @@ pub fn check_postgres_archive(view: &JobSnapshot, job: &Job, archived: u32) -> R
     let verified =
         |(_, mount): &(u32, &VolumeMount)| former_major(&view.volumes, &mount.name).is_some();
     match postgres_data(view, &job.name).filter(verified) {
-        Some((runs, _)) if runs != archived => Err(misfit(&job.name, runs, archived)),
+        Some((runs, _)) if runs != archived => Err(misfit(job, runs, archived)),
         _ => Ok(()),
     }
 }
@@ -199,12 +205,12 @@ pub fn check_postgres_orphan(view: &JobSnapshot, orphan: &VolumeId) -> Result<()
         former_major(&view.volumes, &orphan.name).filter(|former| former.directory.id == *orphan);
     let Some(former) = former else { return Ok(()) };
 
-    for service in view.jobs.keys() {
+    for (service, stored) in &view.jobs {
         if let Some((runs, mount)) = postgres_data(view, service)
             && mount.name == orphan.name
             && runs != former.major
         {
-            return Err(misfit(service, runs, former.major));
+            return Err(misfit(&stored.record.job, runs, former.major));
         }
     }
     Ok(())

@@ -328,7 +328,7 @@ fn describe_way_out(run: &Run, blocker: &synod_jobs_records::Job) -> String {
         let service = job.strip_prefix(&format!("{application}-")).unwrap_or(job);
         text += &format!(
             ". After that, {} or {} changes {job} alone",
-            synod_advice::deploy_without_dependencies(service),
+            synod_advice::deploy_without_dependencies(application, service),
             synod_advice::rollback(synod_advice::service(application, job))
         );
     }

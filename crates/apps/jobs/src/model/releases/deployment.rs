@@ -330,7 +330,8 @@ impl Draft<'_> {
         for (name, value) in variables {
             if spec.env_from.contains_key(name) {
                 return invalid(format!(
-                    "{name} comes from a secret: change it with `synod secret set`"
+                    "{name} comes from a secret: change it with {}",
+                    synod_advice::secret_set_in(self.archive.application, "NAME")
                 ));
             }
             let old = match value {

@@ -72,6 +72,7 @@ pub(in crate::job) fn run(
 ) -> CliResult {
     let DeployArgs { compose: args, connect, .. } = deploy;
     let (project, outside_files) = load::load(file, args)?;
+    scope::enter(&project.name, Some(file), args);
     super::check_findings(connect, &project)?;
     if deploy.detach {
         return Err("--adopt waits for the services' health, so it cannot take --detach".into());
@@ -81,7 +82,6 @@ pub(in crate::job) fn run(
     }
 
     let name = project.name.clone();
-    scope::enter(&name, Some(file), args);
     let jobs = runtime.block_on(ready::connect(connect))?.scoped(Scope::Application(name.clone()));
     if runtime.block_on(jobs.is_confined()) {
         return Err(format!("{UNCHANGED}: only an administrator can copy data into volumes"));

@@ -44,17 +44,41 @@ fn deploy_arguments(file: &Path, args: &ComposeArgs) -> Vec<String> {
         words.push("--no-override".into());
     }
     words.extend(args.overrides.iter().map(|path| format!("--override {}", quote_path(path))));
-    let env_files = named_env_files(args, &environment());
-    words.extend(env_files.iter().map(|path| format!("--env-file {}", quote_path(path))));
-    words.extend(args.profiles.iter().map(|name| format!("--profile {}", quote(name, "NAME"))));
+    words.extend(profiles(args).iter().map(|name| format!("--profile {}", quote(name, "NAME"))));
     words
+}
+
+/// Returns the profiles of the flags, or else of a variable that may have been set for this command alone.
+fn profiles(args: &ComposeArgs) -> Vec<String> {
+    if !args.profiles.is_empty() {
+        return args.profiles.clone();
+    }
+
+    let list = std::env::var("COMPOSE_PROFILES").unwrap_or_default();
+    list.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 /// Sets the application and the files of all later advice.
 pub(super) fn enter(application: &str, file: Option<&Path>, args: &ComposeArgs) {
-    let flag = (!is_implied(application)).then(|| format!("-p {}", quote(application, "NAME")));
+    // A file that cannot be read may leave the application without a name.
+    let name = (!application.is_empty()).then(|| quote(application, "NAME"));
+    let flag = name.as_ref().filter(|_| !is_implied(application)).map(|name| format!("-p {name}"));
     let compose = file.map(|file| deploy_arguments(file, args)).unwrap_or_default();
-    scope::update(|scope| (scope.application, scope.compose) = (Vec::from_iter(flag), compose));
+    let env_files = named_env_files(args, &environment());
+    let env_flags = env_files.iter().map(|path| format!("--env-file {}", quote_path(path)));
+
+    scope::update(|scope| {
+        scope.name = name;
+        scope.application = Vec::from_iter(flag);
+        scope.environment = env_flags.collect();
+        scope.compose = compose;
+    });
+}
+
+/// Turns later advice to an application that an argument has named, whose files are unknown.
+pub(in crate::job) fn enter_other(application: &str) {
+    enter(application, None, &ComposeArgs::default());
+    scope::update(|scope| scope.environment.clear());
 }
 
 /// Like [`enter`], with the options of an everyday command.

@@ -8,7 +8,7 @@ use crate::client::ConnectArgs;
 use crate::job::compose::ComposeArgs;
 use crate::job::compose::discover::read_project;
 use crate::job::compose::one_off::Undeployed;
-use crate::job::compose::scope::{enter_application, target_of};
+use crate::job::compose::scope::{enter_application, enter_other, target_of};
 use crate::job::follow::Application;
 use crate::job::{TRIAL_VARIABLE, ready, with_timeout};
 use clap::Args;
@@ -19,7 +19,7 @@ pub(super) use synod_changes::{label, short_name};
 use synod_cli_base::note;
 use synod_compose::Project;
 use synod_jobs_client::JobClient;
-use synod_jobs_records::{Job, JobRecord, JobSnapshot, qualified_name};
+use synod_jobs_records::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, qualified_name};
 
 /// Maximum names in an error message.
 const LISTED_MAX: usize = 10;
@@ -337,6 +337,13 @@ impl Finder {
             None => find_anywhere(&self.read(None).await?, name, self.intent)?,
             Some(owner) => self.find_in(owner, name, application.is_none()).await?,
         };
+
+        // Advice about `staging/web` must not act on the application of this directory.
+        let owner = selection.jobs[0].application();
+        if owner != DEFAULT_APPLICATION && self.application.as_deref() != Some(owner) {
+            enter_other(owner);
+        }
+
         match instance {
             Some(number) => selection.with_instance(number),
             None => Ok(selection),
