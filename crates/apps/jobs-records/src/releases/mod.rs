@@ -15,6 +15,7 @@ pub mod secrets;
 pub mod standing;
 pub mod status;
 pub mod verdict;
+mod way_back;
 
 pub use access::{RouteNote, compare_options};
 pub use archive::release_key;
@@ -27,7 +28,9 @@ pub use points::{
     migration_warning, point_report,
 };
 pub use ports::{BalancerPorts, balancer_user};
-pub use progress::{Aftermath, Failure, Progress, completion_progress, rollout_progress};
+pub use progress::{
+    Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
+};
 pub use record::hash;
 pub use record::{
     Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
@@ -40,3 +43,4 @@ pub use request::{
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
+pub use way_back::{WayBack, way_back};

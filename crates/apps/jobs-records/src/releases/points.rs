@@ -3,6 +3,7 @@
 //! The target lists the points. Each node copies its part, and reports that in its offer.
 
 use super::data_return::Returned;
+use super::way_back::way_back;
 use super::{RunState, Target};
 use crate::state::snapshot::{OfferTable, TargetTable};
 use crate::volumes::replicas::{database_with, sole_primary};
@@ -225,13 +226,15 @@ pub fn migration_warning(offers: &OfferTable, targets: &TargetTable, application
     let Some(stored) = targets.get(application) else { return String::new() };
     let target = &stored.record;
 
-    match target.point_of_last_change().filter(|_| target.last_return().is_none()) {
-        Some(point) if has_point(offers, point) && point.gaps.is_empty() => format!(
+    match way_back(offers, targets, application) {
+        Some(way) => format!(
             "{UNREADABLE_DATA}. {} also returns the data to {}, and discards later writes",
-            synod_advice::rollback_to(application, point.release).flag("--with-data"),
-            format_timestamp(point.taken_ms)
+            synod_advice::rollback_with_data(application, way.release),
+            format_timestamp(way.taken_ms)
         ),
-        Some(_) => UNREADABLE_DATA.into(),
+        None if target.point_of_last_change().is_some() && target.last_return().is_none() => {
+            UNREADABLE_DATA.into()
+        }
         None => String::new(),
     }
 }

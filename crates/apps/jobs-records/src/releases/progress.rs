@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// How much of a failed job's stderr is kept.
 const STDERR_LINES_MAX: usize = 15;
+/// How long an instance that has crashed must be healthy, before it counts as running again, ms.
+const RECOVERED_MS: u64 = 60_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
@@ -106,6 +108,23 @@ pub fn serves(view: &JobSnapshot, record: &JobRecord) -> bool {
     };
 
     job.is_service && !record.stopped && has_instance && view.primary_problem(job).is_none()
+}
+
+/// Returns whether a service's current version has a healthy instance that is in no crash loop.
+pub fn runs_steadily(view: &JobSnapshot, record: &JobRecord, now_ms: u64) -> bool {
+    let name = &record.job.name;
+    let version = record.rollout.version;
+    let is_steady = |number: u32| {
+        let Some((task, _)) = running_instance(view, name, number) else { return false };
+        let Some(since_ms) = task.healthy_ms else { return false };
+
+        // Without a health check, an instance is healthy between any two crashes.
+        let backoff = task.backoff.as_ref().filter(|backoff| backoff.version == version);
+        let has_crashed = backoff.is_some_and(|backoff| backoff.exits > 0);
+        view.version_of(name, number) == Some(version)
+            && (!has_crashed || now_ms.saturating_sub(since_ms) >= RECOVERED_MS)
+    };
+    (0..record.job.count).any(is_steady)
 }
 
 /// Returns whether a restart waits for an instance, while another serves with the same spec.

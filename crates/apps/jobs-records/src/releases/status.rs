@@ -1,7 +1,7 @@
 //! Finds the applications that a release has left between two versions.
 
 use super::record::fingerprint;
-use super::{Action, Progress, Run, RunState, Step, StepState};
+use super::{Action, Progress, Run, RunState, Step, StepState, WayBack, way_back};
 use crate::JobSnapshot;
 use crate::releases::points::migration_warning;
 use crate::releases::progress::{has_completed, rollout_progress};
@@ -32,6 +32,9 @@ pub struct UnfinishedRelease {
     /// The words that follow the advice to roll back.
     #[serde(skip)]
     pub migration_warning: String,
+    /// The way out, if the data may no longer fit the earlier code.
+    #[serde(skip)]
+    pub way_back: Option<WayBack>,
 }
 
 impl UnfinishedRelease {
@@ -55,6 +58,13 @@ impl UnfinishedRelease {
 
     pub fn remedy(&self) -> String {
         let application = &self.application;
+        if let Some(way) = &self.way_back {
+            return match self.broken_route {
+                Some(_) => format!("deploy again if the site works by now, or else {way}"),
+                None => format!("deploy a corrected release, or {way}"),
+            };
+        }
+
         match self.last_success {
             Some(number) if self.has_failed_to_return => format!(
                 "the return to release {number} has failed, and {} says why. Remove that cause, or deploy a corrected release",
@@ -124,6 +134,7 @@ pub fn unfinished_release(
         migrations: Vec::new(),
         last_success: target.fallback_release(),
         migration_warning: migration_warning(&view.offers, &view.targets, application),
+        way_back: way_back(&view.offers, &view.targets, application),
         has_failed_to_return: target.advised_release() != target.fallback_release(),
     };
     // The steps do not show a failure to switch routes or secrets.
@@ -144,6 +155,10 @@ pub fn unfinished_release(
             _ => {}
         }
     }
+
+    // Code that has neither failed nor migrated anything is no reason to discard writes.
+    release.way_back.take_if(|_| run.state == RunState::Cancelled && release.migrations.is_empty());
+
     let first = release.unchanged.iter().chain(&release.changed).chain(&release.migrations);
     let known = [&release.job].into_iter().chain(first).find(|job| view.record(job).is_some());
     release.job = known?.clone();

@@ -11,7 +11,7 @@ use synod_cli_base::{note, printable, scoped};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target, awaited_seeder,
-    has_point, point_report, unfinished_release,
+    has_point, point_report, unfinished_release, way_back,
 };
 use synod_jobs_records::{JobSnapshot, Scope, TaskState};
 
@@ -54,9 +54,18 @@ pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option
             Some(format!("release {number} of {application} is running: {follow}"))
         }
         state => {
-            Some(format!("release {number} of {application}: {}; {follow} says why", state.name()))
+            let summary =
+                format!("release {number} of {application}: {}; {follow} says why", state.name());
+            let lines = [summary].into_iter().chain(advise_after_rollback(view, application));
+            Some(Vec::from_iter(lines).join("\n"))
         }
     }
+}
+
+/// Names the way out, if an application's newest release has failed to return to earlier code.
+fn advise_after_rollback(view: &JobSnapshot, application: &str) -> Option<String> {
+    let way = way_back(&view.offers, &view.targets, application)?;
+    way.has_tried_code.then(|| way.after_failed_rollback())
 }
 
 impl Application<'_> {
@@ -183,6 +192,7 @@ impl Application<'_> {
             {
                 lines.extend(describe_standing(view, self.name));
             }
+            Some(newest) if newest == run => lines.extend(advise_after_rollback(view, self.name)),
             _ => {}
         }
         lines.join("\n")

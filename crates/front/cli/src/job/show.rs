@@ -225,7 +225,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
         explain("instances stay on a drained node until another node has capacity", reason);
     } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
-        explain("the old version keeps running until there is capacity for the new one", reason);
+        explain("the update waits until there is capacity for the new one", reason);
     }
     Ok(())
 }

@@ -52,7 +52,9 @@ pub use points::{
     migration_warning, point_bytes, point_report, rollback_warning,
 };
 pub use ports::{BalancerPorts, PortReport, balancer_user};
-pub use progress::{Aftermath, Failure, Progress, completion_progress, rollout_progress};
+pub use progress::{
+    Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
+};
 pub use record::{
     Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
     Run, RunKind, RunState, Service, Step, StepState, Target,
@@ -65,6 +67,7 @@ pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
 pub use submit::submit;
+pub use synod_jobs_records::releases::{WayBack, way_back};
 
 use crate::{JobSnapshot, ReadRange};
 

@@ -33,7 +33,7 @@ pub fn rollback_warning(view: &JobSnapshot, application: &str, to: u64) -> Optio
     Some(match target.point_of(to).filter(|point| has_point(&view.offers, point)) {
         Some(point) => format!(
             "{risk} {} also returns the data to {}, and discards later writes.",
-            synod_advice::rollback_to(application, to).flag("--with-data"),
+            synod_advice::rollback_with_data(application, to),
             format_timestamp(point.taken_ms)
         ),
         None => risk,

@@ -3,7 +3,8 @@
 use super::world::{File, World, file};
 use super::{ROLLBACK, commands, deployed, states};
 use crate::model::releases::{
-    Dependency, Deployment, FailureAction, Intent, Plan, RunState, unfinished_releases,
+    Dependency, Deployment, FailureAction, Intent, Plan, RunState, runs_steadily,
+    unfinished_releases,
 };
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -122,6 +123,26 @@ fn old_code_does_not_return_after_a_migration() {
     let world = deployed(&[file(1), File { broken: "web", keeps_failures: true, ..file(3) }]);
     assert_stands(&world, RunState::Failed, "web 3");
     assert_eq!(unfinished_releases(&world.view, world.now).count(), 1);
+}
+
+#[test]
+fn crash_loop_never_counts_as_running() {
+    let mut world = World::new();
+    deploy(&mut world, chain(1, &["web"]));
+    let runs =
+        |world: &World| runs_steadily(&world.view, &world.view.jobs["shop-web"].record, world.now);
+    assert!(runs(&world));
+
+    let mut healthy_moments = 0;
+    for second in 0..60 {
+        world.tick(if second % 3 == 0 { "shop-web" } else { "" });
+        healthy_moments += world.view.healthy_count(&world.view.jobs["shop-web"].record);
+        assert!(!runs(&world), "after {second} s");
+    }
+    assert!(healthy_moments > 0);
+
+    pass(&mut world, 180);
+    assert!(runs(&world));
 }
 
 #[test]

@@ -6,7 +6,8 @@ use super::machine::Data;
 use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::releases::{
-    Archive, DataReturn, Intent, PointReport, RunState, Target, migration_warning, rollback_warning,
+    Archive, DataReturn, Intent, PointReport, RunState, Target, migration_warning,
+    rollback_warning, unfinished_release, way_back,
 };
 use crate::model::volumes::operations::{Command, DataRollback};
 use crate::model::volumes::orphans::orphaned_volumes;
@@ -131,6 +132,26 @@ fn first_point_survives_further_attempts_and_brings_back_its_code_and_data() {
     assert_eq!(world.web_version(), version);
     assert!(orphaned_volumes(&world.store.view).any(|(_, id)| id.created_ms == replaced));
     assert_eq!(migration_warning(&world.store.view.offers, &world.store.view.targets, SHOP), "");
+}
+
+#[test]
+fn failed_release_advises_the_data_first_and_its_failed_rollback_only_that() {
+    let mut world = World::new();
+    world.play("failed-release 15").unwrap();
+    let remedy = unfinished_release(&world.store.view, SHOP, world.now_ms).unwrap().remedy();
+    let commands = Vec::from_iter(remedy.split('`').skip(1).step_by(2));
+    assert_eq!(
+        commands,
+        ["synod rollback -p shop --to 2 --with-data", "synod rollback -p shop --to 2"]
+    );
+
+    let mut view = world.store.view.clone();
+    view.targets.get_mut(SHOP).unwrap().record.release.as_mut().unwrap().returns_to = Some(2);
+    let advice = way_back(&view.offers, &view.targets, SHOP).unwrap().to_string();
+    assert_eq!(Vec::from_iter(advice.split('`').skip(1).step_by(2)), commands[..1]);
+
+    world.play_to_end("rollback-data").unwrap();
+    assert_eq!(way_back(&world.store.view.offers, &world.store.view.targets, SHOP), None);
 }
 
 #[test]
