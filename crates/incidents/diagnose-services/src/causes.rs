@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
+use synod_jobs::model::releases::way_back_from_failure;
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RunEnd};
 
 /// A change is a prime suspect if harm follows within this time, ms.
@@ -42,6 +43,8 @@ pub struct JobFacts {
     pub(crate) is_return: bool,
     /// The words that follow the advice to undo that release.
     pub(crate) migration_warning: String,
+    /// The advice to return code and data, if that release has failed and may have migrated.
+    pub(crate) way_back: Option<String>,
     /// Whether its latest version was rolled back, and the earlier one has not exited since.
     pub(crate) is_repaired: bool,
     /// The starts of the service's earlier releases, except for its first.
@@ -128,6 +131,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
             } else {
                 String::new()
             },
+            way_back: way_back_from_failure(view, job).map(|way| way.to_string()),
             is_return: record.specs().skip(2).any(|spec| spec == job),
             earlier_ms: earlier
                 .filter_map(|version| Some(version.origin.as_ref()?.at_ms))
@@ -255,6 +259,10 @@ fn origin_change(
     }
 
     let release = describe_release(origin, job, &onset.describe(job));
+    if let Some(way) = &job.way_back {
+        return Some(release.with_label("a release").with_remedy(way.clone()));
+    }
+
     // A return is to what had run well, and undoing it would bring back the version that it has replaced.
     if job.is_return {
         return Some(Evidence { kind: EvidenceKind::Change, ..release });

@@ -14,7 +14,7 @@ use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::logs::{ErrorExample, has_error, without_requests};
 use synod_jobs::model::history::{Entry, changed_settings};
 use synod_jobs::model::releases::verdict::WorseRelease;
-use synod_jobs::model::releases::{Action, RunState, way_back};
+use synod_jobs::model::releases::{Action, RunState, way_back_from_failure};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
     TaskState, VolumeUsage,
@@ -329,12 +329,7 @@ impl Observation {
 
     /// Returns the end of a remedy. After a failed release, the earlier code may need its data too.
     fn advise_undoing(&self, record: &JobRecord) -> String {
-        let application = record.job.application_name();
-        let newest =
-            self.jobs.targets.get(application).and_then(|target| target.record.release.as_ref());
-        let has_failed = newest.is_some_and(|run| run.state == RunState::Failed);
-
-        match way_back(&self.jobs.offers, &self.jobs.targets, application).filter(|_| has_failed) {
+        match way_back_from_failure(&self.jobs, &record.job) {
             Some(way) => format!("; you can {way}"),
             None => format!(
                 "; {} undoes the change{}",

@@ -43,4 +43,4 @@ pub use request::{
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
-pub use way_back::{WayBack, way_back};
+pub use way_back::{WayBack, way_back, way_back_from_failure};

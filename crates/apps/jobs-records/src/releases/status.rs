@@ -164,7 +164,9 @@ pub fn unfinished_release(
     release.job = known?.clone();
     let is_running = view.jobs_of(application).any(|one| one.job.is_lasting() && !one.stopped);
     let is_mixed = !release.changed.is_empty() || !release.migrations.is_empty();
-    (is_unfinished && is_running && is_mixed).then_some(release)
+    // The earlier code on later data is between two versions too.
+    let has_later_data = release.way_back.as_ref().is_some_and(|way| way.has_tried_code);
+    (is_unfinished && is_running && (is_mixed || has_later_data)).then_some(release)
 }
 
 /// Lists the applications that a release has left between two versions.

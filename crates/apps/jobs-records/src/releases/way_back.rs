@@ -1,8 +1,9 @@
 //! Finds the restore point that undoes a migration, and words the advice to return to it.
 
 use super::points::has_point;
-use super::{RunState, Target};
+use super::{Action, RunState, Target};
 use crate::state::snapshot::{OfferTable, TargetTable};
+use crate::{Job, JobSnapshot};
 use std::fmt::{self, Display};
 use synod_base::format_timestamp;
 
@@ -64,4 +65,15 @@ pub fn way_back(offers: &OfferTable, targets: &TargetTable, application: &str) -
         taken_ms: point.taken_ms,
         has_tried_code: tried == Some(point.release),
     })
+}
+
+/// Like [`way_back`], but only if the newest release has changed this job, and has failed.
+pub fn way_back_from_failure(view: &JobSnapshot, job: &Job) -> Option<WayBack> {
+    let application = job.application_name();
+    let newest = view.targets.get(application)?.record.release.as_ref()?;
+    if newest.state != RunState::Failed || newest.step(&job.name)?.action == Action::Unchanged {
+        return None;
+    }
+
+    way_back(&view.offers, &view.targets, application)
 }

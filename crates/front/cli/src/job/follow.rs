@@ -44,8 +44,9 @@ pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option
     let run = view.targets.get(application)?.record.release.as_ref()?;
     let number = run.number();
     if let Some(release) = unfinished_release(view, application, now_ms()) {
-        let evidence = release.evidence().join("\n  ");
-        return Some(format!("{}\n  {evidence}\n{}", release.summary(), release.remedy()));
+        let evidence =
+            String::from_iter(release.evidence().iter().map(|fact| format!("\n  {fact}")));
+        return Some(format!("{}{evidence}\n{}", release.summary(), release.remedy()));
     }
     let follow = synod_advice::release_follow(application);
     match run.state {

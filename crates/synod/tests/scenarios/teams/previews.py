@@ -63,7 +63,7 @@ def team_builds(team: Variables) -> None:
         assert (web["action"], web["image"]["name"]) == ("unchanged", "shop/web"), web
     write("3")
     [web] = json.loads(call(team, *deploy("shop", "--dry-run", "--output=json")))["services"]
-    assert web["changes"] == ["files", "secrets"], web
+    assert web["changes"] == ["files", "image", "secrets"], web
 
     no_engine = team | {"PATH": "/missing"}
     fails("--no-build", no_engine, *deploy("shop"))

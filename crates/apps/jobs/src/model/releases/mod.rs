@@ -67,7 +67,7 @@ pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
 pub use submit::submit;
-pub use synod_jobs_records::releases::{WayBack, way_back};
+pub use synod_jobs_records::releases::{WayBack, way_back, way_back_from_failure};
 
 use crate::{JobSnapshot, ReadRange};
 

@@ -117,8 +117,11 @@ fn has_stayed_healthy(record: &JobRecord, instances: &[Instance<'_>], now_ms: u6
         since.is_some_and(|since| remaining_ms(since, job.min_healthy_millis(), now_ms) == 0)
     };
     let current = || instances.iter().filter(|instance| is_current(record, instance));
+
+    // A user may return to code that no longer fits the data, and crashes after its first check.
+    let is_deliberate = rollout.failed.as_ref().is_some_and(|failed| failed.is_deliberate);
     // In an update, the first instance has been on trial for the others.
-    rollout.is_rollback()
+    rollout.is_rollback() && !is_deliberate
         || current().filter(|instance| instance.number < job.count).all(has_stayed)
         || rollout.previous.is_some() && current().any(has_stayed)
 }

@@ -126,6 +126,22 @@ fn old_code_does_not_return_after_a_migration() {
 }
 
 #[test]
+fn rollback_to_code_that_crashes_after_its_first_check_fails() {
+    let slow = |version| edit_first(stateful(version), |job| job.min_healthy_ms = Some(10_000));
+    let mut world = World::new();
+    world.acts_as.insert("web 2", "fail");
+    deploy(&mut world, slow(1));
+    deploy(&mut world, slow(2));
+
+    world.submit(ROLLBACK);
+    for second in 0..90 {
+        world.write_all(world.lead());
+        world.tick(if second % 5 == 0 { "shop-web" } else { "" });
+    }
+    assert_stands(&world, RunState::Failed, "web 1");
+}
+
+#[test]
 fn crash_loop_never_counts_as_running() {
     let mut world = World::new();
     deploy(&mut world, chain(1, &["web"]));
