@@ -15,11 +15,14 @@ use std::time::{Duration, Instant};
 use synod_health::{CheckFailure, CheckPass, CheckResult};
 use synod_jobs::model::services::applications::relay_tag;
 use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
+use synod_jobs::model::spec::routed::HTTP;
 use synod_jobs::model::state::records::{decode, encode};
-use synod_jobs::{Isolation, Job, PrimaryCheck, RELAY_PORT};
+use synod_jobs::{Isolation, Job, Port, PrimaryCheck, RELAY_PORT};
 use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
 use synod_jobs_network::Lease;
-use synod_jobs_relay::{ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, TlsSupport, derive_key};
+use synod_jobs_relay::{
+    ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, ShownVisitors, TlsSupport, derive_key,
+};
 use synod_oci::ImageConfig;
 use tokio::sync::mpsc;
 
@@ -46,13 +49,16 @@ pub(crate) struct IsolatedTask {
     /// Whether it was started with [`crate::MachineSettings::private_ports`].
     #[serde(default)]
     requires_tls: bool,
-    /// Whether that setting has moved its first port to the loopback address.
+    /// Whether its first port is unpublished, and so listens on the loopback address.
     #[serde(default)]
     has_private_port: bool,
     /// The public ports that expect a PROXY protocol header, each with the number by which the relay
     /// knows it.
     #[serde(default)]
     proxied_ports: Vec<(u16, u16)>,
+    /// The public numbers of its routed ports, at which it is shown its visitors' addresses.
+    #[serde(default)]
+    visited_ports: Vec<u16>,
 }
 
 impl IsolatedTask {
@@ -76,7 +82,7 @@ impl IsolatedTask {
             ..NetworkSpec::new(bundle)?
         };
         let requires_tls = node.overrides.private_ports;
-        let has_private_port = requires_tls && job.balancer_port().is_some();
+        let has_private_port = job.balancer_port().is_some();
         // `PORT` normally holds the job's first port, but is unset if that port maps to a container
         // port, which the image chooses.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
@@ -102,22 +108,19 @@ impl IsolatedTask {
             let target = target.unwrap_or(host);
             network.published.push((host, target));
             if let Some(public) = port.routed_number() {
-                // A client that arrives without a header can write its own. A balancer of version 0.4
-                // sends none, and asks for the public number, so the relay must not know that number.
+                // A client that arrives without a header can write its own. So the relay
+                // must not know the public number, by which a caller without one would ask.
                 let is_proxied = isolation.proxy_protocol.contains(&public);
                 network.routed.push((if is_proxied { host } else { public }, target));
                 proxied_ports.extend(is_proxied.then_some((public, host)));
-
-                if index > 0 || is_proxied {
-                    network.addresses.push((host, Ipv4Addr::LOCALHOST.into()));
-                }
+            }
+            if port.routed_number().is_some() || index == 0 && has_private_port {
+                network.addresses.push((host, Ipv4Addr::LOCALHOST.into()));
+                network.unpublished.push(host);
             }
             // A port that the job keeps on loopback is not for balancers.
             if index == 0 && !isolation.addresses.get(&port.name).is_some_and(IpAddr::is_loopback) {
                 network.served_port = Some(target);
-                network
-                    .addresses
-                    .extend(has_private_port.then_some((host, Ipv4Addr::LOCALHOST.into())));
             }
             env.insert(port.variable(), target.to_string());
         }
@@ -137,6 +140,7 @@ impl IsolatedTask {
             requires_tls,
             has_private_port,
             proxied_ports,
+            visited_ports: job.extras.ports.iter().filter_map(Port::routed_number).collect(),
             has_host_network: job.has_host_network(),
             check: ContainerCheck::for_job(job, &image.health_check()),
         })
@@ -174,16 +178,12 @@ impl IsolatedTask {
         let extra = Vec::from_iter(extra);
         let membership = self.network.membership.clone();
         let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
-        self.save_peers(&table, peers)?;
+        self.save_peers(table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
 
-    fn save_peers(&self, table: &NameTable, peers: &Peers) -> io::Result<()> {
-        let mut table = table.with_services(&peers.services);
-        table.admission = Some(Admission {
-            keys: RelayKeys::derive(&peers.secret, &self.relay_id),
-            accepts_clear_text: peers.has_old_relays && !self.requires_tls,
-        });
+    fn save_peers(&self, mut table: NameTable, peers: &Peers) -> io::Result<()> {
+        table.admission = Some(Admission::new(RelayKeys::derive(&peers.secret, &self.relay_id)));
         table.save(&self.network.dir)
     }
 
@@ -192,24 +192,19 @@ impl IsolatedTask {
         decode(&settings).ok_or_else(|| io::Error::other(format!("{SETTINGS_FILE} is invalid")))
     }
 
-    /// Updates the relay's keys and the service names of the running container in `bundle`.
+    /// Updates the relay's keys of the running container in `bundle`.
     pub fn update(bundle: &Path, peers: &Peers) -> io::Result<()> {
         let task = IsolatedTask::load(bundle)?;
         let key = derive_key(&peers.secret, &task.relay_id);
         if key != task.network.current_key() {
             task.network.replace_key(&key)?;
         }
-        task.save_peers(&NameTable::load(bundle)?, peers)
+        task.save_peers(NameTable::load(bundle)?, peers)
     }
 
     /// Returns the network settings of the container in `bundle`, if that is isolated.
     pub fn network_of(bundle: &Path) -> Option<NetworkSpec> {
         IsolatedTask::load(bundle).ok().map(|task| task.network)
-    }
-
-    /// Returns whether `bundle` has a container whose relay cannot use TLS.
-    pub fn has_old_relay(bundle: &Path) -> bool {
-        IsolatedTask::load(bundle).is_ok_and(|task| task.network.tls_keys.is_none())
     }
 
     /// Returns whether the registered port of the container in `bundle` listens only on loopback.
@@ -223,6 +218,14 @@ impl IsolatedTask {
             (_, None) => TlsSupport::Calls,
             _ if self.requires_tls => TlsSupport::Required,
             _ => TlsSupport::Balancers,
+        }
+    }
+
+    fn shown_visitors(&self) -> ShownVisitors {
+        match &self.visited_ports[..] {
+            [] => ShownVisitors::None,
+            ports if ports.contains(&HTTP) => ShownVisitors::All,
+            _ => ShownVisitors::Connections,
         }
     }
 
@@ -354,6 +357,7 @@ impl IsolatedInstance {
         let address = task.network.membership.as_ref().map(|one| one.attachment.address);
         let address_tag = address.map(|address| format!("{ADDRESS_TAG}{address}"));
         let tags = [tag].into_iter().chain(task.tls_support().tag()).chain(address_tag);
+        let tags = tags.chain(task.shown_visitors().tag().map(str::to_owned));
         let proxied = task.proxied_ports.iter();
         let tags =
             tags.chain(proxied.map(|(public, own)| format!("{PROXY_PROTOCOL_TAG}{public}/{own}")));
@@ -370,17 +374,19 @@ impl IsolatedInstance {
             let started = Instant::now();
             let mut history = CheckHistory::new(is_healthy);
             let mut has_warned = false;
-            loop {
+            let mut pause = Duration::from_millis(history.first_pause_ms(&check));
+            while tokio::time::timeout(pause, sender.closed()).await.is_err() {
+                let begun_ms = started.elapsed().as_millis() as u64;
                 let result = task.check_once(&check, &runtime, &name).await;
-                let age_ms = started.elapsed().as_millis() as u64;
+                let ages_ms = begun_ms..started.elapsed().as_millis() as u64;
                 let (decides, pause_ms) = if let Err(CheckFailure::NotRun(error)) = &result {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(task = %name, %error, "cannot run a health check; retrying");
                     }
-                    history.record_not_run(&check, age_ms)
+                    history.record_not_run(&check, ages_ms)
                 } else {
                     has_warned = false;
-                    history.record(&check, result.is_ok(), age_ms)
+                    history.record(&check, result.is_ok(), ages_ms)
                 };
 
                 // Probes of healthy ports run together. Commands would compete for the CPU.
@@ -388,10 +394,9 @@ impl IsolatedInstance {
                 if decides {
                     let _ = sender.send(result.map(|()| CheckPass::All)).await;
                 }
-                let pause = Duration::from_millis(pause_ms);
-                let pause = if is_routine { crate::wakeups::until_multiple(pause) } else { pause };
-                if tokio::time::timeout(pause, sender.closed()).await.is_ok() {
-                    return;
+                pause = Duration::from_millis(pause_ms);
+                if is_routine {
+                    pause = crate::wakeups::until_multiple(pause);
                 }
             }
         });
@@ -402,7 +407,7 @@ impl IsolatedInstance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_jobs::{ExtraResources, Port};
+    use synod_jobs::ExtraResources;
 
     /// Returns the published ports, and whether `PORT` is set, for a task with two ports.
     fn ports(published: &[(&str, u16)], image: &str) -> (Vec<(u16, u16)>, bool) {
@@ -446,14 +451,14 @@ mod tests {
     #[test]
     fn only_the_balancers_port_is_private_and_balancers_get_no_loopback_port() {
         let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-        assert_eq!(exposure("http", None, false), (TlsSupport::Balancers, vec![]));
+        assert_eq!(exposure("http", None, false), (TlsSupport::Balancers, vec![loopback]));
+        assert_eq!(exposure("p80", None, false), (TlsSupport::Balancers, vec![]));
         assert_eq!(exposure("http", None, true), (TlsSupport::Required, vec![loopback]));
         assert_eq!(exposure("p80", None, true), (TlsSupport::Required, vec![]));
         assert_eq!(exposure("p80", Some(loopback), true), (TlsSupport::Calls, vec![loopback]));
         assert_eq!(exposure(RELAY_PORT, None, true), (TlsSupport::Calls, vec![]));
     }
 
-    /// A balancer of version 0.4 asks the relay for the public number, or dials the first host port.
     #[test]
     fn port_with_the_proxy_protocol_is_out_of_reach_for_a_balancer_without_it() {
         let ports = [Port::routed(25), Port::routed(2222)];

@@ -128,7 +128,6 @@ impl VolumeRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::records::encode;
     use crate::{PinnedImage, Stored, VolumeMount};
 
     #[test]
@@ -173,14 +172,5 @@ mod tests {
         let refusal = |job: Job| view.check_namesakes(&job).unwrap_err();
         assert!(refusal(service("wiki", "test-db")).starts_with("job wiki-test-db belongs to"));
         assert!(refusal(service("shop", "db")).starts_with("volume data has the data of"));
-    }
-
-    #[test]
-    fn older_releases_skip_the_jobs_of_applications() {
-        let is_skipped = |application: &str| {
-            let job = Job { application: application.into(), ..Job::default() };
-            encode(&JobRecord::from_submission(&job, None, 0)).starts_with(b"{\"job_v2\"")
-        };
-        assert!(is_skipped("shop") && !is_skipped("default") && !is_skipped(""));
     }
 }

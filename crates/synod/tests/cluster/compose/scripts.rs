@@ -271,6 +271,12 @@ fn local_cluster_explains_what_needs_root_and_what_root_has_left() {
 }
 
 #[test]
+fn container_sees_its_visitors_and_has_no_unpublished_port() {
+    require_program("curl", "apt-get install curl");
+    first_run(["visitors", "unpublished"]);
+}
+
+#[test]
 fn port_of_synod_serves_a_container_or_is_refused_in_the_plan() {
     first_run(["ports_of_up", "balancer_by_hand"]);
 }
@@ -328,6 +334,27 @@ fn failed_release_is_reported_and_undone() {
 #[test]
 fn team_manages_releases_and_previews_without_root() {
     releases("colleague preview");
+}
+
+fn mounted_files(cases: &str) {
+    require_program("nft", "apt-get install nftables");
+    let cases = Vec::from_iter(cases.split(' ').map(str::to_owned));
+    run("data.mounted_files", &["deb/runc", "deb/busybox-static"], &cases);
+}
+
+#[test]
+fn edits_reach_mounted_files_and_spare_what_containers_have_written() {
+    mounted_files("directory single_file replicas imported");
+}
+
+#[test]
+fn writes_of_jobs_and_to_an_images_volume_are_kept() {
+    mounted_files("one_off image_volume");
+}
+
+#[test]
+fn migration_does_not_meet_the_server_that_initialises_its_database() {
+    mounted_files("first_check");
 }
 
 fn keep_data(lookalike: &str) {
@@ -824,9 +851,9 @@ fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
 }
 
 #[test]
-fn relays_accept_clear_text_only_while_an_old_container_runs() {
+fn relays_of_a_manual_cluster_accept_no_clear_text() {
     require_program("nft", "apt-get install nftables");
-    run("containers.old_relays", &["deb/runc", "deb/busybox-static"], &[]);
+    run("containers.manual_cluster_tls", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
