@@ -34,6 +34,8 @@ pub struct ImageCopy<'a> {
     /// The credentials for the source registry, if there are any.
     pub login: Option<RegistryLogin>,
     pub settings: &'a PullSettings,
+    /// Whether to store nothing, and only compute the digest that the copy would have.
+    pub is_dry_run: bool,
 }
 
 /// The progress of a copy.
@@ -88,6 +90,16 @@ impl ImageCopy<'_> {
         digest_of(format!("{manifest} {}", self.architectures.join(" ")).as_bytes())
     }
 
+    /// The cluster's registry accepts an index only if it has every manifest that the index lists.
+    fn text_of_copy(&self, top: &Fetched) -> Result<Bytes, String> {
+        let Manifest::Index(entries) = &top.manifest else { return Ok(top.text.clone()) };
+        let chosen = select_platforms(entries, self.architectures)?;
+        match chosen.len() < entries.len() {
+            true => keep_entries(&top.text, &chosen),
+            false => Ok(top.text.clone()),
+        }
+    }
+
     async fn copy(
         &self,
         mut source: Source<'_>,
@@ -103,7 +115,13 @@ impl ImageCopy<'_> {
             return Ok(digest);
         }
 
-        let mut top = fetch(&mut source, self.reference).await?;
+        let top = fetch(&mut source, self.reference).await?;
+        let text = self.text_of_copy(&top)?;
+        let digest = digest_of(&text);
+        if self.is_dry_run {
+            return Ok(digest);
+        }
+
         let provenance = Provenance::Pulled { origin: Some(self.origin(&digest_of(&top.text))) };
         if let Manifest::Index(entries) = &top.manifest {
             let chosen = select_platforms(entries, self.architectures)?;
@@ -120,11 +138,6 @@ impl ImageCopy<'_> {
                     )
                     .await?;
             }
-            // The cluster's registry accepts an index only if it has every manifest that the index
-            // lists.
-            if chosen.len() < entries.len() {
-                top.text = keep_entries(&top.text, &chosen)?;
-            }
         } else {
             if let Manifest::Image { config, .. } = &top.manifest {
                 let text = Download::new(&mut source, config).read(MANIFEST_MAX).await?;
@@ -132,8 +145,7 @@ impl ImageCopy<'_> {
             }
             copy_blobs(&mut source, destination, &top.manifest, report).await?;
         }
-        let digest = digest_of(&top.text);
-        destination.put_manifest(self.copy_tag, &top.media_type, top.text, &provenance).await?;
+        destination.put_manifest(self.copy_tag, &top.media_type, text, &provenance).await?;
         Ok(digest)
     }
 }

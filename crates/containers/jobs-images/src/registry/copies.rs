@@ -105,6 +105,7 @@ impl Registry {
         text: &str,
         architectures: &[String],
         login: Option<RegistryLogin>,
+        is_dry_run: bool,
         report: &dyn Fn(PullEvent<'_>),
     ) -> Result<Digest, String> {
         let reference: ImageReference = text.parse()?;
@@ -120,6 +121,7 @@ impl Registry {
             architectures,
             login,
             settings: &settings,
+            is_dry_run,
         };
         copy.run(self.s3.account(), report).await
     }

@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use synod_cli_base::{line, note, printable};
+use synod_cli_base::{line, note, printable, scoped};
 use synod_compose::{Finding, Findings, Project, Service};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_jobs_records::JobSnapshot;
@@ -40,6 +40,7 @@ use synod_jobs_records::releases::{Action, Deployment, Intent, Plan, PlannedStep
 pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     let DeployArgs { compose: args, connect, .. } = deploy;
     let (mut project, outside_files) = load::load(file, args)?;
+    scope::enter(&project.name, Some(file), args);
     project.stops_orphans = args.remove_orphans;
     if !args.services.is_empty() && project.findings.refused.is_empty() {
         project.select(&args.services, !args.no_deps);
@@ -52,7 +53,6 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     if !can_stop {
         check_findings(connect, &project)?;
     }
-    scope::enter(&project.name, Some(file), args);
     let jobs = ready::connect(connect).await?;
     let jobs = jobs.scoped(synod_jobs_records::Scope::Application(project.name.clone()));
     let name = project.name.clone();
@@ -348,7 +348,7 @@ fn print_plan(
         object["orphans"] = json!(orphans);
         object["scaled_to_zero"] = json!(stopped);
         object["deletions"] = json!(plan.deletions);
-        object["notices"] = json!(plan.notices);
+        object["notices"] = json!(Vec::from_iter(plan.notices.iter().map(|notice| scoped(notice))));
         object["widenings"] = json!(plan.widenings);
         object["missing_images"] = json!(missing_images);
         object["outside_files"] = json!(outside_files);
@@ -384,11 +384,11 @@ fn print_plan(
         line!("{}: uses {} of {node}{warning}", job.name, used.join(", "));
     }
     for one in volumes {
-        line!("volume {}: {}", one.volume, one.backup);
-        one.warnings.iter().for_each(|warning| line!("  warning: {warning}"));
+        line!("volume {}: {}", one.volume, scoped(&one.backup));
+        one.warnings.iter().for_each(|warning| line!("  warning: {}", scoped(warning)));
     }
     for synod_compose::SinglePoint { services, until, fix } in single_points {
-        line!("one machine's loss stops {} until {until}; {fix}", services.join(", "));
+        line!("one machine's loss stops {} until {until}; {}", services.join(", "), scoped(&fix));
     }
     steps.iter().for_each(|(step, _)| line!("{}", describe_step(step)));
     for Service { job, .. } in project.idle.iter().filter(|service| !service.is_skipped) {

@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
 use synod_jobs_client::{JobClient, explain_pending, now_ms};
-use synod_jobs_records::releases::{Aftermath, Failure, Progress, rollout_progress};
+use synod_jobs_records::releases::{
+    Aftermath, Failure, Progress, Target, WayBack, rollout_progress, runs_steadily, way_back,
+};
 use synod_jobs_records::{
     Job, JobRecord, JobSnapshot, PinnedImage, Stored, TaskState, qualified_name,
 };
@@ -458,7 +460,20 @@ pub(super) async fn revert(
         }
     }
 
-    wait_healthy(connect, jobs, name, version).await
+    let Err(error) = wait_healthy(connect, jobs, name, version).await else { return Ok(()) };
+    Err(match after.record(name) {
+        Some(record) => error + &advise_data(connect, jobs, record.job.application_name()).await,
+        None => error,
+    })
+}
+
+/// Returns the line that follows a service's failed rollback, if its data may be the cause.
+async fn advise_data(connect: &ConnectArgs, jobs: &JobClient, application: &str) -> String {
+    let whole = jobs.scoped(synod_jobs_records::Scope::Application(application.into()));
+    let view = with_timeout(connect, whole.view()).await.unwrap_or_default();
+    way_back(&view.offers, &view.targets, application).map_or(String::new(), |way| {
+        format!("\n{}", WayBack { has_tried_code: true, ..way }.after_failed_rollback())
+    })
 }
 
 pub(super) fn not_a_service(name: &str) -> String {
@@ -531,9 +546,15 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
 
     let record = view.jobs.get(name).map(|stored| &stored.record);
     if let Some(record) = record.filter(|record| record.rollout.is_kept()) {
+        let way = match way_back_from(view, record) {
+            Some(way) => format!("You can {way}"),
+            None => format!(
+                "If the previous version can read that data, return to it with {}",
+                rollback_command(view, record)
+            ),
+        };
         lines.push(format!(
-            "{name} stays on the new version, because its data may have been migrated. If the previous version can read that data, return to it with {}",
-            rollback_command(view, record)
+            "{name} stays on the new version, because its data may have been migrated. {way}"
         ));
     }
 
@@ -543,14 +564,18 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
                 "it returns to the previous version (version {version}), but its data is not rolled back"
             )
         }
-        Aftermath::RolledBack(version) => {
+        Aftermath::RolledBack(version) if record.is_some_and(|record| runs_steadily(view, record, now_ms())) => {
             format!("the previous version keeps running (version {version})")
+        }
+        Aftermath::RolledBack(version) => {
+            format!("it returns to the previous version (version {version}), which has no healthy instance now")
         }
         Aftermath::Blocked => "no instance starts until you deploy again".into(),
         Aftermath::Ended => "it does not run again until you deploy or restart it".into(),
         Aftermath::Exited => format!(
-            "{} prints its whole output, and `synod deploy` runs it again",
-            synod_advice::logs(name)
+            "{} prints its whole output, and {} runs it again",
+            synod_advice::logs(name),
+            synod_advice::deploy_application(record.map_or("APPLICATION", |record| record.job.application_name()))
         ),
         Aftermath::Retrying => {
             let target = view
@@ -563,16 +588,23 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
     lines.join("\n")
 }
 
+/// Returns the target whose newest release has made a service's version.
+fn release_of<'a>(view: &'a JobSnapshot, record: &JobRecord) -> Option<&'a Target> {
+    let target = &view.targets.get(record.job.application_name())?.record;
+    let step = target.release.as_ref()?.step(&record.job.name)?;
+    (step.version == record.rollout.version).then_some(target)
+}
+
+/// Returns the rollback with data that undoes the release of a service's version.
+fn way_back_from(view: &JobSnapshot, record: &JobRecord) -> Option<WayBack> {
+    release_of(view, record)?;
+    way_back(&view.offers, &view.targets, record.job.application_name())
+}
+
 /// Returns the command that abandons a service's update, with the release that it is part of.
 fn rollback_command(view: &JobSnapshot, record: &JobRecord) -> synod_advice::Command {
     let application = record.job.application_name();
-    let target = view.targets.get(application).map(|stored| &stored.record);
-    let unfinished = target.filter(|target| {
-        let mut steps = target.release.iter().flat_map(|run| &run.steps);
-        steps.any(|step| step.job == record.job.name && step.version == record.rollout.version)
-    });
-
-    match unfinished.and_then(|target| target.advised_release()) {
+    match release_of(view, record).and_then(Target::advised_release) {
         Some(number) => synod_advice::rollback_to(application, number),
         None => synod_advice::rollback(compose::scope::target_of(&record.job)),
     }
@@ -620,9 +652,12 @@ impl RolloutProgress {
         let Some(number) = view.migrating_instance(record).filter(|_| is_due) else { return };
 
         let name = &record.job.name;
-        let way_out = match record.rollout.has_returned() {
-            true => "deploy another version".to_owned(),
-            false => format!(
+        let way_out = match (way_back_from(view, record), record.rollout.has_returned()) {
+            (Some(way), has_tried_code) => {
+                format!("deploy a correction, or {}", WayBack { has_tried_code, ..way })
+            }
+            (None, true) => "deploy another version".to_owned(),
+            (None, false) => format!(
                 "deploy a correction, or run {}{}",
                 rollback_command(view, record),
                 view.migration_warning_of(record)

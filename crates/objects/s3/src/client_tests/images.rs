@@ -130,6 +130,7 @@ async fn copy(
         architectures: &architectures,
         login: Some(RegistryLogin { username: "ann".into(), password: "x".into() }),
         settings: &settings,
+        is_dry_run: false,
     };
     let transfers = Cell::new(0);
     let count = |event: PullEvent<'_>| {

@@ -768,6 +768,16 @@ fn builds_follow_their_inputs_and_only_unused_images_are_removed() {
 }
 
 #[test]
+fn dry_run_foresees_what_a_build_changes() {
+    beside_docker("compose.builds", &["dry_run"]);
+}
+
+#[test]
+fn plans_and_their_advice_come_true() {
+    run("compose.plans", &["deb/busybox-static", "deb/docker-registry"], &[]);
+}
+
+#[test]
 fn podman_builds_if_docker_has_no_daemon_and_keeps_the_health_check() {
     require_program("podman", "apt-get install podman");
     beside_docker("compose.builds", &["podman"]);

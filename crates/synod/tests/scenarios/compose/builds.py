@@ -9,7 +9,7 @@ from pathlib import Path
 from reference.push import MEDIA_TYPE, Registry
 
 from scenarios.harness.base import ROOT, SCALE, SYNOD, build_image, get, key_pair, main, run, start, start_cluster, start_docker, synod, wait_for
-from scenarios.harness.boxes import IDLE, Service, box, push_box, serve
+from scenarios.harness.boxes import IDLE, Service, after, box, push_box, serve
 from scenarios.harness.cases import attempt, run_cases
 
 BOX = {"image": "box:1", "pull_policy": "never"}
@@ -81,6 +81,33 @@ def inputs() -> None:
 
     write("own", web=box(IDLE, build="clone") | BOX)
     assert "was pushed or pulled" in succeeds("deploy", PATH=NO_ENGINE)
+
+
+def dry_run() -> None:
+    def plan(*options: str) -> list[tuple[str, str, list[str]]]:
+        services = json.loads(synod("deploy", "--output=json", *options).splitlines()[0])["services"]
+        return [(service["service"], service["action"], service["changes"]) for service in services]
+
+    def foreseen(*options: str) -> set[str]:
+        before = synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q")
+        expected = plan("--dry-run", *options)
+        assert before == (synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q"))
+        assert plan(*options) == expected
+        return {name for name, action, _ in expected if action != "unchanged"}
+
+    put("source/Dockerfile", "FROM base\nCOPY page /page\n")
+    put("source/page", "1")
+    built = {"build": "source", "image": "planned:1"}
+    migrate = box("true", depends_on=["db"], restart="no") | built
+    web = box(IDLE, depends_on=after(migrate="completed_successfully")) | built
+    write("planned", db=box(IDLE, "data:/data") | BOX, migrate=migrate, web=web)
+    succeeds("deploy")
+    assert foreseen() == foreseen("--build") == set()
+
+    put("source/page", "2")
+    assert foreseen("--no-build") == set()
+    assert "a restore point comes first" in succeeds("deploy", "--dry-run")
+    assert foreseen() == foreseen("--no-cache") == {"migrate", "web"}
 
 
 def old_build() -> None:
@@ -243,7 +270,7 @@ def test() -> None:
     start_docker("--bridge=none", "--iptables=false")
     build_image("base", {})
     os.environ["SYNOD_MIN_HEALTHY_TIME"] = "0s"
-    run_cases(inputs, old_build, bases, template, secrets, podman, images, routes, settings, one_off)
+    run_cases(inputs, dry_run, old_build, bases, template, secrets, podman, images, routes, settings, one_off)
 
 
 main(test)

@@ -19,7 +19,10 @@ pub(super) enum Outcome {
     /// The registry has the image of these inputs.
     Stored(Digest),
     /// A dry run would build it.
-    Planned,
+    Planned {
+        /// Whether the build gives another image than the registry has.
+        is_new: bool,
+    },
     /// This machine cannot build it.
     Impossible {
         reason: String,
@@ -88,12 +91,12 @@ impl<'a> Builder<'a> {
             note(&format!("cannot tell whether the inputs of {name} have changed: {reason}"));
         }
 
-        if let Some((digest, provenance)) = stored
-            && self.is_current(&provenance, &inputs, settings)
-            && repository.has_parts_of(&digest).await?
+        if let Some((digest, provenance)) = &stored
+            && self.is_current(provenance, &inputs, settings)
+            && repository.has_parts_of(digest).await?
         {
             note(&format!("{name} was built from the same inputs; --build builds it again"));
-            return Ok(Outcome::Stored(digest));
+            return Ok(Outcome::Stored(digest.clone()));
         }
 
         let Some(engine) = self.engine() else {
@@ -103,7 +106,13 @@ impl<'a> Builder<'a> {
             let place =
                 if name == target { String::new() } else { format!(", and pushed as {target}") };
             note(&format!("{name} would be built with {engine}{place}"));
-            return Ok(Outcome::Planned);
+
+            // Only an engine that has built the image before has its layers in the cache.
+            let is_repeated = stored.is_some_and(|(_, provenance)| {
+                self.repeats(&provenance, &inputs, settings)
+                    && build::identify_base(engine, name, settings).is_some()
+            });
+            return Ok(Outcome::Planned { is_new: !is_repeated });
         }
 
         self.build_with_bases(engine, project, name)?;
@@ -131,6 +140,17 @@ impl<'a> Builder<'a> {
             Some(_) => bases.get(name) == Some(now),
             None => has_version(name) || self.engine().is_none(),
         })
+    }
+
+    /// Returns whether a build would have the stored one's inputs and bases, and may use the engine's cache.
+    fn repeats(&self, stored: &Provenance, inputs: &Inputs, settings: &Build) -> bool {
+        let Provenance::Built { inputs: Some(recorded), bases } = stored else { return false };
+        let skips_cache = self.deploy.compose.no_cache
+            || settings.options.iter().any(|option| option == "--no-cache");
+
+        !skips_cache
+            && inputs.digest.as_ref() == Ok(recorded)
+            && self.local_bases(inputs, settings) == *bases
     }
 
     fn local_bases(&self, inputs: &Inputs, settings: &Build) -> BTreeMap<String, Option<Digest>> {

@@ -40,7 +40,7 @@ pub(super) struct Missing {
 }
 
 /// Pins each service's image to its digest, and adds the volumes that the image declares, which may
-/// add findings. A dry run pulls and builds nothing.
+/// add findings. A dry run pulls and builds nothing, and leaves the images that would change without a digest.
 pub(super) async fn pin(
     deploy: &DeployArgs,
     jobs: &JobClient,
@@ -59,6 +59,7 @@ pub(super) async fn pin(
     let mut names = Vec::new();
     let mut reasons = Vec::new();
     let mut commands = Vec::new();
+    let mut outdated = BTreeSet::new();
     for (name, source) in project.images(&build::read_dockerfile) {
         let mut digest = find_copy(&registry, &name, timeout).await?;
         let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
@@ -88,7 +89,10 @@ pub(super) async fn pin(
                     digest = Some(built);
                     is_built = true;
                 }
-                Outcome::Planned => is_built = true,
+                Outcome::Planned { is_new } => {
+                    outdated.extend(is_new.then(|| name.clone()));
+                    is_built = true;
+                }
                 Outcome::Impossible { reason, .. } if must_build() => {
                     return Err(format!("nothing was deployed: {reason}"));
                 }
@@ -110,16 +114,23 @@ pub(super) async fn pin(
                     failure = Some(NOT_BUILT.to_owned());
                 }
                 None => failure = Some("not in the cluster's registry".to_owned()),
-                Some(host) if args.dry_run => note(&format!("{name} would be pulled from {host}")),
-                Some(host) => match pull(&registry, &name, &host, &architectures).await {
-                    Ok(pulled) => digest = Some(pulled),
-                    Err(error) if digest.is_some() => {
-                        return Err(printable(&format!(
-                            "nothing was deployed: {name}: {error}; to deploy the cluster's copy, which may be older, pass `--pull missing`"
-                        )));
+                Some(host) if args.dry_run && digest.is_none() => {
+                    note(&format!("{name} would be pulled from {host}"))
+                }
+                Some(host) => {
+                    match pull(&registry, &name, &host, &architectures, args.dry_run).await {
+                        Ok(newest) if args.dry_run => {
+                            outdated.extend((digest != Some(newest)).then(|| name.clone()));
+                        }
+                        Ok(pulled) => digest = Some(pulled),
+                        Err(error) if digest.is_some() => {
+                            return Err(printable(&format!(
+                                "nothing was deployed: {name}: {error}; to deploy the cluster's copy, which may be older, pass `--pull missing`"
+                            )));
+                        }
+                        Err(error) => failure = Some(error),
                     }
-                    Err(error) => failure = Some(error),
-                },
+                }
             }
         }
         if let Some(failure) = failure {
@@ -134,14 +145,23 @@ pub(super) async fn pin(
             names.push(name);
         }
     }
-    keep_team_names(&registry, project, view);
+    keep_team_names(&registry, project, view, &outdated);
 
     // In a dry run, the cluster may lack a supplied image.
     let mut declared = project.supplied_images.clone();
     declared.extend(declared_volumes(&registry, project, timeout).await?);
     synod_compose::add_image_volumes(project, &declared, view);
+    unpin(project, &outdated);
     let advice = (!reasons.is_empty()).then(|| missing_advice(&registry, &reasons, &commands));
     Ok(Missing { names, advice })
+}
+
+/// Takes the digests from the images that the real run replaces, so that the plan treats them as new code.
+fn unpin(project: &mut Project, outdated: &BTreeSet<String>) {
+    let images = project.services.iter_mut().filter_map(|service| service.job.image.as_mut());
+    for image in images.filter(|image| outdated.contains(&image.name)) {
+        image.digest = None;
+    }
 }
 
 fn missing_advice(registry: &Registry, reasons: &[String], commands: &[String]) -> String {
@@ -180,7 +200,7 @@ pub(in crate::job) async fn find_or_pull(
     };
     let is_wanted = always || policy == PullPolicy::Missing && copy.is_none();
     let Some(host) = registry.origin_host(name)?.filter(|_| is_wanted) else { return Ok(copy) };
-    let error = match pull(&registry, name, &host, &architectures(view)).await {
+    let error = match pull(&registry, name, &host, &architectures(view), false).await {
         Ok(digest) => return Ok(Some(digest)),
         Err(error) => printable(&format!("{name}: {error}")),
     };
@@ -209,28 +229,39 @@ async fn find_copy(
     found.map_err(|e| e.to_string())?
 }
 
+/// Returns the digest of the cluster's copy. A dry run returns the digest that the copy would have.
 async fn pull(
     registry: &Registry,
     name: &str,
     host: &str,
     architectures: &[String],
+    is_dry_run: bool,
 ) -> CliResult<Digest> {
-    note(&format!("pulling {name} from {host}"));
+    note(&match is_dry_run {
+        true => format!("{name} would be pulled from {host}"),
+        false => format!("pulling {name} from {host}"),
+    });
     let progress = |event: PullEvent<'_>| note(&describe_pull(name, event));
     let login = logins::find(host).unwrap_or_else(|reason| {
         note(&format!("pulling without a login: {reason}"));
         None
     });
-    let pulled = registry.pull(name, architectures, login, &progress).await;
+    let pulled = registry.pull(name, architectures, login, is_dry_run, &progress).await;
     pulled.map_err(|error| format!("cannot pull the image: {error}"))
 }
 
 /// Spares a service an update only because its team has stored the same image under another name.
-fn keep_team_names(registry: &Registry, project: &mut Project, view: &JobSnapshot) {
+fn keep_team_names(
+    registry: &Registry,
+    project: &mut Project,
+    view: &JobSnapshot,
+    outdated: &BTreeSet<String>,
+) {
     for Service { job, .. } in &mut project.services {
         let stored = view.jobs.get(&job.name).and_then(|stored| stored.record.job.image.as_ref());
         if let (Some(image), Some(stored)) = (&mut job.image, stored)
             && image.digest == stored.digest
+            && !outdated.contains(&image.name)
             && registry.name_in(&project.name, &image.name).is_ok_and(|own| own == stored.name)
         {
             image.name.clone_from(&stored.name);

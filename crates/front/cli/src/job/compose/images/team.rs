@@ -8,7 +8,7 @@ use super::super::builder::{Builder, Outcome};
 use super::{Missing, NEEDS_RIGHT_TO_PULL, PullPolicy};
 use crate::CliResult;
 use crate::job::{DeployArgs, with_timeout};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_cli_base::printable;
 use synod_compose::{Build, Project};
 use synod_jobs_client::JobClient;
@@ -20,6 +20,8 @@ struct Team<'a> {
     jobs: &'a JobClient,
     application: String,
     builder: Builder<'a>,
+    /// The images that a dry run would replace, by their names in the application's repositories.
+    outdated: BTreeSet<String>,
 }
 
 impl Team<'_> {
@@ -49,7 +51,10 @@ impl Team<'_> {
         match outcome.map_err(|reason| format!("{name}: {reason}"))? {
             // Another deployment may have moved the tag already.
             Outcome::Stored(digest) => self.find(&format!("{own}@{digest}")).await.map(Some),
-            Outcome::Planned => Ok(self.find(own).await.ok()),
+            Outcome::Planned { is_new } => {
+                self.outdated.extend(is_new.then(|| own.to_owned()));
+                Ok(self.find(own).await.ok())
+            }
             Outcome::Impossible { reason, .. } => Err(format!(
                 "{reason}; to deploy the image that was last pushed as {own}, pass --no-build"
             )),
@@ -94,7 +99,13 @@ pub(super) async fn pin(
     project: &mut Project,
 ) -> CliResult<Missing> {
     let builder = Builder::new(deploy, &super::architectures(view));
-    let mut team = Team { deploy, jobs, application: project.name.clone(), builder };
+    let mut team = Team {
+        deploy,
+        jobs,
+        application: project.name.clone(),
+        builder,
+        outdated: BTreeSet::new(),
+    };
     let policy = deploy.pull;
     let refusal = |reason: String| format!("nothing was deployed: {reason}");
     let mut registry = None;
@@ -151,6 +162,7 @@ pub(super) async fn pin(
         }
     }
     synod_compose::add_image_volumes(project, &declared, view);
+    super::unpin(project, &team.outdated);
     let advice =
         (!reasons.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
     Ok(Missing { names, advice })
