@@ -36,8 +36,8 @@ def stopped() -> None:
         assert len(synod("ps", "--quiet").split()) == replicas + 1
         synod("stop")
 
-    # The cluster has one machine.
-    write("rested", db=box(serve("/www"), "data:/data", ports=["80"], scale=2))
+    # The machine has room for one of them.
+    write("rested", db=box(serve("/www"), "data:/data", ports=["80"], scale=2, mem_reservation="5g"))
     assert "no room" in fails("deploy", "--dry-run")
 
 

@@ -50,7 +50,7 @@ def route() -> None:
 def environments(name: str, **services: Service) -> list[str]:
     """Deploys production. Returns the options for staging, whose database has a profile and an override."""
     image = {"image": "box:1", "pull_policy": "never"}
-    database = box(IDLE, "data:/var/lib/postgresql/data", environment=["PG_MAJOR=${MAJOR}"], profiles=["data"])
+    database = box(IDLE, "data:/var/lib/postgresql/data", environment=["SYNOD_POSTGRES_MAJOR=${MAJOR}"], profiles=["data"])
     web = box(IDLE, environment=["PLACE=${PLACE}"])
     services = {key: service | image for key, service in ({"web": web, "db": database} | services).items()}
     Path("compose.yaml").write_text(json.dumps({"name": name, "services": services, "volumes": {"data": None}}))
