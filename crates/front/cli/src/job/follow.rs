@@ -11,7 +11,7 @@ use synod_cli_base::{note, printable, scoped};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target, awaited_seeder,
-    has_point, point_report, unfinished_release,
+    has_point, point_report, unfinished_release, way_back,
 };
 use synod_jobs_records::{JobSnapshot, Scope, TaskState};
 
@@ -44,8 +44,9 @@ pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option
     let run = view.targets.get(application)?.record.release.as_ref()?;
     let number = run.number();
     if let Some(release) = unfinished_release(view, application, now_ms()) {
-        let evidence = release.evidence().join("\n  ");
-        return Some(format!("{}\n  {evidence}\n{}", release.summary(), release.remedy()));
+        let evidence =
+            String::from_iter(release.evidence().iter().map(|fact| format!("\n  {fact}")));
+        return Some(format!("{}{evidence}\n{}", release.summary(), release.remedy()));
     }
     let follow = synod_advice::release_follow(application);
     match run.state {
@@ -54,9 +55,18 @@ pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option
             Some(format!("release {number} of {application} is running: {follow}"))
         }
         state => {
-            Some(format!("release {number} of {application}: {}; {follow} says why", state.name()))
+            let summary =
+                format!("release {number} of {application}: {}; {follow} says why", state.name());
+            let lines = [summary].into_iter().chain(advise_after_rollback(view, application));
+            Some(Vec::from_iter(lines).join("\n"))
         }
     }
+}
+
+/// Names the way out, if an application's newest release has failed to return to earlier code.
+fn advise_after_rollback(view: &JobSnapshot, application: &str) -> Option<String> {
+    let way = way_back(&view.offers, &view.targets, application)?;
+    way.has_tried_code.then(|| way.after_failed_rollback())
 }
 
 impl Application<'_> {
@@ -183,6 +193,7 @@ impl Application<'_> {
             {
                 lines.extend(describe_standing(view, self.name));
             }
+            Some(newest) if newest == run => lines.extend(advise_after_rollback(view, self.name)),
             _ => {}
         }
         lines.join("\n")
@@ -328,7 +339,7 @@ fn describe_way_out(run: &Run, blocker: &synod_jobs_records::Job) -> String {
         let service = job.strip_prefix(&format!("{application}-")).unwrap_or(job);
         text += &format!(
             ". After that, {} or {} changes {job} alone",
-            synod_advice::deploy_without_dependencies(service),
+            synod_advice::deploy_without_dependencies(application, service),
             synod_advice::rollback(synod_advice::service(application, job))
         );
     }
