@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::api::ReleasesRequest;
-use synod_jobs_records::releases::{DataReturn, RunState};
+use synod_jobs_records::releases::{Action, DataReturn, RunState};
 use synod_jobs_records::volumes::operations::{DataRollback, Wait};
 use synod_jobs_records::volumes::sequence::{Directory, Effect, Health, Outcome, Sequence, Source};
 use synod_jobs_records::{JobSnapshot, Scope, VolumeId, volume_label};
@@ -54,11 +54,20 @@ pub async fn run(
     let release = Box::pin(rollback.await_health()).await.map_err(|reason| {
         format!("{application} has the code and the data of release {to}, but {reason}")
     })?;
+
+    let stopped = rollback.stopped_services().await?;
+    let verb = if stopped.is_empty() { "runs" } else { "has" };
+    let mut lines = vec![format!(
+        "{application} {verb} the code and the data of release {to}, as release {release}"
+    )];
+    lines.extend(stopped.iter().map(|job| {
+        let start = synod_advice::start(synod_advice::service(application, job));
+        format!("{job} was stopped before, and stays stopped: {start} starts it")
+    }));
+
     context.report(
-        json!({ "application": application, "release": release, "returned_to": to }),
-        vec![format!(
-            "{application} runs the code and the data of release {to}, as release {release}"
-        )],
+        json!({ "application": application, "release": release, "returned_to": to, "stopped": stopped }),
+        lines,
     );
     Ok(())
 }
@@ -68,6 +77,21 @@ impl Rollback<'_> {
         let view = read_view(self.context, &self.jobs, HEALTH_TIMEOUT).await?;
         view.check_target_readable(self.application)?;
         Ok(view)
+    }
+
+    /// Returns the stopped services, except those that the rollback itself has taken out.
+    async fn stopped_services(&self) -> OpResult<Vec<String>> {
+        let view = self.view().await?;
+        let run =
+            view.targets.get(self.application).and_then(|target| target.record.release.as_ref());
+        let is_removed = |job: &str| {
+            run.and_then(|run| run.step(job)).is_some_and(|step| step.action == Action::Stop)
+        };
+
+        let stopped = view.jobs_of(self.application).filter(|live| live.stopped);
+        let jobs =
+            stopped.map(|live| &live.job).filter(|job| job.is_lasting() && !is_removed(&job.name));
+        Ok(jobs.map(|job| job.name.clone()).collect())
     }
 
     async fn has_switched(&self) -> OpResult<bool> {

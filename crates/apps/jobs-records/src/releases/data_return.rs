@@ -333,7 +333,7 @@ impl DataReturn {
         let time = format_timestamp(point.taken_ms);
         let minutes = now_ms.saturating_sub(point.taken_ms).div_ceil(60_000);
         let mut effects = vec![format!(
-            "all services of {} stop, and start again as in release {}",
+            "all running services of {} stop, and start again as in release {}",
             self.application, point.release
         )];
 

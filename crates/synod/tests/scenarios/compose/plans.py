@@ -80,6 +80,14 @@ def migrating_service() -> None:
     release("echo 2 >/data/schema; false")
     escapes("wiki", fails("deploy"))
 
+    # The failure also advises a stop, which the rollback does not undo.
+    fails("deploy")
+    synod("stop", "wiki/web")
+    succeeded, said = attempt("rollback", "--with-data", "--yes")
+    assert succeeded and "stays stopped" in said and "runs the code" not in said, said
+    assert paste(said, "start") > 0
+    assert synod("exec", "-T", "web", "cat", "/schema", input="") == "1\n"
+
 
 def moved_tag() -> None:
     storage = {"filesystem": {"rootdirectory": os.path.abspath("origin")}}
