@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn kind_decides_and_words_count_only_without_one() {
+    fn kind_decides_and_words_do_not() {
         let error = |kind: Option<&str>, message: &str| {
             let mut status = Status::failed_precondition(message);
             if let Some(kind) = kind {
@@ -247,7 +247,7 @@ mod tests {
         };
 
         assert!(matches!(error(Some("stale_sequencer"), "reworded"), Error::Stale(_)));
-        assert!(matches!(error(None, "the sequencer is stale"), Error::Stale(_)));
+        assert!(matches!(error(None, "the sequencer is stale"), Error::Refused(_)));
         assert!(matches!(error(Some("other"), "the sequencer is stale"), Error::Refused(_)));
         assert_eq!(error(Some("not_sealed"), "reworded").kind(), ErrorKind::NotSealed);
     }

@@ -138,7 +138,7 @@ fn http_api_shows_tree_and_client_problems() {
 
 /// Curator creates a container znode for each of its locks.
 #[test]
-fn tree_needs_all_members_but_containers_do_not() {
+fn tree_is_created_while_a_member_is_down() {
     let mut cluster = Cluster::prepare(3, &[]);
     let addresses: Vec<String> =
         free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -147,23 +147,9 @@ fn tree_needs_all_members_but_containers_do_not() {
     }
     cluster.start_all();
     let away = (cluster.leader() + 1) % 3;
-    let first = (away + 1) % 3;
-    let other = (away + 2) % 3;
+    let other = (away + 1) % 3;
     cluster.kill(away);
-    let mut early_client = TcpStream::connect(&addresses[first]).unwrap();
-    let hello = Message::default().int(45).int(0).long(0).int(6_000).long(0).int(16);
-    early_client.write_all(&hello.bytes(&[0; 17]).0).unwrap();
-    assert_eq!(early_client.read(&mut [0]).ok(), Some(0), "the tree waits for all members");
-    let (_, found) = http(&cluster.endpoint(first), "GET", "/synod/diagnosis", "");
-    assert!(
-        found.contains("zookeeper refuses") && found.contains("API is not available yet"),
-        "{found}"
-    );
 
-    cluster.spawn(away);
-    cluster.wait_node(away);
-    drop(Client::connect(&addresses[first], 0, &[0; 16]));
-    cluster.kill(away);
     let mut client = Client::connect(&addresses[other], 0, &[0; 16]);
     let container = Message::request(1, 19).text("/locks").text("").int(1).int(31);
     client.send(container.text("world").text("anyone").int(4));
