@@ -4,8 +4,6 @@ use crate::common::http::http;
 use crate::common::zookeeper::{Client, Message, batch, create, four_letter, get_data, set_data};
 use crate::common::{Cluster, free_ports};
 use crate::node::Node;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use synod_testkit::wait_until;
 
 const RECONFIG: i32 = 16;
