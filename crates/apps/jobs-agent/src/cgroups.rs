@@ -452,6 +452,8 @@ fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
 
 fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
     let [memory, cpu, pids] = dirs else { return Ok(()) };
+    // An adopted task has limits already, and the kernel refuses one above the limit with swap.
+    let _ = write(memory, "memory.memsw.limit_in_bytes", "-1");
     write(memory, "memory.limit_in_bytes", memory_setting(limits, "-1"))?;
     // Include swap, if swap accounting is on.
     let _ = write(memory, "memory.memsw.limit_in_bytes", memory_setting(limits, "-1"));

@@ -98,13 +98,13 @@ def directory() -> None:
 
     # The advice for several conflicts keeps the other edits.
     inside("web", "echo theirs >/www/index")
-    write({"html/index": "mine", "html/notes": "mine too", "html/new": "mine"})
+    write({"html/index": "mine", "html/notes": "mine too", "html/extra": "mine"})
     advice = "--prefer-volume ./html/index --prefer-volume ./html/notes"
     refused(services, advice)
     assert "leaves out your changes to index, notes" in deploy(services, *advice.split())
-    assert files_in("web", "/www") == expected | {"index": "theirs", "new": "mine"}
+    assert files_in("web", "/www") == expected | {"index": "theirs", "extra": "mine"}
     write({"html/index": "3"})
-    Path("html/new").unlink()
+    Path("html/extra").unlink()
     deploy(services, "--prefer-local", "html/index")
 
     write({"html/notes": "mine again"})
