@@ -223,6 +223,14 @@ pub(crate) fn mount(
     let mut options = entry.section("bind", findings);
     options.take("create_host_path");
     options.take("selinux");
+    options.drop_usual("propagation", &["private", "rprivate"]);
+    options.drop_usual("recursive", &["enabled", "writable"]);
+    if !bind.read_only {
+        let advice = "mounts that appear later would stay out of sight, and writes would go to the directory beneath them; remove it, or add `:ro`";
+        options.refuse_unsupported(&[("propagation", advice)], findings);
+    }
+    options
+        .refuse_unsupported(&[("recursive", "mount each file system by its own path")], findings);
     options.finish(&["propagation"], findings);
     let yaml_path = entry.path.clone();
     let source = bind.source.clone();

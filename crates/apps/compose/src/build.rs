@@ -137,6 +137,10 @@ pub(crate) fn read(
     let ssh = build.parse("ssh", findings, assignments).unwrap_or_default();
     let secrets = files::build_secrets(&mut build, project, findings);
 
+    let advice = "build and push the image yourself, and pass --no-build";
+    let unsupported = ["entitlements", "isolation", "no_cache_filter", "privileged", "ulimits"];
+    build.drop_usual("isolation", &["default"]);
+    build.refuse_unsupported(&unsupported.map(|key| (key, advice)), findings);
     build.finish(&["cache_to", "labels", "platforms", "provenance", "sbom", "tags"], findings);
     Some(Build { context, dockerfile, dockerfile_inline, args, options, contexts, ssh, secrets })
 }

@@ -89,6 +89,18 @@ impl Origin<'_> {
                     self.resolve_key(entry, "path");
                 }
             }
+            "label_file" => {
+                for entry in as_list(value) {
+                    if let Value::String(path) = entry {
+                        *path = self.resolve(path);
+                    }
+                }
+            }
+            "post_start" | "pre_stop" => {
+                let variables =
+                    as_list(value).iter_mut().filter_map(|hook| hook.get_mut("environment"));
+                variables.for_each(|variables| self.rewrite_variables(variables));
+            }
             "volumes" => as_list(value).iter_mut().for_each(|entry| self.rewrite_volume(entry)),
             "build" => {
                 string_to_mapping(value, "context");
@@ -232,6 +244,9 @@ fn volume_to_mapping(text: &str) -> Value {
         match option {
             "ro" => entry["read_only"] = true.into(),
             "nocopy" => entry["volume"] = json!({ "nocopy": true }),
+            "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
+                entry["bind"] = json!({ "propagation": option });
+            }
             other => entry[format!("option {other}")] = true.into(),
         }
     }

@@ -4,11 +4,14 @@ use crate::Findings;
 use crate::canonical::clean;
 use crate::findings::Section;
 use crate::service::{assignments, conflict_message, words};
-use crate::syntax::{bytes, millicores, scalar};
+use crate::syntax::{bytes, duration_ms, millicores, scalar};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use synod_jobs_records::Job;
-use synod_oci::{ContainerOptions, Mount, MountSource, PIDS_LIMIT_MAX, Ulimit};
+use synod_oci::{ContainerOptions, Mount, MountSource, Ulimit};
+
+/// Docker's default for `cpu_period`.
+const CPU_PERIOD_US: u64 = 100_000;
 
 pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> ContainerOptions {
     let mut options = ContainerOptions {
@@ -73,20 +76,32 @@ pub(crate) fn apply_limits(
     };
     let cpus_milli = read("cpus", "cpus", millicores);
     let pids_limit = read("pids_limit", "pids", pids);
-    if pids_limit > Some(PIDS_LIMIT_MAX) {
-        let message =
-            format!("a container can have at most {PIDS_LIMIT_MAX} processes and threads");
-        findings.ignore(&service.path_of("pids_limit"), message);
+
+    let quota = service.parse("cpu_quota", findings, microseconds).filter(|quota| *quota > 0);
+    let period = service.parse("cpu_period", findings, microseconds).filter(|period| *period > 0);
+    let quota_milli =
+        quota.map(|quota| quota.saturating_mul(1_000) / period.unwrap_or(CPU_PERIOD_US));
+    if cpus_milli.zip(quota_milli).is_some_and(|(cpus, quota)| cpus != quota) {
+        findings.refuse(&service.path_of("cpu_quota"), conflict_message(&service.path_of("cpus")));
     }
+
     let options = &mut job.isolation.get_or_insert_default().container;
-    options.cpus_milli = cpus_milli;
-    options.pids_limit = pids_limit.map(|limit| limit.min(PIDS_LIMIT_MAX));
+    options.cpus_milli = cpus_milli.or(quota_milli);
+    options.pids_limit = pids_limit;
 }
 
-/// Parses a number of processes. A negative one means no limit.
+/// Parses a number of processes. A negative one means no limit, as zero does.
 fn pids(value: &Value) -> Result<u64, String> {
     let number: i64 = scalar(value)?.parse().map_err(|_| "expected a whole number")?;
-    Ok(u64::try_from(number).unwrap_or(u64::MAX))
+    Ok(u64::try_from(number).unwrap_or(0))
+}
+
+/// Parses a number of microseconds, or a duration. A negative number means no limit, as zero does.
+fn microseconds(value: &Value) -> Result<u64, String> {
+    match scalar(value)?.parse::<i64>() {
+        Ok(number) => Ok(u64::try_from(number).unwrap_or(0)),
+        Err(_) => duration_ms(value).map(|ms| ms.saturating_mul(1_000)),
+    }
 }
 
 /// Parses `PATH[:OPTIONS]`.

@@ -23,6 +23,25 @@ pub(crate) fn parse(
     parse_as(Values::Variables, text, outer, into, unset)
 }
 
+/// Like [`parse`], for `format: raw`. As in `docker run --env-file`, quotes, `$` and `#` are part of a value.
+pub(crate) fn parse_raw(text: &str, outer: &Variables, into: &mut Variables) -> Result<(), String> {
+    for (index, line) in normalize(text).lines().map(str::trim_start).enumerate() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        let (name, value) = match line.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (line, outer.get(line).map(String::as_str)),
+        };
+        if name.is_empty() || name.contains([' ', '\t']) {
+            return Err(format!("line {}: expected NAME=VALUE", index + 1));
+        }
+        into.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+    }
+    Ok(())
+}
+
 /// What a file holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Values {
@@ -206,6 +225,17 @@ BARE
         let expected = "1|two words|x\ny 1 $A \" \\q|$A \\n it's|1-d#x||yaml|shell|a$b|l1\nl2|file";
         assert_eq!(values.join("|"), expected);
         assert_eq!(read(&format!("\u{feff}{}", text.replace('\n', "\r\n"))), Ok(variables));
+    }
+
+    #[test]
+    fn raw_values_are_taken_as_written() {
+        let outer = Variables::from([("S".into(), "shell".into())]);
+        let mut values = Variables::new();
+        parse_raw("# note\r\n  A=\"$S\" #x \r\nS\nABSENT\nB=a=b", &outer, &mut values).unwrap();
+
+        assert_eq!(Vec::from_iter(values.values()), ["\"$S\" #x ", "a=b", "shell"]);
+        let error = parse_raw("\nmy secret", &outer, &mut values);
+        assert_eq!(error, Err("line 2: expected NAME=VALUE".into()));
     }
 
     #[test]

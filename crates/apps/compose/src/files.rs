@@ -64,6 +64,9 @@ fn origin(
         _ => Err("one of `file`, `environment`, `content` or `external` is required".into()),
     };
     let origin = findings.check(&declaration.path, origin);
+    let advice = "give the final content in `file` or `environment`";
+    let unsupported = ["driver", "driver_opts", "template_driver"].map(|key| (key, advice));
+    declaration.refuse_unsupported(&unsupported, findings);
     declaration.finish(&["labels"], findings);
     origin
 }

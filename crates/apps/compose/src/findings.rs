@@ -22,8 +22,8 @@ impl fmt::Display for Finding {
 /// All settings in a file that are not applied as written.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Findings {
-    /// Invalid settings, and unsupported ones that affect data or exposure. Nothing may be deployed
-    /// while there is one.
+    /// Invalid settings, and unsupported ones without which data may be lost, other code may run, or
+    /// access is wider. Nothing may be deployed while there is one.
     pub refused: Vec<Finding>,
     /// Settings without which the application can run.
     pub ignored: Vec<Finding>,
@@ -160,29 +160,59 @@ impl Section {
         entries.into_iter().map(section).collect()
     }
 
-    /// Reports the keys that nothing has read. Those in `harmless` are ignored. The rest are
-    /// refused, because an unknown setting may protect data or limit exposure.
-    pub fn finish(self, harmless: &[&str], findings: &mut Findings) {
-        for (key, value) in &self.entries {
-            let is_empty = match value {
-                Value::Null => true,
-                Value::Array(items) => items.is_empty(),
-                Value::Object(entries) => entries.is_empty(),
-                _ => false,
-            };
-            let path = self.path_of(key);
-            if !is_empty && resembles_extension(key) {
-                findings.ignore(&path, "this key has no effect; did you mean `x-synod`?");
-            }
-            if is_empty || (key.starts_with("x-") && key != "x-synod") {
-                continue;
-            }
-            if harmless.contains(&key.as_str()) {
-                findings.ignore(&path, "not supported");
-            } else {
-                findings
-                    .refuse(&path, "this key is unknown or not supported, and ignoring it could lose data or expose the service; check its spelling, or remove it if the service can do without");
+    /// Refuses those of the specification's `keys` that are set, each with what to do instead.
+    pub fn refuse_unsupported(&mut self, keys: &[(&str, &str)], findings: &mut Findings) {
+        for (key, advice) in keys {
+            if self
+                .take(key)
+                .is_some_and(|value| !is_empty(&value) && value != false && value != "")
+            {
+                findings.refuse(&self.path_of(key), format!("not supported; {advice}"));
             }
         }
+    }
+
+    /// Removes a key if its value is one of `usual`, which ask for what happens anyway.
+    pub fn drop_usual(&mut self, key: &str, usual: &[&str]) {
+        let value = self.entries.get(key).and_then(|value| crate::syntax::scalar(value).ok());
+        if value.is_some_and(|value| usual.contains(&value.as_str())) {
+            self.entries.remove(key);
+        }
+    }
+
+    /// Returns the keys that nothing has read yet.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.entries.keys().map(String::as_str)
+    }
+
+    /// Reports the keys that nothing has read. Those in `harmless` are ignored. The rest are not in the
+    /// specification, and are refused, because the intended one may protect data or limit exposure.
+    pub fn finish(self, harmless: &[&str], findings: &mut Findings) {
+        for (key, _) in self.entries.iter().filter(|(_, value)| !is_empty(value)) {
+            let path = self.path_of(key);
+
+            if harmless.contains(&key.as_str()) {
+                findings.ignore(&path, "not supported");
+            } else if resembles_extension(key) {
+                findings.refuse(
+                    &path,
+                    "this key would have no effect; write `x-synod`, or choose another name",
+                );
+            } else if !key.starts_with("x-") || key == "x-synod" {
+                findings.refuse(
+                    &path,
+                    "this key is unknown here; check its spelling and its indentation",
+                );
+            }
+        }
+    }
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Array(items) => items.is_empty(),
+        Value::Object(entries) => entries.is_empty(),
+        _ => false,
     }
 }

@@ -6,13 +6,15 @@ use crate::findings::Section;
 use crate::syntax::scalar;
 use crate::{Findings, Project, Service};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_jobs_records::{HOST_NETWORK, Job, JobSnapshot, NetworkMembership};
 use synod_oci::{Mount, MountSource};
 
 /// The sockets of container engines.
 const ENGINE_SOCKETS: [&str; 3] = ["docker.sock", "podman.sock", "containerd.sock"];
+/// The network that stands for Docker's default bridge.
+const BRIDGE_NETWORK: &str = "docker-bridge";
 
 /// The file's top-level `x-synod`.
 #[derive(Default)]
@@ -60,12 +62,13 @@ impl Settings {
         }
     }
 
-    /// Reports each directory in `host_paths` that no service mounts, which may be misspelt.
-    pub fn report_unused(&self, services: &[Service], findings: &mut Findings) {
-        for (local, host) in self.paths.iter().filter(|(local, _)| local.starts_with('/')) {
-            let mut used = services.iter().flat_map(|service| service.job.host_resources());
-            if !used.any(|path| Path::new(path).starts_with(host)) {
-                findings.ignore("x-synod.host_paths", format!("no service mounts {local}"));
+    /// Refuses each directory in `host_paths` that has none of the `mount_sources`. If it is misspelt, the
+    /// intended one would become a new volume, without the machine's data.
+    pub fn refuse_unused(&self, mount_sources: &BTreeSet<String>, findings: &mut Findings) {
+        for local in self.paths.keys().filter(|local| local.starts_with('/')) {
+            if !mount_sources.iter().any(|source| Path::new(source).starts_with(local)) {
+                let message = format!("no service mounts {local}; correct the entry, or remove it");
+                findings.refuse("x-synod.host_paths", message);
             }
         }
     }
@@ -138,47 +141,53 @@ pub(crate) fn add_devices(service: &mut Service, section: &mut Section, findings
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NetworkMode {
+    /// The service is on its `networks`.
+    Default,
+    /// It is apart from those, with the other services that have this mode.
+    Bridge,
+    Host,
+}
+
 /// Reads a service's `network_mode`. Runs before its networks and ports are read.
-pub(crate) fn read_network_mode(section: &mut Section, findings: &mut Findings) -> bool {
+pub(crate) fn read_network_mode(section: &mut Section, findings: &mut Findings) -> NetworkMode {
     let path = section.path_of("network_mode");
-    match section.parse("network_mode", findings, scalar).as_deref() {
-        None | Some("" | "default") => return false,
-        Some("host") => {}
-        Some("bridge") => {
-            findings.ignore(
-                &path,
-                "the service joins its application's network instead of Docker's bridge",
-            );
-            return false;
-        }
+    let mode = match section.parse("network_mode", findings, scalar).as_deref() {
+        None | Some("" | "default") => return NetworkMode::Default,
+        Some("host") => NetworkMode::Host,
+        Some("bridge") => NetworkMode::Bridge,
         Some(_) => {
-            let message = "only `host` is supported; remove it, and let the services reach each other \
+            let message = "only `host` and `bridge` are supported; remove it, and let the services reach each other \
                            by name. A network with `internal: true` keeps a service off the internet";
             findings.refuse(&path, message);
-            return false;
+            return NetworkMode::Default;
         }
-    }
+    };
+
     if section.take("networks").is_some() {
-        findings.refuse(
-            &path,
-            "a service on the host network cannot have `networks`; remove one of them",
-        );
+        findings
+            .refuse(&path, "a service with this mode cannot have `networks`; remove one of them");
     }
-    for key in ["ports", "extra_hosts"] {
-        if !section.list(key).is_empty() {
-            findings.ignore(&section.path_of(key), "it has no effect on the host network");
-        }
+    if mode == NetworkMode::Host && !section.list("ports").is_empty() {
+        findings.ignore(&section.path_of("ports"), "it has no effect on the host network");
     }
-    true
+    mode
 }
 
 impl Service {
-    pub(crate) fn join_host_network(&mut self) {
+    pub(crate) fn apply_network_mode(&mut self, mode: NetworkMode) {
         let isolation = self.isolation();
-        isolation.networks =
-            vec![NetworkMembership { name: HOST_NETWORK.into(), ..Default::default() }];
+        let name = match mode {
+            NetworkMode::Default => return,
+            NetworkMode::Bridge => BRIDGE_NETWORK,
+            NetworkMode::Host => {
+                isolation.names.clear();
+                HOST_NETWORK
+            }
+        };
+        isolation.networks = vec![NetworkMembership { name: name.into(), ..Default::default() }];
         isolation.internal = false;
-        isolation.names.clear();
     }
 }
 

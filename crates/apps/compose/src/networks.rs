@@ -3,13 +3,28 @@
 use crate::findings::Section;
 use crate::syntax::{PortEntry, boolean, port_range, scalar};
 use crate::{Findings, Service};
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_jobs_records::{Isolation, NetworkMembership, Port};
+use synod_jobs_records::spec::isolation::hosts_in;
+use synod_jobs_records::{Isolation, NetworkMembership, Port, Resolver};
 
 const DEFAULT_NETWORK: &str = "default";
 /// Maximum number of published ports per service. A job has 16 ports, and the relay takes one.
 const PORTS_MAX: usize = 15;
+/// The option of a network that has the default address of published ports.
+const PORT_ADDRESS_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// The options of a network that restrict nothing. Traffic between machines is always encrypted.
+const HARMLESS_OPTIONS: [&str; 5] = [
+    "com.docker.network.bridge.default_bridge",
+    "com.docker.network.bridge.name",
+    "com.docker.network.container_iface_prefix",
+    "com.docker.network.driver.mtu",
+    "encrypted",
+];
+/// The options that are on anyway, and that restrict a network if they are off.
+const OPEN_OPTIONS: [&str; 2] =
+    ["com.docker.network.bridge.enable_icc", "com.docker.network.bridge.enable_ip_masquerade"];
 
 /// An entry of the top-level `networks`.
 #[derive(Default)]
@@ -17,6 +32,32 @@ pub(crate) struct Declared {
     /// The name under which other applications can join the network, if it is shared.
     shared_name: Option<String>,
     is_internal: bool,
+    /// The address of its services' published ports that name none.
+    port_address: Option<IpAddr>,
+}
+
+fn address(value: &Value) -> Result<IpAddr, String> {
+    let text = scalar(value)?;
+    text.parse().map_err(|_| format!("{text:?} is not an IP address"))
+}
+
+/// Reads a network's `driver_opts`, and returns the default address of published ports.
+fn driver_options(mut options: Section, findings: &mut Findings) -> Option<IpAddr> {
+    let port_address = options.parse(PORT_ADDRESS_OPTION, findings, address);
+    for key in OPEN_OPTIONS {
+        options.drop_usual(key, &["true", "1"]);
+    }
+
+    for key in options.keys() {
+        if HARMLESS_OPTIONS.contains(&key) {
+            findings.ignore(&options.path_of(key), "not supported");
+        } else {
+            let message = "not supported, and it may restrict access; to keep services apart, give them \
+                           different networks, and to keep them off the internet, set `internal: true`";
+            findings.refuse(&options.path_of(key), message);
+        }
+    }
+    port_address
 }
 
 /// Reads the top-level `networks`.
@@ -38,31 +79,57 @@ pub(crate) fn parse_declared(
             name.filter(|name| external.is_some() || *name != format!("{application}_{key}"));
         let legacy_name = external.map(|value| value["name"].as_str().unwrap_or(&key).to_owned());
         let is_internal = network.flag("internal", findings);
-        network.finish(&["attachable", "driver_opts", "enable_ipv6", "ipam", "labels"], findings);
-        networks.insert(key, Declared { shared_name: name.or(legacy_name), is_internal });
+        let port_address = driver_options(network.section("driver_opts", findings), findings);
+        if network.parse("enable_ipv4", findings, boolean) == Some(false) {
+            let message = "not supported; containers reach each other only by IPv4";
+            findings.refuse(&network.path_of("enable_ipv4"), message);
+        }
+        network.finish(&["attachable", "enable_ipv6", "ipam", "labels"], findings);
+
+        let shared_name = name.or(legacy_name);
+        networks.insert(key, Declared { shared_name, is_internal, port_address });
     }
     networks
 }
 
-/// Reads a service's `networks` and `extra_hosts`.
+/// Reads a service's `networks`, and how it resolves names. Returns the default address of its published
+/// ports.
 pub(crate) fn join(
-    service: &mut Section,
+    section: &mut Section,
     declared: &BTreeMap<String, Declared>,
-    isolation: &mut Isolation,
+    service: &mut Service,
     findings: &mut Findings,
-) {
+) -> Option<IpAddr> {
     let mut joined = BTreeMap::new();
-    for (key, mut network) in service.named_sections("networks", findings) {
+    for (key, mut network) in section.named_sections("networks", findings) {
         if !declared.contains_key(&key) {
             findings.refuse(&network.path, "not declared under `networks`");
         }
         joined.insert(key, network.strings("aliases", findings));
-        let addressing = ["gw_priority", "ipv4_address", "ipv6_address", "mac_address", "priority"];
-        network.finish(&addressing, findings);
+
+        for key in ["ipv4_address", "ipv6_address"] {
+            for address in network.strings(key, findings).into_iter().filter(|it| !it.is_empty()) {
+                let message =
+                    format!("the service gets another address than {address}; call it by its name");
+                findings.ignore(&network.path_of(key), message);
+                service.fixed_addresses.push(address);
+            }
+        }
+
+        let unsupported = [
+            ("driver_opts", "set kernel parameters under the service's `sysctls`"),
+            ("interface_name", "a container has one interface for all its networks"),
+            ("link_local_ips", "call the service by its name"),
+        ];
+        network.refuse_unsupported(&unsupported, findings);
+        network.finish(&["gw_priority", "mac_address", "priority"], findings);
     }
     if joined.is_empty() {
         joined.insert(DEFAULT_NETWORK.to_owned(), Vec::new());
     }
+    let port_address = joined.keys().find_map(|key| declared.get(key)?.port_address);
+
+    let isolation = service.isolation();
     isolation.internal = joined.keys().all(|key| declared.get(key).is_some_and(|n| n.is_internal));
     for (key, mut aliases) in joined {
         aliases.retain(|alias| !isolation.names.contains(alias));
@@ -79,18 +146,33 @@ pub(crate) fn join(
     if isolation.networks == [implicit] {
         isolation.networks.clear();
     }
+
+    read_resolver(section, isolation, findings);
+    port_address
+}
+
+/// Reads `extra_hosts`, `dns`, `dns_search` and `dns_opt`.
+fn read_resolver(service: &mut Section, isolation: &mut Isolation, findings: &mut Findings) {
+    let path = service.path_of("dns");
+    let mut words = |key: &str| {
+        Vec::from_iter(service.strings(key, findings).into_iter().filter(|it| !it.is_empty()))
+    };
+    let (servers, search, options) = (words("dns"), words("dns_search"), words("dns_opt"));
+    let servers =
+        servers.into_iter().filter_map(|text| findings.check(&path, address(&text.into())));
+    isolation.dns = Resolver { servers: servers.collect(), search, options };
+
     let path = service.path_of("extra_hosts");
     for line in service.strings("extra_hosts", findings) {
         let (host, address) = line.split_once(['=', ':']).unwrap_or((&line, ""));
         match address.trim_matches(['[', ']']).parse() {
             Ok(address) => isolation.extra_hosts.push((host.to_owned(), address)),
-            Err(_) if address == "host-gateway" => {
-                findings.ignore(&path, format!("{host}: host-gateway is not supported"));
-            }
+            Err(_) if address == "host-gateway" => isolation.machine_hosts.push(host.to_owned()),
             Err(_) => findings.refuse(&path, format!("{line:?}: expected HOST=ADDRESS")),
         }
     }
     isolation.extra_hosts.sort();
+    isolation.machine_hosts.sort();
 }
 
 /// Adds to each service the aliases that other services' `links` use for it.
@@ -120,17 +202,43 @@ pub(crate) fn check_ports(services: &[Service], findings: &mut Findings) {
     }
 }
 
+/// Refuses a call to a service's fixed address. It would leave the machine, and might reach a stranger.
+pub(crate) fn check_fixed_addresses(services: &[Service], findings: &mut Findings) {
+    if services.iter().all(|service| service.fixed_addresses.is_empty()) {
+        return;
+    }
+
+    for caller in services {
+        let settings = json!(caller.job).to_string().replace("\\n", " ");
+        let is_named = |address: &&String| match address.contains(':') {
+            true => settings.contains(*address),
+            false => hosts_in(&settings).any(|word| word == *address),
+        };
+
+        for Service { name, fixed_addresses, .. } in services {
+            for address in fixed_addresses.iter().filter(is_named) {
+                let message = format!(
+                    "it uses {address}, but fixed addresses are not supported: write {name} instead"
+                );
+                findings.refuse(&caller.path(), message);
+            }
+        }
+    }
+}
+
 /// Reads a service's `ports` and `expose`.
-pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &mut Findings) {
-    // Every TCP port is reachable within the application, whether or not it is listed.
+pub(crate) fn publish(
+    section: &mut Section,
+    service: &mut Service,
+    default_address: Option<IpAddr>,
+    findings: &mut Findings,
+) {
+    // Every port is reachable within the application, whether or not it is listed.
     for entry in section.list("expose").iter().flat_map(scalar) {
         let port = PortEntry::from_short(&entry);
         if is_tcp(&port) {
             let first = port_range(&port.target).ok().map(|range| *range.start());
             service.routing.exposed.extend(first.filter(|number| *number > 0));
-        } else {
-            let message = format!("{entry}: services reach each other only by TCP");
-            findings.ignore(&section.path_of("expose"), message);
         }
     }
     let path = section.path_of("ports");
@@ -140,15 +248,8 @@ pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &m
             Ok(text) => PortEntry::from_short(&text),
             Err(_) => long_syntax(Section::new(path.clone(), entry, findings), findings),
         };
-        let ports = findings.check(&path, expand(&entry)).unwrap_or_default();
-        if entry.host_ip == "0.0.0.0" && is_tcp(&entry) && !ports.is_empty() {
-            let message = format!(
-                "{}: a port published on 0.0.0.0 is also reachable over IPv6",
-                entry.target
-            );
-            findings.ignore(&path, message);
-        }
-        published_ports.extend(ports);
+        let ports = findings.check(&path, expand(&entry, default_address));
+        published_ports.extend(ports.unwrap_or_default());
     }
     // The balancer serves the first port, so it should be one that other machines reach by TCP.
     published_ports.sort_by_key(|port| (port.is_udp, port.address.is_some()));
@@ -166,10 +267,12 @@ struct Published {
     target: u16,
     is_udp: bool,
     address: Option<IpAddr>,
+    /// Whether it is open on all IPv4 addresses, and not on IPv6 as well.
+    is_ipv4_only: bool,
 }
 
 fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
-    let Published { number, target, is_udp, address } = port;
+    let Published { number, target, is_udp, address, is_ipv4_only } = port;
     let ports = &mut service.job.extras.ports;
     let isolation = service.job.isolation.get_or_insert_default();
     // One port of the job serves both protocols.
@@ -192,6 +295,7 @@ fn add_port(service: &mut Service, port: Published) -> Result<(), String> {
         }
     };
     isolation.addresses.extend(address.map(|address| (name.clone(), address)));
+    isolation.ipv4_only.extend((is_ipv4_only && !is_udp).then(|| name.clone()));
     let targets = if is_udp { &mut isolation.published_udp } else { &mut isolation.published };
     match targets.insert(name, target) {
         Some(other) if other != target => {
@@ -221,7 +325,7 @@ fn long_syntax(mut entry: Section, findings: &mut Findings) -> PortEntry {
     parsed
 }
 
-fn expand(entry: &PortEntry) -> Result<Vec<Published>, String> {
+fn expand(entry: &PortEntry, default_address: Option<IpAddr>) -> Result<Vec<Published>, String> {
     let PortEntry { host_ip, published, target, protocol } = entry;
     let targets = port_range(target)?;
     let is_udp = protocol == "udp";
@@ -229,10 +333,12 @@ fn expand(entry: &PortEntry) -> Result<Vec<Published>, String> {
         return Err(format!("{target}: only TCP and UDP can be published"));
     }
     let address = match host_ip.as_str() {
-        "" | "0.0.0.0" => None,
-        text => Some(text.parse().map_err(|_| format!("{text:?} is not an IP address"))?),
+        "" => default_address,
+        text => Some(address(&text.into())?),
     };
-    let port = |number: Option<u16>, target: u16| Published { number, target, is_udp, address };
+    let is_ipv4_only = address == Some(Ipv4Addr::UNSPECIFIED.into());
+    let address = address.filter(|_| !is_ipv4_only);
+    let port = |number, target| Published { number, target, is_udp, address, is_ipv4_only };
     if matches!(published.as_str(), "" | "0") {
         return Ok(targets.map(|target| port(None, target)).collect());
     }

@@ -119,11 +119,13 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         _ => input.profiles.iter().map(String::as_str).collect(),
     };
     let mut sections = root.named_sections("services", findings);
+    root.refuse_unsupported(&[("models", "run the model's server as a service")], findings);
     root.finish(&[], findings);
     if sections.len() > SERVICES_MAX {
         findings.refuse("services", format!("a file can have at most {SERVICES_MAX} services"));
         sections.clear();
     }
+    let mount_sources = mount_sources(&sections);
     let mut services = Vec::new();
     let mut disabled_jobs = BTreeSet::new();
     let mut disabled = Vec::new();
@@ -148,7 +150,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     for variable in &context.unset {
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
-    context.host.report_unused(&services, findings);
+    context.host.refuse_unused(&mount_sources, findings);
     let (secrets, host::Settings { node, undoes_failure, skips_restore_points, .. }) =
         (context.secrets, context.host);
     let volumes = context.volumes;
@@ -159,6 +161,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     let idle = take_idle(&mut services);
     sharing::resolve(&mut services, findings);
     networks::check_ports(&services, findings);
+    networks::check_fixed_addresses(&services, findings);
     crate::extension::check_queues(&services, findings);
     for service in &mut services {
         service.route_on_every_machine(findings);
@@ -227,6 +230,12 @@ impl Project {
     }
 }
 
+/// Returns the volumes and the paths that services mount, in any profile.
+fn mount_sources(services: &[(String, Section)]) -> BTreeSet<String> {
+    let mounts = services.iter().flat_map(|(_, section)| section.clone().list("volumes"));
+    mounts.filter_map(|mount| scalar(&mount["source"]).ok()).collect()
+}
+
 /// Takes out the services without replicas. As in Docker Compose, nothing waits for them.
 fn take_idle(services: &mut Vec<Service>) -> Vec<Service> {
     let is_idle = |service: &mut Service| service.job.count == 0 && service.job.scaling.is_none();
@@ -256,8 +265,9 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
         }
         service.dependencies.retain(|dependency| names.contains(&dependency.service));
     }
-    let may_finish = Vec::from_iter(services.iter().map(|one| one.may_finish(services)));
-    for (service, may_finish) in services.iter_mut().zip(may_finish) {
+    let kind = |one: &Service| (one.may_finish(services), one.may_be_script(services));
+    let kinds = Vec::from_iter(services.iter().map(kind));
+    for (service, kind) in services.iter_mut().zip(kinds) {
         let is_scheduled = service.job.schedule.is_some();
         if is_scheduled && one_off.contains(&service.name) {
             findings.refuse(
@@ -266,7 +276,7 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
             );
         }
         service.set_lifetime(is_scheduled || one_off.contains(&service.name));
-        service.apply_restart(may_finish, findings);
+        service.apply_restart(kind, findings);
     }
 }
 

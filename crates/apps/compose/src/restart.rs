@@ -2,8 +2,8 @@
 
 use crate::findings::Section;
 use crate::syntax::{count, scalar};
-use crate::{Findings, Service};
-use synod_jobs_records::JobSnapshot;
+use crate::{Condition, Findings, Service};
+use synod_jobs_records::{Job, JobSnapshot};
 
 const UNLIMITED: u32 = u32::MAX;
 /// The restarts of a service that runs to completion and sets no limit. A deployment waits for it.
@@ -41,9 +41,7 @@ pub(crate) fn read(
 ) -> Option<Restart> {
     let mut policy = deploy.section("restart_policy", findings);
     let mut read = |section: &mut Section, key: &str| {
-        let text = section.parse(key, findings, scalar)?;
-        // Released versions accept any word here.
-        parse(&text).map_err(|message| findings.ignore(&section.path_of(key), message)).ok()?
+        section.parse(key, findings, |value| parse(&scalar(value)?)).flatten()
     };
     let direct = read(service, "restart");
     let nested = read(&mut policy, "condition");
@@ -83,6 +81,36 @@ impl Service {
         !is_server
     }
 
+    /// Returns whether only running it can tell whether a service that [may finish](Service::may_finish) is
+    /// a script or a server.
+    pub(crate) fn may_be_script(&self, all: &[Service]) -> bool {
+        let job = &self.job;
+        let mut dependencies = all.iter().flat_map(|other| &other.dependencies);
+        let is_server = !self.routing.exposed.is_empty()
+            || job.count > 1
+            || job.every_node
+            // Its ports cannot be told from the machine's.
+            || job.has_host_network()
+            || job.restart_unhealthy_ms.is_some()
+            || !job.remedies.is_empty()
+            || dependencies.any(|on| on.service == self.name && on.condition == Condition::Healthy);
+        !is_server
+    }
+
+    /// Returns the job to deploy. A service that works keeps the restarts with which it was deployed until
+    /// it gets new code, because an update would run a finished script again.
+    pub(crate) fn job_to_deploy(&self, view: &JobSnapshot) -> Job {
+        let mut job = self.job.clone();
+        let Some(live) = view.record(&job.name).filter(|live| !live.stopped) else { return job };
+
+        let works = view.is_finished(&live.job) || view.healthy_count(live) > 0;
+        let is_same = live.job.restart_limit == job.restart_limit && job.has_code_of(&live.job);
+        if let Some(isolation) = job.isolation.as_mut().filter(|_| works && is_same) {
+            isolation.may_be_script &= live.job.may_be_script();
+        }
+        job
+    }
+
     /// Spares a service that an older version has deployed an update only for the default policy,
     /// unless it has exited with 0.
     pub(crate) fn keep_default_restart(&mut self, view: &JobSnapshot) {
@@ -93,15 +121,23 @@ impl Service {
         let is_same = record.job.restart_limit.is_none() && record.job.command == job.command;
         if self.restart.is_none() && is_same && !record.stopped && !has_succeeded {
             job.restart_limit = None;
+            job.isolation.iter_mut().for_each(|isolation| isolation.may_be_script = false);
         }
     }
 
     /// Sets the job's restart limit, once it is known whether the job is a service.
-    pub(crate) fn apply_restart(&mut self, may_finish: bool, findings: &mut Findings) {
+    pub(crate) fn apply_restart(
+        &mut self,
+        (may_finish, may_be_script): (bool, bool),
+        findings: &mut Findings,
+    ) {
         let path = format!("{}.restart", self.path());
         let job = &mut self.job;
         match self.restart {
-            None if may_finish && job.is_service => job.restart_limit = Some(UNLIMITED),
+            None if may_finish && job.is_service => {
+                job.restart_limit = Some(UNLIMITED);
+                job.isolation.get_or_insert_default().may_be_script = may_be_script;
+            }
             None => {}
             Some(Restart::Always) if job.is_service => {}
             Some(Restart::OnFailure(limit)) if job.is_service => job.restart_limit = Some(limit),

@@ -85,6 +85,7 @@ impl Service {
         isolation.published.insert(routed.name.clone(), target);
         let fixed = std::mem::replace(&mut ports[index], routed);
         isolation.published.remove(&fixed.name);
+        isolation.ipv4_only.remove(&fixed.name);
         if isolation.published_udp.contains_key(&fixed.name) {
             ports.push(fixed);
         } else {

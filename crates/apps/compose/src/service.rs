@@ -1,5 +1,9 @@
 //! Translates one service into a job.
 
+mod hooks;
+mod logging;
+mod unsupported;
+
 use crate::defaults::Reservations;
 use crate::findings::Section;
 use crate::syntax::{boolean, bytes, count, duration_ms, millicores, scalar, split_command};
@@ -13,31 +17,10 @@ use synod_jobs_records::{CommandCheck, Isolation, Job, JobConstraint, PinnedImag
 /// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE_MS: u64 = 10_000;
 
-/// Unsupported settings of a service that affect neither data nor exposure.
-const HARMLESS: [&str; 18] = [
-    "annotations",
-    "attach",
-    "blkio_config",
-    "cpu_count",
-    "cpu_percent",
-    "cpu_period",
-    "cpu_quota",
-    "cpu_shares",
-    "cpuset",
-    "develop",
-    "dns",
-    "dns_opt",
-    "dns_search",
-    "domainname",
-    "labels",
-    "logging",
-    "memswap_limit",
-    "oom_score_adj",
-];
-
 /// Settings for which an empty string selects the default.
-const EMPTY_IS_UNSET: [&str; 8] = [
+const EMPTY_IS_UNSET: [&str; 9] = [
     "container_name",
+    "domainname",
     "hostname",
     "image",
     "network_mode",
@@ -45,13 +28,6 @@ const EMPTY_IS_UNSET: [&str; 8] = [
     "pull_policy",
     "restart",
     "stop_signal",
-];
-
-/// Refused settings of a service, and what to do instead.
-const ALTERNATIVES: [(&str, &str); 3] = [
-    ("ipc", "remove it, and set `shm_size` if the service needs more shared memory"),
-    ("pid", "run the program on the machine itself, with `synod deploy NAME --command`"),
-    ("volumes_from", "mount the same named volumes in both services"),
 ];
 
 /// Where a service's image comes from if the cluster's registry lacks it. Later variants are
@@ -99,6 +75,8 @@ pub struct Service {
     pub(crate) binds: Vec<crate::bind_mounts::Bind>,
     /// The aliases that its `links` define, as (service, alias).
     pub(crate) link_aliases: Vec<(String, String)>,
+    /// The addresses that its `networks` ask for, and that it does not get.
+    pub(crate) fixed_addresses: Vec<String>,
     pub(crate) restart: Option<restart::Restart>,
     pub(crate) failure_action: Option<FailureAction>,
     pub(crate) restore_point: Option<bool>,
@@ -193,6 +171,10 @@ pub(crate) fn translate(
     let isolation = service.isolation();
     isolation.application = context.application.to_owned();
     isolation.hostname = section.parse("hostname", findings, scalar);
+    isolation.domainname = section.parse("domainname", findings, scalar);
+    isolation.post_start = hooks::read(&mut section, "post_start", findings);
+    isolation.pre_stop = hooks::read(&mut section, "pre_stop", findings);
+    isolation.discards_output = logging::discards_output(&mut section, findings);
     isolation.health_check = health_check(section.section("healthcheck", findings), findings);
     isolation.container = container::options(&mut section, findings);
     let container_name = section.parse("container_name", findings, scalar);
@@ -203,13 +185,11 @@ pub(crate) fn translate(
             isolation.names.push(name);
         }
     }
-    let has_host_network = host::read_network_mode(&mut section, findings);
-    networks::join(&mut section, &context.networks, isolation, findings);
-    if has_host_network {
-        service.join_host_network();
-    }
+    let mode = host::read_network_mode(&mut section, findings);
+    let port_address = networks::join(&mut section, &context.networks, &mut service, findings);
+    service.apply_network_mode(mode);
     host::add_devices(&mut service, &mut section, findings);
-    networks::publish(&mut section, &mut service, findings);
+    networks::publish(&mut section, &mut service, port_address, findings);
     volumes::mount(&mut service, &mut section, context, findings);
     files::mount(&mut service, &mut section, context, findings);
     let mut deploy = section.section("deploy", findings);
@@ -218,19 +198,8 @@ pub(crate) fn translate(
     service.reservations = apply_deploy(&mut section, deploy, &mut service.job, findings);
     extension::apply(&mut service, section.section("x-synod", findings), context.input, findings);
     add_dependencies(&mut service, &mut section, findings);
-    if section.flag("privileged", findings) {
-        let message = format!(
-            "not supported; list what the service needs under `devices` and `cap_add`. {}",
-            host::how_to_drop(name)
-        );
-        findings.refuse(&section.path_of("privileged"), message);
-    }
-    for (key, advice) in ALTERNATIVES {
-        if !section.list(key).is_empty() {
-            findings.refuse(&section.path_of(key), format!("not supported; {advice}"));
-        }
-    }
-    section.finish(&HARMLESS, findings);
+    check_label_files(&mut section, context, findings);
+    unsupported::finish(name, section, findings);
     service
 }
 
@@ -343,8 +312,16 @@ fn environment(
         let mut entry = Section::new(path.clone(), entry, findings);
         let file = entry.parse("path", findings, scalar).unwrap_or_default();
         let is_required = entry.parse("required", findings, boolean).unwrap_or(true);
+        let is_raw = entry.parse("format", findings, |format| match format.as_str() {
+            Some("raw") => Ok(true),
+            Some("") => Ok(false),
+            _ => Err("expected raw, or no format".into()),
+        });
         entry.finish(&[], findings);
         let result = (context.input.read_file)(&file).and_then(|text| match text {
+            Some(text) if is_raw == Some(true) => {
+                dotenv::parse_raw(&text, context.variables, &mut values)
+            }
             Some(text) => dotenv::parse(&text, context.variables, &mut values, &mut context.unset),
             None if is_required => Err("no such file; create it, or set `required: false`".into()),
             None => Ok(()),
@@ -358,6 +335,21 @@ fn environment(
         };
     }
     values
+}
+
+/// Checks the files in `label_file`. Their labels, like those in `labels`, change nothing in a container.
+fn check_label_files(section: &mut Section, context: &Context<'_>, findings: &mut Findings) {
+    let path = section.path_of("label_file");
+    for file in section.strings("label_file", findings) {
+        let labels = (context.input.read_file)(&file).and_then(|text| {
+            dotenv::read_env_file(&text.ok_or("no such file")?, &Variables::new())
+        });
+
+        let labels = findings.check(&path, labels.map_err(|error| format!("{file}: {error}")));
+        if labels.is_some_and(|labels| !labels.is_empty()) {
+            findings.ignore(&path, "labels have no effect");
+        }
+    }
 }
 
 /// Parses a mapping of variables, some of which may have no value.
@@ -419,9 +411,8 @@ fn apply_update_config(
             findings.ignore(&update.path_of("failure_action"), "treated as `pause`");
             Some(FailureAction::Pause)
         }
-        // Released versions accept any word here.
         Some(_) => {
-            findings.ignore(&update.path_of("failure_action"), "expected `pause` or `rollback`");
+            findings.refuse(&update.path_of("failure_action"), "expected `pause` or `rollback`");
             None
         }
     };
@@ -445,7 +436,7 @@ fn apply_deploy(
     match deploy.parse("mode", findings, scalar).as_deref() {
         None | Some("replicated") => {}
         Some("global") => job.every_node = true,
-        Some(_) => findings.refuse(&deploy.path_of("mode"), "expected replicated or global"),
+        Some(_) => findings.refuse(&deploy.path_of("mode"), "only replicated and global are supported; a service runs to completion if another depends on it with `service_completed_successfully`"),
     }
 
     let mut placement = deploy.section("placement", findings);
@@ -471,6 +462,9 @@ fn apply_deploy(
     reserved.apply(job);
     container::apply_limits(service, &mut limits, job, findings);
     limits.finish(&[], findings);
+    let advice = "list the machine's devices under the service's `devices`, and name its node";
+    reservations
+        .refuse_unsupported(&[("devices", advice), ("generic_resources", advice)], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
     let dns_round_robin = deploy.parse("endpoint_mode", findings, |mode| match mode.as_str() {

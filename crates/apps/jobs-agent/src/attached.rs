@@ -4,6 +4,7 @@
 //! leaves nothing running. Its output goes to the client alone.
 
 use crate::exec::{self, Client, Streams};
+use crate::hooks::Runner;
 use crate::main_process::Supervised;
 use crate::shim::{
     AgentConnection, AgentEvent, LaunchSpec, ShimCommand, ShimReport, supervise, watch_container,
@@ -15,7 +16,7 @@ use synod_jobs::exec::{Builtin, ExecRequest, FrameKind};
 use synod_jobs_containers::Network;
 use synod_process::{GroupGuard, Program, Tracking};
 use tokio::net::UnixListener;
-use tokio::net::unix::OwnedReadHalf;
+use tokio::net::unix::{OwnedReadHalf, pipe};
 use tokio::sync::mpsc;
 
 /// How long a task waits for its client.
@@ -70,20 +71,31 @@ pub(crate) async fn run(
     let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let task = Supervised::new(&program, spec);
     let (_no_gaps, gaps) = mpsc::channel(1);
+
+    // The client's streams are the program's alone, so the hooks' output is dropped.
+    let (dropped, output) = io::pipe()?;
+    let mut dropped = pipe::Receiver::from_owned_fd(dropped.into())?;
+    synod_task::spawn(async move { tokio::io::copy(&mut dropped, &mut tokio::io::sink()).await });
+    let runner = Runner { exec_args, spec, output: &output };
+
     let supervised = async {
         let end = tokio::select! {
-            end = supervise(&task, spec, agent, gaps) => end,
+            end = supervise(&task, runner, agent, gaps) => end,
             never = exec::serve(Some(listener), exec_args, spec) => match never {},
             error = watch_container(&task, &mut network) => Err(error),
         };
         program.kill();
         end
     };
-    let (end, code) = tokio::join!(supervised, streams.relay(&program, reader, &client));
+    let (end, mut code) = tokio::join!(supervised, streams.relay(&program, reader, &client));
     if let Some(network) = &network {
         network.flush().await;
     }
-    let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
+    let Some((end, failure)) = end? else { return Ok(ShimReport::DeadlineMissed) };
+    if let Some(failure) = failure {
+        let _ = client.send(FrameKind::Stderr, failure.message.as_bytes()).await;
+        code = code.map(|_| failure.code);
+    }
     let end = match code {
         Ok(code) => {
             let _ = client.send(FrameKind::Exit, &[code as u8]).await;

@@ -4,6 +4,7 @@
 //! container it has the task's user. With one, it moves into the container's root directory or
 //! network, and then keeps only the capabilities that root has there for files.
 
+use crate::hooks;
 use rustix::thread::{
     self, CapabilitySet, CapabilitySets, Gid, LinkNameSpaceType, Uid, move_into_link_name_space,
     set_capabilities,
@@ -26,7 +27,7 @@ pub(crate) const BUILTIN_COMMAND: [&str; 2] = ["job", "builtin"];
 const PARSER_ID: u32 = 65_533;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An address from the range for documentation, whose route reveals the task's own address.
-const ANY_REMOTE: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
+pub(crate) const ANY_REMOTE: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
 
 /// The directory in `/proc` of a container's main process.
 pub(crate) struct MainProcess(PathBuf);
@@ -42,6 +43,12 @@ impl MainProcess {
     pub fn resolve_user(&self, name: &str) -> io::Result<User> {
         let read = |path| read_in_image(&self.0.join("root"), path).unwrap_or_default();
         User::resolve(name, &read("etc/passwd"), &read("etc/group")).map_err(io::Error::other)
+    }
+
+    /// Returns whether its container accepts TCP connections from others.
+    pub fn is_listening(&self) -> bool {
+        let listeners = self.0.file_name().map(|pid| synod_process::listeners(pid.display()));
+        listeners.into_iter().flatten().flatten().any(|address| !address.ip().is_loopback())
     }
 
     /// Returns its user and group.
@@ -105,6 +112,12 @@ fn keep_capabilities(kept: CapabilitySet) -> io::Result<()> {
 
 /// Runs a [`Builtin`] with the standard streams. `pid_file` names the task's container, if it has one.
 pub fn run(pid_file: Option<&Path>, command: &[String]) -> io::Result<()> {
+    if let (Some(pid_file), [word, runtime @ ..]) = (pid_file, command)
+        && word == hooks::WAIT_WORD
+    {
+        std::process::exit(hooks::run_detached(runtime, pid_file)?);
+    }
+
     let container = pid_file.map(MainProcess::find).transpose()?;
     // The standard library's stdout looks for line ends.
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);

@@ -15,8 +15,8 @@ use synod_jobs::model::scheduling::oom::TaskMemory;
 use synod_jobs::model::scheduling::usage::MemoryMeter;
 use synod_jobs::{Job, RunEnd, now_ms};
 
-/// The default limit on the processes and threads of a task.
-const DEFAULT_PIDS_LIMIT: u64 = 4_096;
+/// The least limit on the processes and threads of a task that sets none.
+const PIDS_LIMIT_MIN: u64 = 4_096;
 /// The period over which a CPU limit applies, as in Docker.
 pub(crate) const CPU_PERIOD_US: u64 = 100_000;
 /// Timeout for a killed cgroup to become empty.
@@ -105,6 +105,18 @@ pub struct ResourceLimits {
 }
 
 impl ResourceLimits {
+    /// Docker sets no limit of its own. A task gets up to half of what its machine allows, so that it cannot
+    /// keep the node and its neighbours from starting a thread.
+    fn pids_max(&self) -> u64 {
+        let read = |name: &str| {
+            std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok()
+        };
+        let machine: Option<u64> = ["pid_max", "threads-max"].into_iter().filter_map(read).min();
+
+        let share = machine.map_or(PIDS_LIMIT_MIN, |all| PIDS_LIMIT_MIN.max(all / 2));
+        self.pids_limit.map_or(share, |limit| limit.min(share))
+    }
+
     fn cpu_quota_us(&self) -> Option<u64> {
         self.cpus_milli.map(|milli| milli.saturating_mul(CPU_PERIOD_US / 1_000))
     }
@@ -447,7 +459,7 @@ fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
     if let Some(quota) = limits.cpu_quota_us() {
         write(dir, "cpu.max", format!("{quota} {CPU_PERIOD_US}"))?;
     }
-    write(dir, "pids.max", limits.pids_limit.unwrap_or(DEFAULT_PIDS_LIMIT))
+    write(dir, "pids.max", limits.pids_max())
 }
 
 fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
@@ -470,7 +482,7 @@ fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
             written => written?,
         }
     }
-    write(pids, "pids.max", limits.pids_limit.unwrap_or(DEFAULT_PIDS_LIMIT))
+    write(pids, "pids.max", limits.pids_max())
 }
 
 /// A task's cgroup. Does nothing if cgroups are unavailable.

@@ -243,6 +243,22 @@ async fn read_mounted_files(
     Ok(files)
 }
 
+/// Creates the subpaths of the volumes that are empty, as the trial of a dump has them.
+fn create_subpaths(
+    volumes: &[(PathBuf, String)],
+    subpaths: &BTreeMap<String, String>,
+) -> std::io::Result<()> {
+    let mut missing = Vec::new();
+    for (dir, path) in volumes {
+        if let Some(subpath) = subpaths.get(path)
+            && dir.read_dir()?.next().is_none()
+        {
+            missing.push(dir.join(subpath));
+        }
+    }
+    missing.into_iter().try_for_each(std::fs::create_dir_all)
+}
+
 fn stdin_of(options: &ContainerOptions) -> Stdin {
     match options {
         ContainerOptions { tty: true, .. } => Stdin::Terminal,
@@ -292,6 +308,12 @@ impl Container {
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
         let mounts = spec.volumes.iter().zip(&job.volumes);
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
+        let parts = job.volumes.iter().filter(|mount| !mount.subpath.is_empty());
+        let subpaths = parts.map(|mount| (mount.path.clone(), mount.subpath.clone())).collect();
+        if job.has_trial_variable() {
+            create_subpaths(&volumes, &subpaths)
+                .map_err(|e| format!("cannot create a subpath: {e}"))?;
+        }
         let mut isolated = None;
         if let Some(isolation) = &job.isolation {
             let run = (&*cached_image, &*spec.dir);
@@ -316,6 +338,7 @@ impl Container {
             command: job.command.clone(),
             user: job.user.clone(),
             volumes,
+            subpaths,
             env,
             cgroup: containers.parent_cgroup.join(cgroup.name()),
             files: read_mounted_files(shared, job).await?,
@@ -327,7 +350,7 @@ impl Container {
         let prepared = synod_task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
         let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
         if let Some(((isolated, peers), isolation)) = isolated.zip(job.isolation.as_ref()) {
-            let saved = isolated.save(isolation, &peers);
+            let saved = isolated.save(isolation, &peers, &shared.settings);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
             spec.network = (!job.has_host_network()).then(|| Box::new(isolated.network));
         }

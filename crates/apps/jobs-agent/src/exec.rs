@@ -135,6 +135,7 @@ fn command_for(
         command: &words,
         user: user.map(|name| resolve_user(spec, &name)).transpose()?,
         terminal: request.terminal.as_ref().map(|terminal| terminal.kind.as_str()),
+        ..ExecProcess::default()
     };
 
     let mut argv = spec.container_exec.clone();
@@ -153,7 +154,7 @@ fn command_for(
     Ok((command, files))
 }
 
-fn resolve_user(spec: &LaunchSpec, name: &str) -> io::Result<User> {
+pub(crate) fn resolve_user(spec: &LaunchSpec, name: &str) -> io::Result<User> {
     let no_container = || io::Error::other("only a service with an image can switch the user");
     let pid_file = spec.pid_file.as_deref().ok_or_else(no_container)?;
     MainProcess::find(pid_file)?.resolve_user(name)

@@ -1,6 +1,7 @@
 //! The agent's side of an isolated container: its network settings and its health checks.
 
 use crate::NodeSettings;
+use crate::builtins::ANY_REMOTE;
 use crate::container::bundle_dir;
 use crate::directory::Peers;
 use crate::registration::host_of;
@@ -18,7 +19,9 @@ use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::spec::routed::HTTP;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{Isolation, Job, Port, PrimaryCheck, RELAY_PORT};
-use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
+use synod_jobs_containers::{
+    Admission, ContainerRuntime, Endpoint, EtcSettings, NameTable, NetworkSpec,
+};
 use synod_jobs_network::Lease;
 use synod_jobs_relay::{
     ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, ShownVisitors, TlsSupport, derive_key,
@@ -78,6 +81,7 @@ impl IsolatedTask {
             key: derive_key(secret, &relay_id),
             tls_keys: Some(RelayKeys::derive(secret, &relay_id)),
             is_internal: isolation.internal,
+            name_servers: isolation.dns.servers.clone(),
             is_unrecorded: !crate::task_usage::is_recorded(job),
             ..NetworkSpec::new(bundle)?
         };
@@ -97,6 +101,7 @@ impl IsolatedTask {
                 continue;
             }
             network.addresses.extend(isolation.addresses.get(&port.name).map(|ip| (host, *ip)));
+            network.ipv4_only.extend(isolation.ipv4_only.contains(&port.name).then_some(host));
             if let Some(target) = isolation.published_udp.get(&port.name) {
                 network.published_udp.push((host, *target));
                 if !isolation.published.contains_key(&port.name) {
@@ -171,13 +176,34 @@ impl IsolatedTask {
     }
 
     /// Writes the settings and the name resolution files into the bundle.
-    pub fn save(&self, isolation: &Isolation, peers: &Peers) -> io::Result<()> {
+    pub fn save(
+        &self,
+        isolation: &Isolation,
+        peers: &Peers,
+        node: &NodeSettings,
+    ) -> io::Result<()> {
         let bundle = &self.network.dir;
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
-        let extra = Vec::from_iter(extra);
+        let mut extra_hosts = Vec::from_iter(extra);
+        for name in &isolation.machine_hosts {
+            match machine_ip(&node.address) {
+                Some(ip) => extra_hosts.push((name.clone(), ip.to_string())),
+                None => {
+                    tracing::warn!(name, "this machine has no address that a container can reach")
+                }
+            }
+        }
+
+        let settings = EtcSettings {
+            extra_hosts,
+            domain: isolation.domainname.as_deref(),
+            name_servers: &isolation.dns.servers,
+            search: &isolation.dns.search,
+            options: &isolation.dns.options,
+        };
         let membership = self.network.membership.clone();
-        let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
+        let table = NameTable::create(bundle, &self.hostname, &names, &settings, membership)?;
         self.save_peers(table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
@@ -327,6 +353,19 @@ pub(crate) fn relay_ip(node_address: &str) -> IpAddr {
         _ if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
     }
+}
+
+/// Returns an address at which a container reaches its machine: the node's, or that of the default route.
+fn machine_ip(node_address: &str) -> Option<IpAddr> {
+    let own = relay_ip(node_address);
+    if own.is_ipv4() && !own.is_loopback() && !own.is_unspecified() {
+        return Some(own);
+    }
+
+    // Connecting a UDP socket sends nothing.
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect(ANY_REMOTE).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// The extra data that an isolated container adds to its service registration.

@@ -22,7 +22,7 @@
 //!   the manual calls the *keeper* (`shim.rs`). `container.rs` prepares a task with an image.
 //! - `registration.rs`: registers tasks as service instances, and checks their health.
 //! - `cgroups.rs`, `disk_pressure.rs`, `memory_pressure.rs`: limit tasks.
-//! - `exec.rs`, `builtins.rs`, `attached.rs`: run commands in tasks.
+//! - `exec.rs`, `builtins.rs`, `attached.rs`, `hooks.rs`: run commands in tasks.
 //! - `adopt.rs`: adopts tasks after a restart. `shutdown.rs` stops them with the machine, and
 //!   `rehearsal.rs` confines them in a rehearsal.
 //! - `volumes.rs`: this node's volumes. `volume_transfer.rs` copies them for backups and moves, and
@@ -46,6 +46,7 @@ mod exec;
 mod fingerprint;
 mod gateway;
 mod health;
+mod hooks;
 mod isolated;
 mod launch;
 mod load_gate;

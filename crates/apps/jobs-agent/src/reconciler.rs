@@ -77,8 +77,15 @@ impl Agent {
                     .log();
                 drop(sender);
             }
-            let runner =
-                TaskRunner { shared, job: name, task, token, grant, meter: Default::default() };
+            let runner = TaskRunner {
+                shared,
+                job: name,
+                task,
+                token,
+                grant,
+                meter: Default::default(),
+                is_serving: false.into(),
+            };
             agent.runners.spawn(synod_task::boxed(runner.adopt(job, shim, receiver)));
         }
         agent.count_strays();
@@ -291,6 +298,7 @@ impl Agent {
                     token: stored.created,
                     grant,
                     meter: Default::default(),
+                    is_serving: false.into(),
                 };
                 let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
                 self.runners.spawn(synod_task::boxed(runner.run(receiver)));

@@ -5,6 +5,7 @@
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
+use crate::hooks::{Failure, HookSpec, Lifecycle, Runner};
 use crate::main_process::Supervised;
 use crate::run_as::RunAs;
 use crate::{exec, volumes};
@@ -30,8 +31,9 @@ use synod_process::{
     serve_forks,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::unix::pipe;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::process::{ChildStderr, ChildStdout};
+use tokio::process::ChildStdout;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -41,6 +43,8 @@ pub(crate) const PROCESS_NAME: &str = "job-keeper";
 const SERVER_NAME: &std::ffi::CStr = c"job-launcher";
 /// The size of the stderr tail kept in a task's record, bytes.
 const STDERR_MAX: usize = 4 << 10;
+/// What a failed task's record has instead of its stderr, if that is discarded.
+const DISCARDED: &str = "(its output is not stored, because its logging driver is none)\n";
 /// Timeout for draining a task's output after it exits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum sleep, since timers do not count time spent in system suspend.
@@ -121,6 +125,12 @@ pub struct LaunchSpec {
     /// Whether the task's streams are a client's instead. See [`synod_jobs::Job::is_attached`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_attached: bool,
+    /// The commands that run in its container after the start, and before the stop signal.
+    #[serde(default)]
+    pub hooks: HookSpec,
+    /// Whether its output is read and dropped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_output: bool,
 }
 
 /// The kind of a task's stdin.
@@ -151,11 +161,11 @@ impl LaunchSpec {
         self.container_exec.first().is_some_and(|runtime| runtime == "crun")
     }
 
-    fn stop_signal(&self) -> Signal {
+    pub(crate) fn stop_signal(&self) -> Signal {
         self.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM)
     }
 
-    fn grace_period(&self) -> Duration {
+    pub(crate) fn grace_period(&self) -> Duration {
         self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
     }
 }
@@ -343,7 +353,8 @@ impl AgentConnection {
 
 /// Locks the task's volumes, waiting for an earlier run that is still stopping.
 async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io::Result<Vec<File>> {
-    let deadline = tokio::time::Instant::now() + spec.grace_period() + VOLUME_WAIT;
+    let deadline =
+        tokio::time::Instant::now() + spec.hooks.stop_delay() + spec.grace_period() + VOLUME_WAIT;
     loop {
         let busy = match volumes::lock_for_task(&spec.locks) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => e,
@@ -399,7 +410,9 @@ async fn run_task(
         Stdin::Null => Stdio::null(),
         _ => Stdio::piped(),
     };
-    command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
+    // The hooks write to this pipe too.
+    let (stderr, output) = io::pipe()?;
+    command.stdin(stdin).stdout(Stdio::piped()).stderr(output.try_clone()?);
     let terminal = (spec.stdin == Stdin::Terminal).then(|| exec::output_terminal(&mut command));
     let terminal = terminal.transpose()?;
     let mut program = Program::start(&mut command, Tracking::All)?;
@@ -409,19 +422,16 @@ async fn run_task(
     let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let (gap, gaps) = mpsc::channel(1);
     let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
-    let stdout =
-        copy_output(stdout, OutputWriter::new(&spec.dir, OutputStream::Stdout), gap.clone());
-    let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
-    let stderr =
-        copy_output(stderr, OutputWriter::new(&spec.dir, OutputStream::Stderr), gap.clone());
-    let copied = match terminal {
-        Some(terminal) => {
-            let writer = OutputWriter::new(&spec.dir, OutputStream::Stdout);
-            synod_task::spawn(copy_output(Some(terminal), writer, gap))
-        }
-        None => synod_task::spawn(async { tokio::join!(stdout, stderr).1 }),
-    };
-    agent.send(&ShimReport::Started).await;
+    let writer = |stream| (!spec.discards_output).then(|| OutputWriter::new(&spec.dir, stream));
+    let stdout = copy_output(stdout, writer(OutputStream::Stdout), gap.clone());
+    let stderr = pipe::Receiver::from_owned_fd(stderr.into())?;
+    let stderr = copy_output(Some(stderr), writer(OutputStream::Stderr), gap.clone());
+    let terminal = copy_output(terminal, writer(OutputStream::Stdout), gap);
+    let copied = synod_task::spawn(async {
+        let (_, stderr, terminal) = tokio::join!(stdout, stderr, terminal);
+        terminal + &stderr
+    });
+    let runner = Runner { exec_args, spec, output: &output };
     let program = Supervised::new(&program, spec);
     let mut network_error = None;
     // A container that has lost its network can still save its data.
@@ -434,19 +444,30 @@ async fn run_task(
         std::future::pending().await
     };
     let end = tokio::select! {
-        end = supervise(&program, spec, agent, gaps) => end,
+        end = supervise(&program, runner, agent, gaps) => end,
         never = exec::serve(exec_listener, exec_args, spec) => match never {},
         never = stop_without_network => never,
     };
     program.kill();
     let _ = program.wait_for_exit().await;
-    let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
+    let Some((end, failure)) = end? else { return Ok(ShimReport::DeadlineMissed) };
     network_error.map_or(Ok(()), Err)?;
     if let Some(network) = &network {
         network.flush().await;
     }
+
+    let failure = failure.map(|failure| failure.message);
+    if let Some(message) = &failure {
+        runner.log(message.clone()).await;
+    }
+    drop(output);
+
     let tail = tokio::time::timeout(DRAIN_TIMEOUT, copied).await;
-    Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
+    let stderr = match spec.discards_output && !end.is_success() {
+        true => DISCARDED.to_owned() + &failure.unwrap_or_default(),
+        false => tail.ok().and_then(Result::ok).unwrap_or_default(),
+    };
+    Ok(ShimReport::Ended { end, stderr })
 }
 
 /// Cleans up after a container's main process. Returns only if the network fails before that.
@@ -468,18 +489,23 @@ fn run_end_from_status(status: ExitStatus) -> RunEnd {
     }
 }
 
-/// Waits for the task to exit. Returns `None` if it may not run any longer.
+/// Reports the task's start, and waits for its exit. Returns its end and the hook that has failed it, or
+/// `None` if it may not run any longer.
 pub(crate) async fn supervise(
     program: &Supervised<'_>,
-    spec: &LaunchSpec,
+    runner: Runner<'_>,
     agent: &mut AgentConnection,
     mut output_errors: mpsc::Receiver<String>,
-) -> io::Result<Option<RunEnd>> {
+) -> io::Result<Option<(RunEnd, Option<Failure>)>> {
+    let spec = runner.spec;
+    let mut lifecycle = Lifecycle::new(program, runner);
+    if lifecycle.has_started() {
+        agent.send(&ShimReport::Started).await;
+    }
+
     let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
     tokio::pin!(time_limit);
     let mut terminate = signal(SignalKind::terminate())?;
-    let stop = spec.stop_signal();
-    let grace = spec.grace_period();
     // Such a task may run beside its replacement, so its end has no deadline.
     let outlives_agent = spec.deadline_ms == u64::MAX && spec.adoption_timeout_ms > 0;
     let mut deadline = spec.deadline_ms;
@@ -492,24 +518,30 @@ pub(crate) async fn supervise(
             biased;
             status = program.wait_for_exit() => {
                 // If the shim got SIGTERM, the task did not exit on its own and is rerun.
-                return Ok(Some(timed_out.unwrap_or(run_end_from_status(status?))).filter(|_| !terminated));
+                let end = timed_out.unwrap_or(run_end_from_status(status?));
+                return Ok((!terminated).then(|| lifecycle.conclude(end)));
+            }
+            has_started = lifecycle.advance() => {
+                if has_started {
+                    agent.send(&ShimReport::Started).await;
+                }
             }
             event = agent.next() => match event {
-                AgentEvent::Connected => agent.send(&ShimReport::Started).await,
+                AgentEvent::Connected if lifecycle.has_started() => agent.send(&ShimReport::Started).await,
                 AgentEvent::Command(ShimCommand::Deadline(0)) => return Ok(None),
                 AgentEvent::Command(ShimCommand::Deadline(later)) => deadline = later,
-                AgentEvent::Command(ShimCommand::Stop) => program.terminate_within(stop, grace),
-                AgentEvent::Command(ShimCommand::Start(_)) => {}
+                AgentEvent::Command(ShimCommand::Stop) => lifecycle.stop(),
+                AgentEvent::Connected | AgentEvent::Command(ShimCommand::Start(_)) => {}
                 AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.adoption_timeout_ms)),
             },
             Some(reason) = output_errors.recv() => agent.send(&ShimReport::OutputLost(reason)).await,
             _ = terminate.recv() => {
                 terminated = true;
-                program.terminate_within(stop, grace);
+                lifecycle.stop();
             }
             () = &mut time_limit, if timed_out.is_none() => {
                 timed_out = Some(RunEnd::TimedOut { limit_s: spec.run_s.unwrap_or(0) });
-                program.terminate_within(stop, grace);
+                lifecycle.stop();
             }
             () = tokio::time::sleep(remaining.min(POLL_INTERVAL)), if !is_unlimited => {
                 // If the node's data directory was removed, no agent can find this shim.
@@ -519,20 +551,25 @@ pub(crate) async fn supervise(
                     return Ok(None);
                 } else if is_due {
                     (deadline, terminated) = (u64::MAX, true);
-                    program.terminate_within(stop, grace);
+                    lifecycle.stop();
                 }
             }
         }
     }
 }
 
-/// Copies a pipe to the output files, and returns the tail.
+/// Copies a pipe to the output files, and returns the tail. Without a writer, it keeps nothing.
 async fn copy_output(
     pipe: Option<impl AsyncRead + Unpin>,
-    mut writer: OutputWriter,
+    writer: Option<OutputWriter>,
     output_errors: mpsc::Sender<String>,
 ) -> String {
     let Some(mut pipe) = pipe else { return String::new() };
+    let Some(mut writer) = writer else {
+        let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+        return String::new();
+    };
+
     let mut bytes = vec![0; 64 << 10];
     let mut tail = VecDeque::new();
     let mut failed = false;

@@ -81,7 +81,7 @@ pub(crate) async fn stop_in_order(
         due.iter().for_each(|run| run.stop(supervisors));
         wait_for_exit(&due, STAGE_TIMEOUT).await;
     }
-    let longest = runs.iter().map(|run| run.manifest.job.stop.time_limit()).max();
+    let longest = runs.iter().map(|run| run.manifest.job.stop_time_limit()).max();
     if !wait_for_exit(&Vec::from_iter(&runs), longest.unwrap_or_default() + KILL_TIMEOUT).await {
         return Err(io::Error::other("some tasks still run after their grace periods"));
     }

@@ -1,11 +1,13 @@
 //! The lifecycle of one task on this node, from its grant to the record of its end.
 
 mod fence;
+mod script;
 mod supervise;
 
 use crate::adopt::{self, RunManifest};
 use crate::cgroups::{Cgroup, ParentCgroup, ResourceLimits, SharedMeter};
 use crate::container::{Container, ContainerSupport, Prepared};
+use crate::hooks::HookSpec;
 use crate::shim::{LaunchSpec, ShimCommand};
 use crate::shim_handle::ShimHandle;
 use crate::{NodeSettings, launch, start_queue};
@@ -13,6 +15,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState};
@@ -132,6 +135,8 @@ pub(crate) struct TaskRunner {
     pub token: i64,
     pub grant: Grant,
     pub meter: SharedMeter,
+    /// Whether this run has shown that it is no script.
+    pub is_serving: AtomicBool,
 }
 
 /// A running task handed over to the next agent.
@@ -272,10 +277,12 @@ impl TaskRunner {
             at_ms: now_ms(),
             version: self.grant.version,
         };
-        let restart_policy = RestartPolicy::of(job, self.task);
+        let has_served = self.has_served(previous);
+        let restart_policy = RestartPolicy::of_run(job, self.task, has_served);
         let node = run_info.node.clone();
         let (end, mut record) =
             run_outcome::task_record(run, stop_reason, previous, restart_policy, run_info);
+        record.has_served = has_served;
         JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
 
         // The stdout of a batch job is its result, and not a log.
@@ -431,6 +438,8 @@ impl TaskRunner {
             container_exec: Vec::new(),
             stdin: Default::default(),
             is_attached: false,
+            hooks: HookSpec::of(job),
+            discards_output: job.discards_output(),
         }
     }
 

@@ -20,6 +20,10 @@ pub struct ExecProcess<'a> {
     pub user: Option<User>,
     /// The value of `TERM`, if it has a terminal.
     pub terminal: Option<&'a str>,
+    /// Another working directory.
+    pub working_dir: Option<&'a str>,
+    /// Additional variables.
+    pub env: Vec<(&'a str, &'a str)>,
 }
 
 /// A private directory for one command, which is removed when dropped.
@@ -44,7 +48,8 @@ impl ExecDir {
         Ok(dir)
     }
 
-    pub(crate) fn pid_file(&self) -> PathBuf {
+    /// Returns the file to which the runtime can write the ID of the command.
+    pub fn pid_file(&self) -> PathBuf {
         self.0.join("pid")
     }
 
@@ -56,12 +61,17 @@ impl ExecDir {
         let mut env: Vec<String> = serde_json::from_value(process["env"].take())?;
 
         let home = exec.user.as_ref().map(|user| user.home.as_str());
-        for (prefix, value) in [("HOME=", home), ("TERM=", exec.terminal)] {
-            let Some(value) = value else { continue };
-            env.retain(|variable| !variable.starts_with(prefix));
+        let implied = [("HOME", home), ("TERM", exec.terminal)];
+        let implied = implied.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        for (name, value) in implied.chain(exec.env.iter().copied()) {
+            let prefix = format!("{name}=");
+            env.retain(|variable| !variable.starts_with(&prefix));
             env.push(format!("{prefix}{value}"));
         }
 
+        if let Some(dir) = exec.working_dir {
+            process["cwd"] = json!(dir);
+        }
         process["env"] = json!(env);
         process["args"] = json!(exec.command);
         process["terminal"] = json!(exec.terminal.is_some());

@@ -44,7 +44,7 @@ pub use network::{
     Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, S3_HOST, Services,
     Upstreams, has_balancer_connections, host_name, load_attempts, load_holds, load_statements,
 };
-pub use network::{Answer, Binding, Bindings, Candidate};
+pub use network::{Answer, Binding, Bindings, Candidate, EtcSettings};
 pub use network::{Destination, FenceLease, Member, Membership, PeerNames, ServiceName, Zone};
 pub use project_files::compare_project_files;
 pub use rootfs::{exec_in_rootfs, has_written};

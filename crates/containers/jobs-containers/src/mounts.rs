@@ -49,6 +49,14 @@ pub(crate) fn prepare(
 
         let in_image = image_dir(image, path).map_err(failed)?;
         let in_image_path = in_image.as_ref().map(OpenDir::path);
+        if let Some(subpath) = task.subpaths.get(path) {
+            fill_subpath((dir, subpath), mount, in_image_path.as_deref(), task, user)
+                .map_err(failed)?;
+            let source = file_mounts::prepare_subpath(&task.bundle_dir, number, dir, subpath);
+            let source = source.map_err(failed)?.display().to_string();
+            mounts.push(RuntimeMount::bind(source, path, mount.read_only));
+            continue;
+        }
         fill(dir, mount, in_image_path.as_deref(), task, user).map_err(failed)?;
 
         // A volume that an image will fill has to stay empty.
@@ -148,6 +156,31 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(dir)?.next().is_none())
 }
 
+fn lock_for_filling(volume: &Path) -> io::Result<File> {
+    let lock = File::options().create(true).append(true).open(volume.with_extension(FILL_LOCK))?;
+    lock.lock()?;
+    Ok(lock)
+}
+
+/// Gives an empty directory of a volume the image's files, as Docker does.
+fn fill_subpath(
+    (volume, subpath): (&Path, &str),
+    mount: &Mount,
+    in_image: Option<&Path>,
+    task: &ContainerTask,
+    user: &User,
+) -> io::Result<()> {
+    let _lock = lock_for_filling(volume)?;
+    let opened = OpenDir(file_mounts::open_subpath(volume, subpath)?);
+    let MountSource::Volume(seed @ VolumeSeed::Image) = &mount.source else { return Ok(()) };
+    if in_image.is_none() || !opened.path().is_dir() {
+        return Ok(());
+    }
+
+    let beside = volume.with_file_name(format!("subpath-{}", opened.0.metadata()?.ino()));
+    fill_if_empty((&opened.path(), &beside), (seed, mount.read_only), in_image, task, user)
+}
+
 /// Gives a volume its initial files, or the changes of its project's files.
 fn fill(
     dir: &Path,
@@ -156,10 +189,9 @@ fn fill(
     task: &ContainerTask,
     user: &User,
 ) -> io::Result<()> {
-    let lock = File::options().create(true).append(true).open(dir.with_extension(FILL_LOCK))?;
-    lock.lock()?;
+    let _lock = lock_for_filling(dir)?;
 
-    let fill_with = |seed| fill_if_empty(dir, (seed, mount.read_only), in_image, task, user);
+    let fill_with = |seed| fill_if_empty((dir, dir), (seed, mount.read_only), in_image, task, user);
     let Some(files) = mount.project_files() else {
         let MountSource::Volume(seed) = &mount.source else { return Ok(()) };
         return fill_with(seed);
@@ -178,16 +210,16 @@ fn fill(
 }
 
 /// Seeds an empty volume with its initial files and sets its owner. `in_image` is the image's
-/// directory at the volume's path.
+/// directory at the volume's path. The files are assembled next to `beside`.
 fn fill_if_empty(
-    volume: &Path,
+    (volume, beside): (&Path, &Path),
     (seed, read_only): (&VolumeSeed, bool),
     in_image: Option<&Path>,
     task: &ContainerTask,
     user: &User,
 ) -> io::Result<()> {
-    let staging = volume.with_extension(STAGING);
-    let complete = volume.with_extension(SEED);
+    let staging = beside.with_extension(STAGING);
+    let complete = beside.with_extension(SEED);
     if complete.exists() {
         return move_into(volume, &complete);
     }
@@ -214,7 +246,7 @@ fn fill_if_empty(
     syncfs(File::open(&staging)?)?;
     fs::rename(filled, &complete)?;
     fs::remove_dir_all(&staging)?;
-    sync_parent(volume)?;
+    sync_parent(&complete)?;
     move_into(volume, &complete)
 }
 
@@ -236,7 +268,7 @@ fn move_into(volume: &Path, source: &Path) -> io::Result<()> {
     }
     File::open(volume)?.sync_all()?;
     fs::remove_dir_all(source)?;
-    sync_parent(volume)
+    sync_parent(source)
 }
 
 /// Copies a directory into `dir` with owners and times, and returns the copy's path.

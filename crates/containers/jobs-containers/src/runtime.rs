@@ -60,6 +60,8 @@ pub struct ContainerTask {
     pub user: Option<String>,
     /// Volumes, as (host directory, container path).
     pub volumes: Vec<(PathBuf, String)>,
+    /// The part of its volume that is mounted at a container path, if not all of it.
+    pub subpaths: BTreeMap<String, String>,
     /// Environment variables in addition to the image's.
     pub env: BTreeMap<String, String>,
     /// The cgroup path: absolute, or relative to this process's cgroup.
@@ -387,7 +389,7 @@ fn create_bundle(bundle: &Path, image: &Stack) -> io::Result<()> {
 /// otherwise the machine's.
 fn name_resolution_mounts(task: &ContainerTask) -> Vec<RuntimeMount> {
     // As under Docker, an isolated container may edit its own files.
-    let has_own_files = task.hostname.is_some() && !task.has_host_network;
+    let has_own_files = task.hostname.is_some();
     let read_only = !has_own_files || task.options.read_only;
     let bind =
         |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, read_only);

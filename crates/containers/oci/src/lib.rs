@@ -23,7 +23,7 @@ pub use config::{ImageConfig, ImageHealthCheck};
 pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform, Referrer};
 pub use options::{
     CONTENT_BYTES_MAX, CONTENT_ENTRY, ContainerOptions, Content, FileAccess, MOUNTS_MAX, Mount,
-    MountSource, PIDS_LIMIT_MAX, Ulimit, VolumeSeed,
+    MountSource, Ulimit, VolumeSeed,
 };
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
 pub use spec::{DeviceNode, Namespaces, RuntimeMount, RuntimeSpec};

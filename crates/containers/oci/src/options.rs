@@ -10,9 +10,6 @@ use std::collections::BTreeMap;
 pub const MOUNTS_MAX: usize = 64;
 /// Maximum size in bytes of the archive with one mount's content.
 pub const CONTENT_BYTES_MAX: u64 = 256 << 20;
-/// The highest `pids_limit`. It is half of the smallest `pid_max` in common use, so that one container
-/// cannot take all process IDs of its machine.
-pub const PIDS_LIMIT_MAX: u64 = 16_384;
 /// The range of `cpus_milli`. The kernel refuses a quota below 1 % of its period.
 const CPUS_MILLI: std::ops::RangeInclusive<u64> = 10..=4_096_000;
 /// The name of the only top-level entry in an archive of [`Content`].
@@ -332,8 +329,8 @@ impl ContainerOptions {
         if self.cpus_milli.is_some_and(|milli| !CPUS_MILLI.contains(&milli)) {
             return Err("cpus: the limit must be 0.01 to 4096".into());
         }
-        if self.pids_limit.is_some_and(|limit| !(1..=PIDS_LIMIT_MAX).contains(&limit)) {
-            return Err(format!("pids_limit: the limit must be 1 to {PIDS_LIMIT_MAX}"));
+        if self.pids_limit == Some(0) {
+            return Err("pids_limit: the limit must be at least 1".into());
         }
         if let Some(dir) = self.working_dir.as_ref().filter(|dir| !dir.starts_with('/')) {
             return Err(format!("working_dir {dir:?}: expected an absolute path"));

@@ -309,7 +309,8 @@ fn data_that_goes_out_of_sight_is_reported() {
     for changed in [file("node: n1"), live.replace("n1", "n2"), live.replace("/srv", "/mnt")] {
         assert!(reported(&changed).contains("/d is no longer /srv/pg of n1"), "{changed}");
     }
-    assert!(reported(&live.replace("./pg: ", "./pgg: ")).contains("no service mounts"));
+    let misspelt = read(&live.replace("./pg: ", "./pgg: "));
+    assert!(only_refusal(&misspelt).contains("no service mounts"));
 }
 
 #[test]

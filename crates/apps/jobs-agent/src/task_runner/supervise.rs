@@ -52,6 +52,10 @@ impl TaskRunner {
         let mut draining: PendingFuture<'_> = None;
         // The outcome to record if the instance is stopped because it hangs.
         let mut hung = None;
+        let mut serving: PendingFuture<'_> = None;
+        if self.may_be_script(job, previous) {
+            serving = Some(Box::pin(self.wait_until_serving()));
+        }
         let outcome = loop {
             is_dirty |= started.is_some() && had_grant && self.meter.lock().take_due(now_ms());
             if let (true, None, Some(since_ms)) = (is_dirty, &status_write, started) {
@@ -82,6 +86,7 @@ impl TaskRunner {
                 },
                 run = disk_use.verdict() => break Outcome::Finished(run),
                 () = await_pending(&mut status_write) => status_write = None,
+                () = await_pending(&mut serving) => (serving, is_dirty) = (None, had_grant),
                 checked = next_health(&mut instance, starting) => {
                     (health, is_dirty) = (health.with_check(checked), true);
                 }
@@ -229,6 +234,7 @@ impl TaskRunner {
             health_error: health.error,
             accepts_load: health.accepts_load,
             is_primary: health.is_primary,
+            has_served: self.has_served(previous),
             ..TaskRecord::transition(previous, running)
         };
         let record = encode(&record);

@@ -202,11 +202,17 @@ impl JobSnapshot {
             let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
             if let Some(end) = self.final_end(job, number) {
                 let TaskState::Ended { node, stderr, .. } = &record.state else { return None };
+                let reason = match job.job.may_be_script() {
+                    true => format!(
+                        "an instance has ended, and runs only once because it has no `restart` and listens on no port: {end}"
+                    ),
+                    false => format!("an instance has ended, and has no restarts left: {end}"),
+                };
                 return (!job.job.is_finished_by(end)).then(|| RolloutFailure {
                     version,
                     task: number,
                     node: node.clone(),
-                    reason: format!("an instance has ended, and has no restarts left: {end}"),
+                    reason,
                     stderr: stderr.clone(),
                     ..RolloutFailure::default()
                 });

@@ -30,7 +30,10 @@ fn isolation_changes(old: &Isolation, new: &Isolation) -> BTreeSet<String> {
     for field in differing(old, new).iter().chain(&differing(&old.container, &new.container)) {
         words.insert(String::from(match field.as_str() {
             "container" | "mounts" => continue,
-            "published" | "published_udp" | "addresses" => "ports",
+            "published" | "published_udp" | "addresses" | "ipv4_only" => "ports",
+            "machine_hosts" => "extra_hosts",
+            "discards_output" => "logging",
+            "may_be_script" => "restart",
             "names" | "internal" => "networks",
             "virtual_address" | "dns_round_robin" => "endpoint_mode",
             "health_check" => "healthcheck",

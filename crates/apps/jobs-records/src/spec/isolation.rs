@@ -1,9 +1,9 @@
 //! The part of the job spec that gives containers namespaces and a network of their own.
 
-use crate::{HOST_NETWORK, Job, Port, PrimaryCheck};
+use crate::{HOST_NETWORK, Hook, Job, Port, PrimaryCheck, Resolver};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::validate_name;
 use synod_oci::{ContainerOptions, MountSource};
 
@@ -39,6 +39,9 @@ pub struct Isolation {
     /// The container's host name. The default is `JOB-TASK`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
+    /// The domain that completes the host name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domainname: Option<String>,
     /// The container port behind each of the job's ports, by the port's name. The job's ports are
     /// the published ones: Compose's `8080:80` is `Port { name: "p80", number: Some(8080) }` in
     /// `extras.ports` and `"p80" => 80` here. A port that is not listed leads to the lowest TCP port
@@ -51,6 +54,9 @@ pub struct Isolation {
     /// The host address that each port binds to, by the port's name. The default is all addresses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, IpAddr>,
+    /// The names of the ports that bind to all IPv4 addresses, and not to IPv6 as well.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub ipv4_only: BTreeSet<String>,
     /// The public ports whose connections the balancers begin with a PROXY protocol header.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<u16>,
@@ -70,6 +76,25 @@ pub struct Isolation {
     /// Additional lines of `/etc/hosts`, as (name, address).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extra_hosts: Vec<(String, IpAddr)>,
+    /// The names in `/etc/hosts` that lead to the container's machine.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub machine_hosts: Vec<String>,
+    #[serde(default, skip_serializing_if = "Resolver::is_empty")]
+    pub dns: Resolver,
+    /// Run in turn once the container's program has started. The task counts as running after the last,
+    /// and fails if one does.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub post_start: Vec<Hook>,
+    /// Run in turn before the stop signal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pre_stop: Vec<Hook>,
+    /// Whether the output of the container's program and hooks is stored nowhere.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_output: bool,
+    /// Whether a service's failure is final, unless its task [has served](crate::TaskRecord::has_served).
+    /// A script may not be safe to repeat.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_script: bool,
     /// The entry point, mounts, privileges and limits.
     #[serde(default, skip_serializing_if = "ContainerOptions::is_empty")]
     pub container: ContainerOptions,
@@ -195,6 +220,16 @@ impl Job {
             && !isolation.all_names().any(is_called)
     }
 
+    /// See [`Isolation::discards_output`].
+    pub fn discards_output(&self) -> bool {
+        self.isolation.as_ref().is_some_and(|isolation| isolation.discards_output)
+    }
+
+    /// See [`Isolation::may_be_script`].
+    pub fn may_be_script(&self) -> bool {
+        self.isolation.as_ref().is_some_and(|isolation| isolation.may_be_script)
+    }
+
     /// Returns the port of an isolated service that exists only so that balancers can reach it.
     pub fn balancer_port(&self) -> Option<&Port> {
         let isolation = self.isolation.as_ref().filter(|_| self.is_service)?;
@@ -239,7 +274,7 @@ impl Isolation {
     }
 
     /// Returns the settings for a one-off job based on this service. The job can connect to the
-    /// same services and has the same files, but has no names, ports or volumes.
+    /// same services and has the same files, but has no names, ports, volumes or hooks.
     pub fn for_one_off(&self) -> Isolation {
         let without_aliases = |membership: &NetworkMembership| NetworkMembership {
             aliases: Vec::new(),
@@ -260,6 +295,9 @@ impl Isolation {
             networks: self.networks.iter().map(without_aliases).collect(),
             internal: self.internal,
             extra_hosts: self.extra_hosts.clone(),
+            machine_hosts: self.machine_hosts.clone(),
+            dns: self.dns.clone(),
+            discards_output: self.discards_output,
             container,
             etcd: self.etcd,
             s3: self.s3,
@@ -292,13 +330,14 @@ impl Isolation {
             return Err(format!("job {:?}: only a job with an image can be isolated", job.name));
         }
         validate_name("application", &self.application)?;
-        if self.all_names().count().max(self.extra_hosts.len()) > NAMES_MAX {
+        let extra_hosts = self.extra_hosts.iter().map(|(name, _)| name).chain(&self.machine_hosts);
+        if self.all_names().count().max(extra_hosts.clone().count()) > NAMES_MAX {
             return Err(format!(
                 "job {:?}: a service can have at most {NAMES_MAX} host names and {NAMES_MAX} extra hosts",
                 job.name
             ));
         }
-        for name in self.all_names().chain(self.extra_hosts.iter().map(|(name, _)| name)) {
+        for name in self.all_names().chain(extra_hosts) {
             validate_name("service name", name)?;
         }
         if self.networks.len() > NETWORKS_MAX {
@@ -338,6 +377,10 @@ impl Isolation {
         if job.uses_gateway() && job.has_host_network() {
             return Err("`etcd` and `s3` need a container with a network of its own".into());
         }
+        self.domainname.iter().try_for_each(|name| validate_name("domainname", name))?;
+        self.dns.validate()?;
+        Hook::validate_all("post_start", &self.post_start)?;
+        Hook::validate_all("pre_stop", &self.pre_stop)?;
         self.primary_check.iter().try_for_each(|check| check.validate(job))?;
         self.health_check.validate()
     }

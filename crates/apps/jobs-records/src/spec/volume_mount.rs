@@ -24,6 +24,9 @@ pub struct VolumeMount {
     /// working directory, or empty for no link.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
+    /// The file or directory in the volume that a container mounts, or empty for the whole volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub subpath: String,
     /// Whether all tasks mount the directory of instance 0, together with the other jobs of the
     /// application that mount it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -69,6 +72,17 @@ impl VolumeMount {
                 "volume {name}: the path must not exceed {PATH_MAX} bytes or contain \
                  ':' or control characters; options such as :ro are not supported"
             ));
+        }
+        if !self.subpath.is_empty() {
+            let subpath = &self.subpath;
+            if !in_image
+                || subpath.contains(char::is_control)
+                || !subpath.split('/').all(is_file_name)
+            {
+                return Err(format!(
+                    "volume {name}: the subpath {subpath:?} must be a relative path inside the volume of a container"
+                ));
+            }
         }
         let is_absolute =
             |rest: &str| rest.strip_suffix('/').unwrap_or(rest).split('/').all(is_file_name);

@@ -447,6 +447,10 @@ pub struct TaskRecord {
     /// Whether a running task passes its job's primary check.
     #[serde(rename = "primary", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_primary: bool,
+    /// Whether this run or an earlier one has shown that it is no [script](crate::Job::may_be_script), by
+    /// listening on a port or by its age.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_served: bool,
     /// The memory that a service's instance has used, in this run and in earlier ones.
     #[serde(default, skip_serializing_if = "MemoryPeaks::is_empty")]
     pub peaks: MemoryPeaks,
@@ -508,6 +512,7 @@ impl TaskRecord {
             health_error: String::new(),
             accepts_load: false,
             is_primary: false,
+            has_served: previous.is_some_and(|before| before.has_served),
             peaks: previous.map(|before| before.peaks.clone()).unwrap_or_default(),
         }
     }

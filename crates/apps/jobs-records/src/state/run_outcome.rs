@@ -69,6 +69,16 @@ impl RestartPolicy {
         RestartPolicy { max_reruns: job.reruns, is_service: job.is_service, limit }
     }
 
+    /// Like [`RestartPolicy::of`], but repeats no script. See [`TaskRecord::has_served`].
+    pub fn of_run(job: &Job, task: u32, has_served: bool) -> RestartPolicy {
+        let policy = RestartPolicy::of(job, task);
+        let is_script = job.may_be_script() && !has_served;
+        RestartPolicy {
+            limit: policy.limit.map(|limit| if is_script { 0 } else { limit }),
+            ..policy
+        }
+    }
+
     /// Returns whether a task runs again after its `exits`-th unrequested end in a row.
     fn restarts(&self, end: &RunEnd, exits: u32) -> bool {
         // The limit is for the program's own exits.
@@ -166,6 +176,18 @@ mod tests {
 
     fn batch_policy(max_reruns: u32) -> RestartPolicy {
         RestartPolicy { max_reruns, is_service: false, limit: None }
+    }
+
+    #[test]
+    fn script_runs_once_and_a_server_restarts() {
+        let isolation = Some(crate::Isolation { may_be_script: true, ..Default::default() });
+        let job = Job { isolation, restart_limit: Some(u32::MAX), ..Job::service("a") };
+        let restarts =
+            |has_served, end: RunEnd| RestartPolicy::of_run(&job, 0, has_served).restarts(&end, 1);
+
+        assert!(!restarts(false, RunEnd::Exited { code: 1 }));
+        assert!(restarts(true, RunEnd::Exited { code: 1 }));
+        assert!(restarts(false, RunEnd::NotStarted { error: "no image".into() }));
     }
 
     /// A service restarts even after exit code 0 or a node stall.

@@ -1,5 +1,5 @@
 //! A container's name server. It answers for the names of services, and forwards all other queries
-//! to the machine's name servers.
+//! to the machine's name servers, or to those that the container names.
 
 use super::bindings::BindingLog;
 use super::calls::CallLog;
@@ -19,7 +19,7 @@ use std::time::Duration;
 use synod_call_parser::AttemptKind;
 use synod_jobs_router::{Namespace, ring_agent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -74,6 +74,10 @@ struct Server {
     turns: Mutex<BTreeMap<Ipv4Addr, usize>>,
     /// Whether the container may reach only services. Queries would carry data out.
     is_internal: bool,
+    /// The name servers that replace the machine's. They are asked from the container's namespace, so
+    /// that a file cannot reach more through them than its container can.
+    own_upstreams: Vec<SocketAddr>,
+    container: Arc<Namespace>,
     /// The position of the name server that answered last.
     preferred: AtomicUsize,
     in_flight: Arc<Semaphore>,
@@ -107,7 +111,7 @@ fn asked_name(question: &Query) -> String {
 
 /// Listens in the container's namespace, and serves on the current runtime.
 pub(super) fn start(
-    namespace: &Namespace,
+    namespace: &Arc<Namespace>,
     router: Arc<Namespace>,
     spec: &NetworkSpec,
     bindings: Arc<BindingLog>,
@@ -118,7 +122,12 @@ pub(super) fn start(
     let ports = Ports { udp: udp.local_addr()?.port(), tcp: tcp.local_addr()?.port() };
     udp.set_nonblocking(true)?;
     tcp.set_nonblocking(true)?;
+
+    // This server would otherwise ask itself.
+    let name_servers = spec.name_servers.iter().filter(|it| it.to_canonical() != DNS_ADDRESS);
     let server = Arc::new(Server {
+        own_upstreams: name_servers.map(|address| (*address, 53).into()).collect(),
+        container: namespace.clone(),
         dir: spec.dir.clone(),
         own_names: NameTable::load(&spec.dir)?.own_names,
         membership: spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?,
@@ -293,9 +302,15 @@ impl Server {
         if self.is_internal {
             return None;
         }
-        // The file changes when the machine joins another network.
-        let upstreams = upstreams(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-        let response = ask_in_turn(&upstreams, &self.preferred, query, transport).await?;
+        let (upstreams, namespace) = match &self.own_upstreams[..] {
+            // The file changes when the machine joins another network.
+            [] => {
+                (upstreams(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()), None)
+            }
+            own => (own.to_vec(), Some(&self.container)),
+        };
+        let response =
+            ask_in_turn(&upstreams, namespace, &self.preferred, query, transport).await?;
         self.answers.record(&self.dir, &response);
         Some(response)
     }
@@ -440,6 +455,7 @@ fn upstreams(conf: &str) -> Vec<SocketAddr> {
 /// Returns the first answer. A name server that fails or is slow makes way for the next one.
 async fn ask_in_turn(
     upstreams: &[SocketAddr],
+    namespace: Option<&Arc<Namespace>>,
     preferred: &AtomicUsize,
     query: &[u8],
     transport: Transport,
@@ -449,8 +465,8 @@ async fn ask_in_turn(
     let mut asked = JoinSet::new();
     loop {
         if let Some(index) = waiting.next() {
-            let answer =
-                timeout(UPSTREAM_TIMEOUT, ask(upstreams[index], query.to_vec(), transport));
+            let answer = ask(upstreams[index], namespace.cloned(), query.to_vec(), transport);
+            let answer = timeout(UPSTREAM_TIMEOUT, answer);
             asked.spawn(synod_task::boxed(async move { Some((index, answer.await.ok()?.ok()?)) }));
         }
         if let Ok(ended) = timeout(NEXT_UPSTREAM_DELAY, asked.join_next()).await
@@ -479,9 +495,26 @@ fn is_conclusive(response: &[u8]) -> bool {
     response.get(3).is_some_and(|flags| !failures.contains(&(flags & 0x0f)))
 }
 
-async fn ask(upstream: SocketAddr, query: Vec<u8>, transport: Transport) -> io::Result<Vec<u8>> {
+/// Creates a socket in `namespace`, or else in the machine's.
+fn socket_in<T>(
+    namespace: Option<&Namespace>,
+    create: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    match namespace {
+        Some(namespace) => namespace.enter(create),
+        None => create(),
+    }
+}
+
+async fn ask(
+    upstream: SocketAddr,
+    namespace: Option<Arc<Namespace>>,
+    query: Vec<u8>,
+    transport: Transport,
+) -> io::Result<Vec<u8>> {
     if let Transport::Tcp = transport {
-        let mut stream = TcpStream::connect(upstream).await?;
+        let create = if upstream.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
+        let mut stream = socket_in(namespace.as_deref(), create)?.connect(upstream).await?;
         write_message(&mut stream, &query).await?;
         return read_message(&mut stream).await;
     }
@@ -490,7 +523,9 @@ async fn ask(upstream: SocketAddr, query: Vec<u8>, transport: Transport) -> io::
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = socket_in(namespace.as_deref(), || std::net::UdpSocket::bind((any, 0)))?;
+    socket.set_nonblocking(true)?;
+    let socket = UdpSocket::from_std(socket)?;
     socket.connect(upstream).await?;
     socket.send(&query).await?;
     let mut response = Vec::with_capacity(MESSAGE_MAX);
@@ -600,9 +635,12 @@ mod tests {
             });
         }
         let preferred = AtomicUsize::new(0);
-        let response = ask_in_turn(&addresses, &preferred, b"?", Transport::Udp).await;
+        let response = ask_in_turn(&addresses, None, &preferred, b"?", Transport::Udp).await;
         assert_eq!((response, preferred.load(Ordering::Relaxed)), (Some(vec![0, 0, 0, 3]), 2));
-        assert_eq!(ask_in_turn(&addresses[1..2], &preferred, b"?", Transport::Udp).await, None);
+        assert_eq!(
+            ask_in_turn(&addresses[1..2], None, &preferred, b"?", Transport::Udp).await,
+            None
+        );
         let conf = "nameserver ::1 # own\n#nameserver 10.0.0.1\nnameserver\t10.0.0.2\n";
         assert_eq!(format!("{:?}", upstreams(conf)), "[[::1]:53, 10.0.0.2:53]");
     }

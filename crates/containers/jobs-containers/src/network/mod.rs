@@ -31,6 +31,7 @@ pub use calls::{Calls, load_attempts, load_holds, load_statements};
 pub use encryption::{Admission, has_balancer_connections};
 pub use fence::FenceLease;
 pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
+pub use names::EtcSettings;
 pub use names::NameTable;
 pub use peers::{Destination, PeerNames, host_name};
 pub use synod_jobs_relay::{Endpoint, Services};
@@ -99,6 +100,12 @@ pub struct NetworkSpec {
     /// The bind address of each host port that does not listen on all addresses.
     #[serde(default)]
     pub addresses: Vec<(u16, IpAddr)>,
+    /// The host ports that listen on all IPv4 addresses, and not on IPv6 as well.
+    #[serde(default)]
+    pub ipv4_only: Vec<u16>,
+    /// The name servers for other names than those of services, if not the machine's.
+    #[serde(default)]
+    pub name_servers: Vec<IpAddr>,
     /// The host ports that the job has not published. Only the node itself may connect to them.
     #[serde(default)]
     pub unpublished: Vec<u16>,

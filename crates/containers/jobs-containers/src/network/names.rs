@@ -4,6 +4,7 @@ use super::{Admission, DNS_ADDRESS, Membership};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -46,22 +47,39 @@ impl Default for PreviousFields {
     }
 }
 
+/// What a container adds to its `/etc/hosts`, and changes in its `/etc/resolv.conf`.
+#[derive(Default)]
+pub struct EtcSettings<'a> {
+    /// Names with fixed addresses, as (name, address).
+    pub extra_hosts: Vec<(String, String)>,
+    /// The domain that completes its host name.
+    pub domain: Option<&'a str>,
+    /// Each of these lists replaces the machine's, unless it is empty.
+    pub name_servers: &'a [IpAddr],
+    pub search: &'a [String],
+    pub options: &'a [String],
+}
+
 impl NameTable {
-    /// Writes a new container's name resolution files into its bundle `dir`.
+    /// Writes a new container's name resolution files into its bundle `dir`. One without a `membership`
+    /// uses the machine's network.
     pub fn create(
         dir: &Path,
         hostname: &str,
         names: &[String],
-        extra_hosts: &[(String, String)],
+        settings: &EtcSettings<'_>,
         membership: Option<Membership>,
     ) -> io::Result<NameTable> {
         let host_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&host_conf))?;
+        write_in_place(
+            dir.join(RESOLV_CONF),
+            &resolv_conf(&host_conf, settings, membership.is_some()),
+        )?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own_names = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
-        let extra_hosts = extra_hosts.to_vec();
+        let extra_hosts = settings.extra_hosts.clone();
         let table = NameTable { own_names, membership, extra_hosts, ..NameTable::default() };
-        write_in_place(dir.join(HOSTS), &table.hosts())?;
+        write_in_place(dir.join(HOSTS), &table.hosts(settings.domain))?;
         table.save(dir)?;
         Ok(table)
     }
@@ -77,18 +95,23 @@ impl NameTable {
         fs::rename(dir.join(NEW_TABLE), dir.join(TABLE))
     }
 
-    fn hosts(&self) -> String {
-        let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost\n");
-        text += &host_lines(&self.extra_hosts);
+    fn hosts(&self, domain: Option<&str>) -> String {
+        let extra = host_lines(&self.extra_hosts);
+        let Some(membership) = &self.membership else {
+            return extra + &fs::read_to_string("/etc/hosts").unwrap_or_default();
+        };
 
-        if let Some(membership) = &self.membership {
-            // The first is the host name. The others would hide the name server's longer answer.
-            let listed = if membership.finds_replicas { 1 } else { usize::MAX };
-            let address = membership.attachment.address;
-            text.extend(
-                self.own_names.iter().take(listed).map(|name| format!("{address} {name}\n")),
-            );
+        let mut text = format!("127.0.0.1 localhost\n::1 localhost ip6-localhost\n{extra}");
+        let address = membership.attachment.address;
+
+        // `hostname -f` prints the first name on the first line that has the host name.
+        if let Some((hostname, domain)) = self.own_names.first().zip(domain) {
+            text += &format!("{address} {hostname}.{domain} {hostname}\n");
         }
+
+        // The first is the host name. The others would hide the name server's longer answer.
+        let listed = if membership.finds_replicas { 1 } else { usize::MAX };
+        text.extend(self.own_names.iter().take(listed).map(|name| format!("{address} {name}\n")));
         text
     }
 }
@@ -107,13 +130,26 @@ fn write_in_place(path: PathBuf, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-/// Returns the machine's resolver settings with the container's own name server.
-fn resolv_conf(host_conf: &str) -> String {
-    let is_kept = |line: &&str| ["search", "domain", "options"].iter().any(|k| line.starts_with(k));
-    let mut text = format!("nameserver {DNS_ADDRESS}\n");
-    text.extend(host_conf.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
+/// Returns the machine's resolver settings with the container's changes.
+fn resolv_conf(host_conf: &str, settings: &EtcSettings<'_>, has_name_server: bool) -> String {
+    let lines = |keywords: &[&str], own: &[String]| -> String {
+        if !own.is_empty() {
+            return format!("{} {}\n", keywords[0], own.join(" "));
+        }
+        let is_kept = |line: &&str| keywords.iter().any(|keyword| line.starts_with(keyword));
+        host_conf.lines().filter(is_kept).flat_map(|line| [line, "\n"]).collect()
+    };
+
+    let mut text = match settings.name_servers {
+        _ if has_name_server => format!("nameserver {DNS_ADDRESS}\n"),
+        [] => lines(&["nameserver"], &[]),
+        own => own.iter().map(|address| format!("nameserver {address}\n")).collect(),
+    };
+    text += &lines(&["search", "domain"], settings.search);
+    text += &lines(&["options"], settings.options);
+
     // As in Docker, a service's name is tried before the search domains are.
-    if !text.contains("ndots:") {
+    if has_name_server && !text.contains("ndots:") {
         text += "options ndots:0\n";
     }
     text
@@ -126,7 +162,8 @@ mod tests {
     #[test]
     fn container_keeps_its_own_hosts_file() {
         let dir = tempfile::tempdir().unwrap();
-        let table = NameTable::create(dir.path(), "web-0", &[], &[], None).unwrap();
+        let table =
+            NameTable::create(dir.path(), "web-0", &[], &EtcSettings::default(), None).unwrap();
         fs::write(dir.path().join(HOSTS), "edited").unwrap();
         table.save(dir.path()).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join(HOSTS)).unwrap(), "edited");
@@ -142,10 +179,27 @@ mod tests {
     }
 
     #[test]
+    fn settings_of_a_container_replace_those_of_the_machine() {
+        let machine = "nameserver 127.0.0.53\nsearch example.com\noptions edns0\n";
+        let name_servers = &[IpAddr::from([192, 0, 2, 1])];
+        let search = &["a.test".to_owned(), "b.test".to_owned()];
+        let settings = EtcSettings { name_servers, search, ..EtcSettings::default() };
+
+        assert_eq!(resolv_conf(machine, &EtcSettings::default(), false), machine);
+        assert_eq!(
+            resolv_conf(machine, &settings, false),
+            "nameserver 192.0.2.1\nsearch a.test b.test\noptions edns0\n"
+        );
+        assert!(
+            resolv_conf(machine, &settings, true).starts_with("nameserver 127.0.0.11\nsearch a")
+        );
+    }
+
+    #[test]
     fn search_domains_are_kept_and_name_servers_replaced() {
         let machine = "# comment\nnameserver 127.0.0.53\nsearch example.com\n";
         assert_eq!(
-            resolv_conf(machine),
+            resolv_conf(machine, &EtcSettings::default(), true),
             "nameserver 127.0.0.11\nsearch example.com\noptions ndots:0\n"
         );
     }

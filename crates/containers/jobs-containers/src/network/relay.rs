@@ -94,13 +94,14 @@ impl Relay {
     ) -> io::Result<()> {
         let mut listeners = Vec::new();
         if let Some(address) = spec.relay {
-            listeners.push((listen_on_host(address)?, None));
+            listeners.push((listen_on_host(address, true)?, None));
             // Balancers and monitors come here through WireGuard, so no firewall needs to know the port.
             let inside = SocketAddr::from((attachment.gateway(), address.port()));
             listeners.push((router.enter(|| listen(inside))?, None));
         }
         for &(port, target) in &spec.published {
-            listeners.push((listen_on_host(spec.host_address(port))?, Some(target)));
+            let with_ipv6 = !spec.ipv4_only.contains(&port);
+            listeners.push((listen_on_host(spec.host_address(port), with_ipv6)?, Some(target)));
         }
         let (tls, balancers) = Default::default();
         let passes = Passes::open(&router, &attachment)?;
@@ -299,10 +300,10 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Listens on a port of the machine. The unspecified address includes IPv6 if the machine has it.
-fn listen_on_host(address: SocketAddr) -> io::Result<TcpListener> {
+/// Listens on a port of the machine. The unspecified address can include IPv6 if the machine has it.
+fn listen_on_host(address: SocketAddr, with_ipv6: bool) -> io::Result<TcpListener> {
     let port = address.port();
-    let listener = if address.ip().is_unspecified() {
+    let listener = if address.ip().is_unspecified() && with_ipv6 {
         listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address))
     } else {
         listen(address)

@@ -76,7 +76,8 @@ pub(crate) fn temporary_service(service: &Job, instance: u32, id: u64) -> Option
         env.insert(mount.variable(), mount.path.clone());
         let name = temporary_name(&mount.name, id);
         let shared = volumes.iter().any(|earlier| earlier.name == name);
-        volumes.push(VolumeMount { shared, ..VolumeMount::new(name, &mount.path) });
+        let subpath = mount.subpath.clone();
+        volumes.push(VolumeMount { shared, subpath, ..VolumeMount::new(name, &mount.path) });
     }
     let mut container = real.container.clone();
     container.mounts.retain(|mount| mount.host_path().is_none());
@@ -87,6 +88,8 @@ pub(crate) fn temporary_service(service: &Job, instance: u32, id: u64) -> Option
         application: real.application.clone(),
         // RabbitMQ and others look for their data under this name.
         hostname: Some(real.hostname_of(&service.name, &instance.to_string())),
+        domainname: real.domainname.clone(),
+        discards_output: real.discards_output,
         extra_hosts: real.all_names().map(|name| (name.clone(), LOOPBACK)).collect(),
         networks: vec![NetworkMembership { name: name.clone(), ..NetworkMembership::default() }],
         internal: true,

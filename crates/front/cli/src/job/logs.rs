@@ -30,6 +30,15 @@ const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Exit code for a job that failed without one.
 const EXIT_FAILED: i32 = 1;
 
+/// Says why a job that the user knows as `name` has no logs, if it discards its output.
+pub(super) fn note_discarded_output(job: &Job, name: &str) {
+    if job.discards_output() {
+        note(&format!(
+            "the output of {name} is not stored, because its Compose file has `logging: {{ driver: none }}`"
+        ));
+    }
+}
+
 /// Arguments of `synod job logs`.
 #[derive(clap::Args)]
 pub(super) struct LogsArgs {
@@ -75,6 +84,7 @@ impl LogsArgs {
                 .run(connect, jobs, &LogsArgs { follow: false, ..self })
                 .await;
         };
+        note_discarded_output(&known.record.job, name);
         if self.wants_all(&known.record.job) {
             return self.print_service(connect, jobs).await;
         }
@@ -544,7 +554,7 @@ pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &s
         let Some(known) = view.jobs.get(name).filter(|known| !view.has_ended(&known.record)) else {
             return Ok(());
         };
-        let limit = known.record.specs().map(|job| job.stop.time_limit()).max().unwrap_or_default();
+        let limit = known.record.specs().map(Job::stop_time_limit).max().unwrap_or_default();
         if started.elapsed().saturating_sub(limit) > connect.time_limit() {
             note(&format!(
                 "job {name} is still stopping: see {} for the reason",

@@ -6,6 +6,7 @@ use crate::CliResult;
 use crate::client::notify::{Node, check_status, parse};
 use crate::client::table;
 use crate::job::log_search::{format_time, parse_time};
+use crate::job::logs::note_discarded_output;
 use crate::job::output::OutputClient;
 use clap::Args;
 use serde_json::json;
@@ -68,6 +69,7 @@ impl ErrorsArgs {
         let mut groups = Vec::new();
         for selection in finder.find_all(&self.targets).await? {
             names.extend(selection.jobs.iter().map(|job| (job.name.clone(), job.label())));
+            selection.jobs.iter().for_each(|job| note_discarded_output(job.spec(), &job.label()));
             let mut feed = Feed::open(&finder, &selection, &filter).await?;
             if let Some(logs) = feed.masked_errors(&selection, &outputs).await {
                 if logs.page.truncated {

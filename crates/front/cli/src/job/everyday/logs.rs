@@ -6,7 +6,7 @@ use crate::CliResult;
 use crate::job::log_search::{
     POLL_INTERVAL, Search, format_time, grep_filter, line_json, parse_time, task_of,
 };
-use crate::job::logs::{watch_views, while_accepted, write_stream};
+use crate::job::logs::{note_discarded_output, watch_views, while_accepted, write_stream};
 use crate::job::output::OutputClient;
 use clap::Args;
 use std::collections::BTreeMap;
@@ -214,6 +214,9 @@ impl LogsArgs {
             let selection = selection.with_index(self.index)?;
             if self.access && selection.instance.is_some() {
                 return Err("an access log belongs to a whole service; select an instance with --grep instance=0@".into());
+            }
+            for job in selection.jobs.iter().filter(|_| !self.access) {
+                note_discarded_output(job.spec(), &job.label());
             }
             let feed = Feed::open(&finder, &selection, &filter).await?;
             feeds.push((Feed { is_access: self.access, ..feed }, selection));

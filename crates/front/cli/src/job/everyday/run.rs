@@ -190,6 +190,7 @@ impl RunArgs {
         if let Some((own, original)) = job.isolation.as_mut().zip(service.isolation.as_ref()) {
             let entrypoint =
                 self.entrypoint.as_deref().map(synod_compose::split_words).transpose()?;
+            own.post_start.clone_from(&original.post_start);
             let container = &mut own.container;
             container.mounts.clone_from(&original.container.mounts);
             container.entrypoint = entrypoint.or(container.entrypoint.take());
