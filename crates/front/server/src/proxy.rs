@@ -18,7 +18,7 @@ use synod_jobs::model::releases::PortReport;
 use synod_join::identity::{BALANCER_REVOKED, Holder, Identity, Interruption};
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Networks, Prober, Proxy,
-    Settings, Timeouts, maintain_certificates,
+    Settings, Timeouts, follow_certificate_requests, maintain_certificates,
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_public_dns::Presence;
@@ -278,11 +278,20 @@ impl ClusterWork<'_> {
                 () = proxy_load::report_load(&client, catalog, self.balancer) => return Ok(()),
                 () = synod_proxy::log_shipping::ship(reporter.clone(), &catalog.access_log) => return Ok(()),
                 () = reporter.report_requests(catalog.clone(), address) => return Ok(()),
-                () = run_acme(self.acme.as_ref(), catalog, &client) => return Ok(()),
+                () = self.run_acme(&client) => return Ok(()),
                 () = synod_proxy::announce_presence(catalog, &client, self.presence.as_ref()) => return Ok(()),
                 current = maintain => current?,
             };
             tracing::info!("the cluster has a new member; reconnecting");
+        }
+    }
+
+    async fn run_acme(&self, client: &synod_client::Client) {
+        let is_public = self.presence.is_some();
+        match &self.acme {
+            Some(settings) => maintain_certificates(self.catalog, client, settings).await,
+            None if is_public => follow_certificate_requests(self.catalog, client).await,
+            None => std::future::pending().await,
         }
     }
 }
@@ -437,13 +446,6 @@ fn prepare_probes(
 async fn run_probes(prober: Option<Prober>, report: &watch::Sender<ProbeReport>) {
     match prober {
         Some(prober) => prober.run(report).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn run_acme(acme: Option<&AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {
-    match acme {
-        Some(settings) => maintain_certificates(catalog, client, settings).await,
         None => std::future::pending().await,
     }
 }

@@ -511,6 +511,11 @@ impl Catalog {
         route(host, path, |name| services.contains_key(name), &capitalized)
     }
 
+    /// Returns whether a service has this host name.
+    pub(crate) fn is_service_host(&self, host: &str) -> bool {
+        self.route(&self.services(), Some(host), "/").is_ok()
+    }
+
     /// Explains how a request for this host and path is currently routed.
     pub(crate) fn explain_route(&self, host: &str, path: &str) -> String {
         if self.settings.service.is_some() {

@@ -110,6 +110,11 @@ impl ProxyError {
         ProxyError::new(StatusCode::FORBIDDEN, "http_request_denied", message)
     }
 
+    /// A stranger's web page may have sent the request.
+    pub fn foreign_page(reason: String) -> ProxyError {
+        ProxyError::new(StatusCode::FORBIDDEN, "http_request_denied", reason)
+    }
+
     /// A request for the console's host has failed. The visitor sees the reason.
     pub fn console(status: StatusCode, reason: &str) -> ProxyError {
         ProxyError::new(status, "", reason.into())

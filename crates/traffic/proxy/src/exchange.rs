@@ -2,6 +2,7 @@
 
 use crate::access_log::AccessEntry;
 use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
+use crate::browsers;
 use crate::catalog::{Catalog, RegistryState, Resolved};
 use crate::console;
 use crate::downstream::{ClientConnection, Trust};
@@ -53,7 +54,7 @@ pub(crate) async fn exchange(
     let trace = &mut active_trace.trace;
     // The series describe what visitors experience.
     let is_probe = trace.id == catalog.probe_id;
-    let mut resolved = resolve_service(catalog, client.audience, &mut request).await;
+    let mut resolved = resolve_service(catalog, client, &mut request).await;
     if let Ok(Resolved { gate: Some(gate), .. }) = &resolved
         && let Err(error) = gate.check_maintenance(|| Some(client.visitor(&request.fields)))
     {
@@ -153,13 +154,20 @@ fn intercept(
         return Some(health(catalog));
     }
 
-    let (response, mut body) =
-        catalog.certificates.intercept(request, client.is_secure(&request.fields))?;
+    let is_secure = client.is_secure(&request.fields);
+    let is_probe = || has_probe_token(catalog, request);
+    let (response, mut body) = catalog.certificates.intercept(request, is_secure, is_probe)?;
     catalog.frontend.responses.add(response.status);
     if let Some(entry) = AccessEntry::unresolved(catalog, client, request) {
         entry.answer(response.status, &[], &mut body);
     }
     Some((response, body))
+}
+
+/// Returns whether this balancer's own prober has sent a request.
+fn has_probe_token(catalog: &Catalog, Request { fields, .. }: &Request) -> bool {
+    let token = || catalog.probe_token(fields.text(Name::Host).unwrap_or_default());
+    fields.text(Name::ProxyAuthorization).is_some_and(|sent| sent == token())
 }
 
 /// Tells a proxy in front whether this balancer should get visitors. One site's outage must not take it out.
@@ -200,10 +208,12 @@ fn start_trace(catalog: &Catalog, request: &mut Request) -> RequestTrace {
 /// Validates a request and returns its service.
 async fn resolve_service(
     catalog: &Catalog,
-    audience: Audience,
+    client: &ClientConnection,
     request: &mut Request,
 ) -> Result<Resolved, ProxyError> {
+    let audience = client.audience;
     headers::validate(request)?;
+    browsers::check(catalog, client, request)?;
     headers::apply_max_forwards(request)?;
     console::remove_cookie(&mut request.fields);
     let host = request.fields.text(Name::Host);
@@ -273,8 +283,7 @@ impl Destination<'_> {
         gate.check_host(request, client.is_secure(fields))?;
         client.allow_pauses(gate.timeout);
         // A probe that ended at the gate would hide an outage.
-        let token = || catalog.probe_token(fields.text(Name::Host).unwrap_or_default());
-        if self.is_probe && fields.text(Name::ProxyAuthorization) == Some(token().as_str()) {
+        if self.is_probe && has_probe_token(catalog, request) {
             return Ok(());
         }
         gate.admit(request, self.prefix, client.visitor(fields)).await

@@ -24,7 +24,7 @@ macro_rules! names {
             fn from_bytes(text: &[u8]) -> Option<Name> {
                 match text {
                     $($text => Some(Name::$name),)*
-                    _ => None,
+                    _ => is_lookalike(text).then_some(Name::Lookalike),
                 }
             }
 
@@ -57,7 +57,9 @@ names! {
     Http2Settings b"http2-settings",
     KeepAlive b"keep-alive",
     Location b"location",
+    Lookalike b"x_forwarded_for",
     MaxForwards b"max-forwards",
+    Origin b"origin",
     ProxyAuthenticate b"proxy-authenticate",
     ProxyAuthorization b"proxy-authorization",
     ProxyConnection b"proxy-connection",
@@ -72,9 +74,18 @@ names! {
     WwwAuthenticate b"www-authenticate",
 }
 
+/// Returns whether CGI, WSGI and Rack servers read a header as one of the forwarding headers, because
+/// they do not tell `_` from `-`.
+fn is_lookalike(name: &[u8]) -> bool {
+    let hyphenated = || name.iter().map(|byte| if *byte == b'_' { b'-' } else { *byte });
+    let starts_with = |start: &[u8]| hyphenated().take(start.len()).eq(start.iter().copied());
+
+    name.contains(&b'_') && (starts_with(b"x-forwarded-") || starts_with(b"x-real-ip"))
+}
+
 /// A bit set of known header names.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct NameSet(u32);
+pub(crate) struct NameSet(u64);
 
 impl NameSet {
     pub const fn from_names(mut names: &[Name]) -> NameSet {

@@ -93,9 +93,12 @@ pub(crate) struct Peer<'a> {
 /// Extends the forwarding headers of a trusted proxy, and replaces those of anyone else.
 pub(crate) fn write_headers(fields: &mut Fields, peer: Peer<'_>) {
     let Peer { address, scheme, client } = peer;
+    fields.remove(Name::Lookalike);
     let Some(client) = client else {
         fields.remove(FORWARDING_HEADERS);
         fields.add(Name::ForwardedFor, address);
+        // nginx's `set_real_ip_from` reads this one, and else takes the balancer for the visitor.
+        fields.add(Name::RealIp, address);
         fields.add(Name::ForwardedProto, scheme);
         fields.copy(Name::Host, Name::ForwardedHost);
         return;

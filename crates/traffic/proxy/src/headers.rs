@@ -280,6 +280,8 @@ mod tests {
                 ("te", "gzip, trailers"),
                 ("x-forwarded-for", "1.2.3.4"),
                 ("forwarded", "for=1.2.3.4"),
+                ("X_Forwarded-For", "10.0.0.1"),
+                ("x_real_ip", "10.0.0.1"),
                 ("accept", "*/*"),
             ],
             4,
@@ -294,6 +296,7 @@ mod tests {
             "x-forwarded-host: x:80",
             "x-forwarded-prefix: /web",
             "x-forwarded-proto: http",
+            "x-real-ip: 10.0.0.9",
         ];
         assert_eq!(lines, expected);
     }

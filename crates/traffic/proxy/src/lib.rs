@@ -32,6 +32,7 @@ mod acme;
 mod admin;
 mod batched_writes;
 mod body;
+mod browsers;
 mod catalog;
 mod console;
 mod dns;
@@ -70,7 +71,8 @@ mod upstream;
 
 pub use access_log::AccessLog;
 pub use acme::{
-    AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, maintain_certificates,
+    AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, follow_certificate_requests,
+    maintain_certificates,
 };
 pub use catalog::Catalog;
 pub use dns::server::DnsServer;

@@ -149,6 +149,11 @@ impl RouteTable {
             || self.has_tls_routes && self.rules.contains_key(&format!("tls:{host}"))
     }
 
+    /// Returns whether a route has this host, or the wildcard above it. The route `*` names none.
+    pub fn knows_host(&self, host: &str) -> bool {
+        host != ANY_HOST && (self.names(host) || self.wildcard_for(host).is_some())
+    }
+
     /// Returns the wildcard that matches a host, if a route has it.
     fn wildcard_for(&self, host: &str) -> Option<String> {
         self.has_wildcards.then(|| wildcard_of(host)).flatten().filter(|one| self.names(one))

@@ -58,10 +58,6 @@ impl Reader<'_> {
         Ok(awaited)
     }
 
-    fn has_certificate(&self, host: &str) -> Result<bool, JobError> {
-        Ok(self.certificate(host)?.is_some_and(|(_, record)| record.generation != 0))
-    }
-
     fn describe_certificate(&self, host: &str) -> Result<Value, JobError> {
         let Some((name, record)) = self.certificate(host)? else { return Ok(Value::Null) };
         let now_s = (now_ms() / 1_000) as i64;
@@ -71,6 +67,7 @@ impl Reader<'_> {
         Ok(json!({
             "name": name, "validity": record.validity(now_s), "is_own": record.is_own(), "problem": problem,
             "is_valid": record.generation != 0 && now_s < record.not_after,
+            "is_being_ordered": record.retry_at <= now_s,
         }))
     }
 
@@ -78,7 +75,7 @@ impl Reader<'_> {
         Ok(match RouteKind::of(route) {
             RouteKind::Tls(host) if !host.starts_with('*') => Some(url_at(host, true, balancers)),
             RouteKind::Http if !route.starts_with('*') => {
-                Some(url_at(route, self.has_certificate(host_of(route))?, balancers))
+                Some(url_at(route, self.certificate(host_of(route))?.is_some(), balancers))
             }
             _ => None,
         })
@@ -95,6 +92,11 @@ impl Reader<'_> {
         routes.retain(|_, to| self.view.jobs_of(self.name).any(|one| one.job.name == to.service));
         let cluster = Cluster { jobs: self.view, read: self.replica.reader(), now_ms: now_ms() };
         let balancers = cluster.port_reports()?;
+        let listeners = json!({
+            "is_known": !balancers.is_empty(),
+            "has_public": balancers.iter().any(|one| one.http.is_some()),
+            "has_https": balancers.iter().any(|one| one.https.is_some()),
+        });
         let mut addresses = Vec::new();
         for (route, target) in routes {
             let url = self.url(&route, &balancers)?;
@@ -104,7 +106,7 @@ impl Reader<'_> {
             let certificate =
                 if is_http { self.describe_certificate(host_of(&route))? } else { Value::Null };
             addresses.push(json!({
-                "certificate": certificate,
+                "certificate": certificate, "listeners": listeners,
                 "route": route, "service": target.service, "url": url, "is_http": is_http,
                 "is_in_maintenance": target.options.maintenance_s.is_some(), "may_change": may_change,
             }));

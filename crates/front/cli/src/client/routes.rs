@@ -2,6 +2,7 @@
 
 mod behind_proxy;
 pub(crate) mod certificates;
+pub(crate) mod https;
 mod maintenance;
 mod options;
 
@@ -51,6 +52,9 @@ enum RouteCommand {
         /// --https-listen`; `none` deletes it [default: no change]
         #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
         certificate: Option<String>,
+        /// Do not wait until the host has its certificate
+        #[arg(long, requires = "certificate")]
+        detach: bool,
         #[command(flatten)]
         own: Box<certificates::OwnCertificateArgs>,
         #[command(flatten)]
@@ -101,6 +105,7 @@ impl RouteCommand {
                 strip,
                 probe,
                 certificate,
+                detach,
                 own,
                 options,
             } => {
@@ -121,16 +126,21 @@ impl RouteCommand {
                     probe: probe.clone().or(kept_probe),
                     options,
                 };
+                // The request comes first, so that the route is never served in clear text.
+                let is_automatic = certificate.as_deref() == Some("auto");
+                if is_automatic {
+                    certificates::request(client, route).await?;
+                }
                 set(client, route, target, seen, all_paths).await?;
                 if let Some(request) = own {
                     for notice in certificates::upload(client, &request).await? {
                         note(&notice);
                     }
                 }
-                match certificate.as_deref() {
-                    Some("auto") => certificates::request(client, route).await?,
-                    Some(_) => certificates::remove(client, route, service).await?,
-                    None => {}
+                if is_automatic && !detach {
+                    https::wait(|| certificates::observe(connect, client, route)).await?;
+                } else if !is_automatic && certificate.is_some() {
+                    certificates::remove(client, route, service).await?;
                 }
 
                 // A team may not read the registry.

@@ -8,6 +8,7 @@ mod context_digest;
 mod directories;
 pub(super) mod discover;
 mod edits;
+mod https;
 mod images;
 mod inputs;
 mod load;
@@ -184,7 +185,7 @@ async fn release(
     if !connect.is_json() {
         urls::print(application, project, &plan).await;
     }
-    Ok(())
+    https::confirm(application, project).await
 }
 
 pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {

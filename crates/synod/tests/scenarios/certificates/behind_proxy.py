@@ -102,14 +102,14 @@ def certificate_of(host: str) -> dict[str, object]:
 
 
 def certificate_arrives_through_the_proxy() -> None:
-    synod("route", "set", HOST, "shop-web", "--certificate=auto")
+    synod("route", "set", HOST, "shop-web", "--certificate=auto", "--detach")
     wait_for("the failed order", lambda: "525" in str(certificate_of(HOST)["problem"]))
 
     assert "Cloudflare" in synod("route", "behind-proxy", "cloudflare")
     wait_for("the health check", lambda: "200 OK" in run("curl", "-q", "-si", "--noproxy", "*", f"http://{BALANCER}/.well-known/synod/health"))
     assert not visit("/", at=BALANCER), "a visitor got the placeholder"
 
-    synod("route", "set", HOST, "shop-web", "--certificate=auto")
+    synod("route", "set", HOST, "shop-web", "--certificate=auto", "--detach")
     wait_for("the certificate", lambda: certificate_of(HOST)["not_after"])
 
 

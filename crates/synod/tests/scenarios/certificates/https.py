@@ -44,7 +44,7 @@ def test() -> None:
     context = start_pebble(LIFETIME_S)
     balancers = {address: start_balancer(address) for address in BALANCERS}
     wait_for("the DNS server", lambda: point(HOST, BALANCERS[0]))
-    synod("route", "set", HOST, "web", "--certificate=auto")
+    synod("route", "set", HOST, "web", "--certificate=auto", "--detach")
     first = wait_for("a certificate", lambda: serial(context, BALANCERS[0]))
     wait_for("the other balancer", lambda: serial(context, BALANCERS[1]) == first)
     assert sum(map(orders, BALANCERS)) == 1
@@ -76,13 +76,13 @@ def test() -> None:
     assert orders(survivor) == before[survivor] + 1
 
     point(UNREACHABLE, "127.0.2.1")
-    synod("route", "set", UNREACHABLE, "web", "--certificate=auto")
+    synod("route", "set", UNREACHABLE, "web", "--certificate=auto", "--detach")
     wanted = f"The certificate for {UNREACHABLE} is not issued yet, and the last ACME order failed"
     report = wait_for("a warning", lambda: wanted in (out := synod("explain", check=False)) and out)
     print(report, synod("route", "certificates"))
     assert "the CA reports connection" in " ".join(str(report).split())
     point(UNREACHABLE, survivor)
-    synod("route", "set", UNREACHABLE, "web", "--certificate=auto")
+    synod("route", "set", UNREACHABLE, "web", "--certificate=auto", "--detach")
     wait_for("a retry", lambda: "failed" not in synod("route", "certificates", "--output=json"))
     synod("route", "set", UNREACHABLE, "web", "--certificate=none")
     assert UNREACHABLE not in synod("route", "certificates")

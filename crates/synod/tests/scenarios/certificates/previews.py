@@ -70,7 +70,7 @@ def certified_names(trust: ssl.SSLContext, address: str, host: str) -> list[str]
 def previews_share_the_wildcard(trust: ssl.SSLContext) -> None:
     # The first previews arrive while the wildcard's order is under way.
     for host in (WILDCARD, *PREVIEWS):
-        synod("route", "set", host, "web", "--certificate=auto")
+        synod("route", "set", host, "web", "--certificate=auto", "--detach")
     wait_for("the wildcard", lambda: synod("route", "certificates").count("that of its wildcard") == len(PREVIEWS), 60)
     wait_for("the records", lambda: all(status()["hosts"].get(host, {}).get("state") == "published" for host in PREVIEWS))
 

@@ -62,7 +62,7 @@ def downgrade(host: str) -> None:
 
 
 def request(host: str) -> str:
-    return synod("route", "set", host, "web", "--certificate=auto", check=False)
+    return synod("route", "set", host, "web", "--certificate=auto", "--detach", check=False)
 
 
 def seconds_to_order(host: str) -> float:

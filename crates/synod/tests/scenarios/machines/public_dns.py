@@ -91,7 +91,7 @@ class Site:
     def foreign(self) -> None:
         old, first = f"old.{ZONE}", self.cluster[0]
         self.laptop.refuses(f"echo d3Jvbmc= | {SET}", "earlier settings and token are restored")
-        self.laptop.run(f"synod route set {old} site-web --certificate auto")
+        self.laptop.run(f"synod route set {old} site-web --certificate auto --detach")
         wait_for("the old host", lambda: old in self.status()["hosts"])
         assert self.status()["hosts"][old]["state"] == "foreign" and resolve(old) == {"198.18.0.99"}
         print(self.laptop.run(f"synod dns take-over {old} 2>&1"))
@@ -108,7 +108,7 @@ class Site:
 
     def wildcard(self) -> None:
         for zone in ("uncovered.test", ZONE):
-            self.laptop.run(f"synod route set '*.{zone}' site-web --certificate auto")
+            self.laptop.run(f"synod route set '*.{zone}' site-web --certificate auto --detach")
         for machine in self.cluster:
             wait_for_https(self.trust, machine, f"any.{ZONE}", PAGE)
         self.wait_for_all(f"any.{ZONE}")
@@ -121,7 +121,7 @@ class Site:
         options = {"ttl": 1, "proxied": True, "comment": "the shop", "tags": ["team:web"]}
         records = [{"id": "1", "name": "cloud.test", "type": "CNAME", "content": "elsewhere.test", **options}]
         command = f"synod dns set cloud.test --provider cloudflare --propagation 1 --server {start_cloudflare('right-token', records)}"
-        self.laptop.run("synod route set cloud.test site-web --certificate auto")
+        self.laptop.run("synod route set cloud.test site-web --certificate auto --detach")
         try:
             self.laptop.refuses(f"echo wrong-token | {command}", "status 403: invalid: Bearer ***")
             assert "foreign" in self.laptop.run(f"echo right-token | {command}")

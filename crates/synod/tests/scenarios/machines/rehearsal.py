@@ -54,7 +54,9 @@ def test() -> None:
         a.push_busybox("box", "1")
         project = {"name": "shop", "services": {name: IMAGE | one for name, one in SERVICES.items()}, "volumes": {"data": {}, "rows": {}}}
         laptop.write("/root/compose.yaml", json.dumps(project))
-        laptop.run("synod deploy --min-healthy-time=1s && synod exec -T db sh -c 'echo saved >/rows/all'")
+        # No authority runs, so the original keeps ordering its certificate.
+        laptop.refuses("synod deploy --min-healthy-time=1s", "HTTPS does not work for site.example")
+        laptop.run("synod exec -T db sh -c 'echo saved >/rows/all'")
         laptop.run(f"synod deploy bare --no-port --detach --command sh -c 'curl -d call {WEBHOOK}; sleep 900'")
         laptop.run(f"synod job run --name tick --schedule '@every 10s' --cores 0.1 --command curl -d call {WEBHOOK}")
         wait_for("a call of the original", lambda: b"call" in messages)

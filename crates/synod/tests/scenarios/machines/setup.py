@@ -225,7 +225,7 @@ def test() -> None:
         b.push_busybox("busybox", "1")
         deploy(b, "hello")
         point(SECURE_HOST, c.address)
-        c.run(f"synod route set {SECURE_HOST} shop-web --certificate auto")
+        c.run(f"synod route set {SECURE_HOST} shop-web --certificate auto --detach")
         for machine in (a, b, c, d):
             wait_for_page(machine, "hello")
             wait_for_https(context, machine, SECURE_HOST, "hello")

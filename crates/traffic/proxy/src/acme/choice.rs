@@ -16,13 +16,13 @@ impl State {
         found.map(|(_, loaded)| loaded)
     }
 
-    /// Returns whether a host is redirected to HTTPS. Somebody else's wildcard decides that only
-    /// if the host has asked for a certificate.
+    /// Returns whether a host is served only by HTTPS, because it or its own wildcard has asked for
+    /// a certificate.
     pub(super) fn requires_https(&self, host: &str) -> bool {
-        self.loaded.contains_key(host)
-            || !self.loaded.is_empty()
-                && (!self.foreign_hosts.contains(host) || self.records.contains_key(host))
-                && self.choose(host).is_some()
+        self.records.contains_key(host)
+            || !self.records.is_empty()
+                && !self.foreign_hosts.contains(host)
+                && wildcard_of(host).is_some_and(|wildcard| self.records.contains_key(&wildcard))
     }
 }
 

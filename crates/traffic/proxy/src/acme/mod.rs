@@ -11,6 +11,7 @@
 //!
 //! **Invariants**
 //! - A certificate stays in use until its successor has been stored, whatever else fails.
+//! - A host that has asked for a certificate is never served to a visitor without TLS.
 //! - Every balancer answers every challenge, since the CA may ask any of them.
 
 mod acceptors;
@@ -24,7 +25,7 @@ mod renewal;
 mod schedule;
 
 pub(crate) use acceptors::Acceptors;
-pub use renewal::{AcmeSettings, maintain_certificates};
+pub use renewal::{AcmeSettings, follow_certificate_requests, maintain_certificates};
 
 use crate::body::ResponseBody;
 use crate::fields::Name;
@@ -128,34 +129,58 @@ impl Certificates {
         (*generation == record.generation).then(|| read(loaded))
     }
 
-    /// Answers a challenge, or redirects a request without TLS whose host has a certificate. A
+    /// Answers a challenge, or a request without TLS whose host has asked for a certificate. A
     /// challenge can arrive over TLS, since the CA follows the redirect of a balancer in front.
     pub fn intercept(
         &self,
         request: &Request,
         is_secure: bool,
+        is_probe: impl FnOnce() -> bool,
     ) -> Option<(Response, ResponseBody)> {
         let token = request.path().strip_prefix(CHALLENGE_PATH);
         if is_secure && token.is_none() {
             return None;
         }
-        let (https_port, state) = (self.https_port.get()?, self.read());
+        let state = self.read();
         if let Some(answer) = token.and_then(|token| state.challenges.get(token)) {
             return Some((Response::new(StatusCode::OK), ResponseBody::Text(answer.clone())));
         }
+
         let authority = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
-        let host = without_port(authority).to_ascii_lowercase();
-        if is_secure || !state.requires_https(&host) || !request.target.starts_with('/') {
+        let name = without_port(authority);
+        let host = name.trim_end_matches('.').to_ascii_lowercase();
+        let https_port = self.https_port.get();
+        // Until the records are read, any host may have asked for a certificate.
+        let is_unknown = https_port.is_some() && !state.is_read;
+        if is_secure || !is_unknown && !state.requires_https(&host) {
             return None;
         }
+
+        // Browsers remember a permanent redirect, so there is none before HTTPS works.
+        let Some(https_port) = https_port.filter(|_| state.choose(&host).is_some()) else {
+            // A probe judges the service, and a release must not be undone for a slow authority.
+            return (!is_probe()).then(unavailable);
+        };
+
         // A client that uses HTTP's default port can use HTTPS's default port too, even through
         // NAT.
-        let has_port = host.len() < authority.len() && !authority.ends_with(":80");
+        let has_port = name.len() < authority.len() && !authority.ends_with(":80");
         let port = if has_port { format!(":{https_port}") } else { String::new() };
+        let target = if request.target.starts_with('/') { request.target.as_str() } else { "/" };
         let mut response = Response::new(StatusCode::PERMANENT_REDIRECT);
-        response.fields.add(Name::Location, format!("https://{host}{port}{}", request.target));
+        response.fields.add(Name::Location, format!("https://{host}{port}{target}"));
         Some((response, ResponseBody::Text(Bytes::new())))
     }
+}
+
+/// Answers a visitor of a host that has no certificate yet.
+fn unavailable() -> (Response, ResponseBody) {
+    let mut response = Response::new(StatusCode::SERVICE_UNAVAILABLE);
+    response.fields.add(Name::ContentType, "text/plain");
+    response.fields.add(Name::RetryAfter, "60");
+
+    let text = "This site is served only by HTTPS, and has no certificate yet.\n";
+    (response, ResponseBody::Text(text.into()))
 }
 
 #[cfg(test)]

@@ -164,6 +164,11 @@ pub async fn maintain_certificates(catalog: &Catalog, client: &Client, settings:
     }
 }
 
+/// Tells a balancer without an HTTPS listener which hosts it must not serve in clear text.
+pub async fn follow_certificate_requests(catalog: &Catalog, client: &Client) {
+    follow(&catalog.certificates, client, &watch::Sender::new(Entries::new())).await;
+}
+
 async fn follow(store: &Certificates, client: &Client, sender: &watch::Sender<Entries>) {
     let mut mirror = client.mirror(PREFIX);
     let mut has_warned = false;

@@ -10,10 +10,7 @@ pub(crate) fn refusal<B>(
     request: &Request<B>,
     is_stranger: bool,
 ) -> Option<String> {
-    let is_routed = |name: &String| {
-        let found = catalog.find_routed(Some(name), request.uri().path());
-        found.is_ok_and(|found| !found.route.starts_with("*/") && found.route != "*")
-    };
+    let is_routed = |name: &String| catalog.rules().knows_host(name);
     if let Some(name) = foreign_name(request.headers()).filter(|name| !is_routed(name)) {
         return Some(foreign_name_error(&name));
     }

@@ -26,9 +26,14 @@ async fn forwarded(settings: Settings, header: &str) -> Vec<String> {
     lines
 }
 
-fn replaced(client: &str) -> [String; 3] {
-    [("for", client), ("host", "web"), ("proto", "http")]
-        .map(|(name, value)| format!("x-forwarded-{name}: {value}"))
+fn replaced(client: &str) -> [String; 4] {
+    [
+        ("forwarded-for", client),
+        ("forwarded-host", "web"),
+        ("forwarded-proto", "http"),
+        ("real-ip", client),
+    ]
+    .map(|(name, value)| format!("x-{name}: {value}"))
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Asks the balancers for certificates, and shows their state.
 
+use super::https::Obstacle;
 use super::options::read_text;
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -15,6 +16,8 @@ use synod_jobs_client::JobClient;
 
 /// Maximum size of a file with a chain or a key.
 const PEM_BYTES_MAX: usize = 64 << 10;
+/// The prefix under which each balancer that orders certificates has a key.
+const ACME_BALANCERS: &str = "synod/acme/balancer/";
 
 #[derive(Args)]
 pub(crate) struct OwnCertificateArgs {
@@ -118,6 +121,34 @@ pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
         .filter(|_| record.error.is_empty() || record.retry_at > now_secs());
     (record.generation == 0 || record.not_after <= now_secs())
         .then(|| problem.unwrap_or_else(pending))
+}
+
+/// Lists a route's host with the reason why it has no valid certificate, if it has none.
+pub(super) async fn observe(
+    connect: &ConnectArgs,
+    client: &Client,
+    route: &str,
+) -> CliResult<Vec<(String, Obstacle)>> {
+    let key = certificate_key(route)?;
+    let (_, entries) = connect.in_time(client.read_all(&key)).await?;
+    let entry = entries.get(key.as_bytes()).ok_or("the request for the certificate was deleted")?;
+    let record: CertificateRecord = synod_facts::decode(key.as_bytes(), &entry.value)?;
+
+    let now = now_secs();
+    let valid_until = if record.is_covered() { record.retry_at } else { record.not_after };
+    if now < valid_until {
+        return Ok(Vec::new());
+    }
+
+    let obstacle = match record.problem(now).filter(|_| record.retry_at > now) {
+        Some(problem) => Obstacle::Failed(problem),
+        // A user who may not see the balancers waits as if there were one.
+        None => match connect.in_time(client.read_all(ACME_BALANCERS)).await {
+            Ok((_, balancers)) if balancers.is_empty() => Obstacle::NoBalancer,
+            Ok(_) | Err(_) => Obstacle::Ordering,
+        },
+    };
+    Ok(vec![(key[CERTIFICATES.len()..].to_owned(), obstacle)])
 }
 
 /// Deletes the certificate of a route's host, with its private key.

@@ -1,7 +1,6 @@
 //! Ends a deployment with the addresses at which the public reaches it.
 
 use super::balancers;
-use crate::client::routes::certificates;
 use crate::job::follow::Application;
 use synod_api_records::routes::{ANY_HOST, RouteKind};
 use synod_cli_base::{line, note};
@@ -29,17 +28,8 @@ pub(super) async fn print(application: Application<'_>, project: &Project, plan:
                 RouteKind::Tls(host) => format!("https://{host}"),
                 RouteKind::Tcp(port) => balancers::describe(application, port).await,
             };
-            if service.has_own_certificate() && kind == RouteKind::Http {
+            if kind == RouteKind::Http && (*wants_certificates || service.has_own_certificate()) {
                 url = format!("https://{route}");
-            } else if *wants_certificates && kind == RouteKind::Http {
-                let obstacle = certificates::obstacle(&client, route);
-                let obstacle = tokio::time::timeout(connect.time_limit(), obstacle);
-                url = match obstacle.await.ok().flatten() {
-                    Some(obstacle) => {
-                        format!("https://{route}, once it has a certificate ({obstacle})")
-                    }
-                    None => format!("https://{route}"),
-                };
             }
             line!("{}: {}", job.name, url.replacen("://*.", "://ANY-NAME.", 1));
             let dns = crate::client::dns::obstacle(&client, route);
