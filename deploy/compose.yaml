@@ -4,15 +4,27 @@
 #     docker compose up -d --wait
 #     docker compose exec n1 synod status
 #
-# Anyone who can reach the ports has full access, so they are published only on loopback.
+# The ports need TLS and a user. To call them from this machine, fetch the cluster file:
+#
+#     docker compose cp n1:/etc/synod/cluster.pem .
+#     SYNOD_CLUSTER_FILE=cluster.pem synod status
 
 x-settings: &settings
-  SYNOD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-  SYNOD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-  SYNOD_LISTEN_HTTP_URLS: http://0.0.0.0:7070
-  SYNOD_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+  SYNOD_CLUSTER_FILE: /etc/synod/cluster.pem
+  SYNOD_LISTEN_CLIENT_URLS: https://0.0.0.0:2379
+  SYNOD_LISTEN_PEER_URLS: https://0.0.0.0:2380
+  SYNOD_LISTEN_HTTP_URLS: https://0.0.0.0:7070
+  SYNOD_INITIAL_CLUSTER: n1=https://n1:2380,n2=https://n2:2380,n3=https://n3:2380
 
 services:
+  # Creates the secret that the nodes share, at the first start.
+  cluster-file:
+    image: synod:latest
+    command: [admin, cluster-file, --if-missing, /data/cluster.pem]
+    network_mode: none
+    healthcheck: { disable: true }
+    volumes: ["cluster-file:/data"]
+
   n1:
     image: synod:latest
     restart: unless-stopped
@@ -21,9 +33,10 @@ services:
     environment:
       <<: *settings
       SYNOD_NAME: n1
-      SYNOD_ADVERTISE_CLIENT_URLS: http://n1:2379
-      SYNOD_INITIAL_ADVERTISE_PEER_URLS: http://n1:2380
-    volumes: ["n1:/data"]
+      SYNOD_ADVERTISE_CLIENT_URLS: https://n1:2379
+      SYNOD_INITIAL_ADVERTISE_PEER_URLS: https://n1:2380
+    depends_on: { cluster-file: { condition: service_completed_successfully } }
+    volumes: ["n1:/data", "cluster-file:/etc/synod:ro"]
     ports: ["127.0.0.1:2379:2379"]
 
   n2:
@@ -33,9 +46,10 @@ services:
     environment:
       <<: *settings
       SYNOD_NAME: n2
-      SYNOD_ADVERTISE_CLIENT_URLS: http://n2:2379
-      SYNOD_INITIAL_ADVERTISE_PEER_URLS: http://n2:2380
-    volumes: ["n2:/data"]
+      SYNOD_ADVERTISE_CLIENT_URLS: https://n2:2379
+      SYNOD_INITIAL_ADVERTISE_PEER_URLS: https://n2:2380
+    depends_on: { cluster-file: { condition: service_completed_successfully } }
+    volumes: ["n2:/data", "cluster-file:/etc/synod:ro"]
     ports: ["127.0.0.1:22379:2379"]
 
   n3:
@@ -45,12 +59,14 @@ services:
     environment:
       <<: *settings
       SYNOD_NAME: n3
-      SYNOD_ADVERTISE_CLIENT_URLS: http://n3:2379
-      SYNOD_INITIAL_ADVERTISE_PEER_URLS: http://n3:2380
-    volumes: ["n3:/data"]
+      SYNOD_ADVERTISE_CLIENT_URLS: https://n3:2379
+      SYNOD_INITIAL_ADVERTISE_PEER_URLS: https://n3:2380
+    depends_on: { cluster-file: { condition: service_completed_successfully } }
+    volumes: ["n3:/data", "cluster-file:/etc/synod:ro"]
     ports: ["127.0.0.1:32379:2379"]
 
 volumes:
+  cluster-file:
   n1:
   n2:
   n3:

@@ -1,7 +1,10 @@
-# Three nodes as a StatefulSet: `kubectl apply -f kubernetes.yaml`.
+# Three nodes as a StatefulSet. They start once the secret with their cluster file exists:
 #
-# Clients in the cluster use http://synod:2379. Every pod that can reach it has full access, so add
-# a NetworkPolicy, or enable TLS and users.
+#     synod admin cluster-file cluster.pem
+#     kubectl create secret generic synod --from-file cluster.pem
+#     kubectl apply -f kubernetes.yaml
+#
+# Clients in the cluster use https://synod:2379, with a certificate or a password.
 
 apiVersion: v1
 kind: Service
@@ -55,6 +58,7 @@ spec:
     spec:
       # Otherwise each pod gets variables such as SYNOD_PORT for the service above.
       enableServiceLinks: false
+      automountServiceAccountToken: false
       # Give the leader time to transfer leadership before it stops.
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -79,28 +83,35 @@ spec:
             - name: SYNOD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef: { fieldPath: metadata.namespace }
+            - name: SYNOD_CLUSTER_FILE
+              value: /etc/synod/cluster.pem
+            - name: SYNOD_CERT_HOSTS
+              value: synod,synod.$(POD_NAMESPACE),synod.$(POD_NAMESPACE).svc,synod.$(POD_NAMESPACE).svc.cluster.local
             - name: SYNOD_DATA_DIR
               value: /data/node
             - name: SYNOD_LISTEN_CLIENT_URLS
-              value: http://0.0.0.0:2379
+              value: https://0.0.0.0:2379
             - name: SYNOD_ADVERTISE_CLIENT_URLS
-              value: http://$(SYNOD_NAME).synod-nodes:2379
+              value: https://$(SYNOD_NAME).synod-nodes:2379
             - name: SYNOD_LISTEN_PEER_URLS
-              value: http://0.0.0.0:2380
+              value: https://0.0.0.0:2380
             - name: SYNOD_INITIAL_ADVERTISE_PEER_URLS
-              value: http://$(SYNOD_NAME).synod-nodes:2380
+              value: https://$(SYNOD_NAME).synod-nodes:2380
             - name: SYNOD_LISTEN_HTTP_URLS
-              value: http://0.0.0.0:7070
+              value: https://0.0.0.0:7070
             - name: SYNOD_INITIAL_CLUSTER
-              value: "synod-0=http://synod-0.synod-nodes:2380,\
-                synod-1=http://synod-1.synod-nodes:2380,\
-                synod-2=http://synod-2.synod-nodes:2380"
+              value: "synod-0=https://synod-0.synod-nodes:2380,\
+                synod-1=https://synod-1.synod-nodes:2380,\
+                synod-2=https://synod-2.synod-nodes:2380"
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
             - { name: http, containerPort: 7070 }
           readinessProbe:
-            httpGet: { path: /readyz, port: http }
+            httpGet: { path: /readyz, port: http, scheme: HTTPS }
             periodSeconds: 5
             timeoutSeconds: 10
           # There is no liveness probe. A node exits on a fatal error, and must not be killed while
@@ -113,6 +124,11 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /data }
+            - { name: cluster-file, mountPath: /etc/synod, readOnly: true }
+      volumes:
+        - name: cluster-file
+          # The mode is 0440. The file belongs to root and to `fsGroup`.
+          secret: { secretName: synod, defaultMode: 288 }
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -7,6 +7,8 @@ use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+const CLUSTER_FILE: &str = "etc/synod/cluster.pem";
+
 /// The nodes that a file in `deploy` describes: each one's hostname and environment.
 type Nodes = Vec<(String, Vec<(String, String)>)>;
 
@@ -26,7 +28,8 @@ fn compose() -> Nodes {
         let variables = service["environment"].as_object().unwrap();
         variables.iter().map(|(name, value)| (name.clone(), text(value))).collect()
     };
-    services.iter().map(|(name, service)| (name.clone(), environment(service))).collect()
+    let nodes = services.iter().filter(|(name, _)| *name != "cluster-file");
+    nodes.map(|(name, service)| (name.clone(), environment(service))).collect()
 }
 
 /// Returns the pods that Kubernetes would create from the StatefulSet.
@@ -40,8 +43,11 @@ fn kubernetes() -> Nodes {
         let variables = set["template"]["spec"]["containers"][0]["env"].as_array().unwrap();
         let value = |variable: &Value| match variable["valueFrom"].pointer("/fieldRef/fieldPath") {
             Some(path) if path == "metadata.name" => name.clone(),
+            Some(path) if path == "metadata.namespace" => "default".to_owned(),
             Some(path) => panic!("{path} is not known here"),
-            None => text(&variable["value"]).replace("$(SYNOD_NAME)", &name),
+            None => text(&variable["value"])
+                .replace("$(SYNOD_NAME)", &name)
+                .replace("$(POD_NAMESPACE)", "default"),
         };
         let environment = variables.iter().map(|v| (text(&v["name"]), value(v))).collect();
         (format!("{name}.{service}"), environment)
@@ -61,7 +67,17 @@ fn containers<'a>(
     let container = |(i, (name, environment))| {
         Container::new(image, (net, i), folder.join(name), &hosts, environment)
     };
-    nodes.into_iter().enumerate().map(container).collect()
+    let containers: Vec<_> = nodes.into_iter().enumerate().map(container).collect();
+
+    // Both manifests mount one cluster file into all nodes.
+    assert!(containers[0].exec(&["admin", "cluster-file", "/tmp/cluster.pem"]).0);
+    for container in &containers {
+        let file = container.root.join(CLUSTER_FILE);
+        std::fs::create_dir(file.parent().unwrap()).unwrap();
+        std::fs::copy(containers[0].root.join("tmp/cluster.pem"), &file).unwrap();
+        std::os::unix::fs::chown(file, Some(65_532), None).unwrap();
+    }
+    containers
 }
 
 #[test]
@@ -76,9 +92,9 @@ fn kubernetes_manifest_forms_a_three_node_cluster() {
     assert!(nodes[0].exec(&["put", "greeting", "hello"]).0);
     assert_eq!(nodes[2].exec(&["get", "greeting"]), (true, "hello".into()));
     // The endpoint that the readiness probe requests.
-    let page = format!("http://{}:7070/readyz", Net::address(1));
+    let page = format!("https://{}:7070/readyz", Net::address(1));
     assert_eq!(
-        said(net.command_on(0).args(["curl", "--silent", "--fail", &page])),
+        said(net.command_on(0).args(["curl", "--silent", "--fail", "--insecure", &page])),
         (true, "ok".into())
     );
 }
@@ -103,9 +119,17 @@ fn compose_file_forms_a_three_node_cluster() {
     }
     // Cross-check with etcdctl.
     let etcdctl = root().join("target/peers/deb/etcd-client/usr/bin/etcdctl");
-    let endpoint = format!("--endpoints={}:2379", Net::address(1));
+    assert!(nodes[0].exec(&["admin", "certificate", "root"]).0);
+    let endpoint = format!("--endpoints=https://{}:2379", Net::address(1));
+    let file = |flag: &str, name: &str| {
+        format!("--{flag}={}", nodes[0].root.join("data").join(name).display())
+    };
+    // This namespace cannot resolve the names in the nodes' certificates.
+    let tls =
+        [file("cert", "root.pem"), file("key", "root.key"), "--insecure-skip-tls-verify".into()];
+    let mut get = net.command_on(0);
     let read = said(
-        net.command_on(0).arg(etcdctl).args([&endpoint, "get", "greeting"]).env("ETCDCTL_API", "3"),
+        get.arg(etcdctl).args(tls).args([&endpoint, "get", "greeting"]).env("ETCDCTL_API", "3"),
     );
     assert_eq!(read, (true, "greeting\nhello".into()));
     let data = nodes[0].root.join("data/n1.synod");

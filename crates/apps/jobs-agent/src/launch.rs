@@ -72,11 +72,11 @@ fn choose_user<'a>(
         (None, user) => Ok(user),
         _ if job.isolation.is_some() => Ok(None),
         _ if job.image.is_some() => Err(format!(
-            "{node} runs only isolated containers, because its worker has --task-user: pass \
+            "{node} runs only isolated containers, to protect its keys (see --task-user): pass \
              --isolate to `synod deploy NAME`, or --application NAME to `synod job run`"
         )),
         (Some(only), Some(user)) if user != only => Err(format!(
-            "{node} runs programs only as {only}, because its worker has --task-user: leave out \
+            "{node} runs programs only as {only}, to protect its keys (see --task-user): leave out \
              --run-as {user}, or use an isolated container"
         )),
         _ => Ok(task_user),

@@ -22,8 +22,28 @@ pub struct RunAs {
     pub dirs: Vec<PathBuf>,
 }
 
-/// Checks the setting `--task-user`. Errors are user-facing messages.
-pub fn check_task_user(user: &str) -> Result<(), String> {
+/// The users for tasks if none is configured, best first. The last one needs no account.
+const DEFAULT_TASK_USERS: [&str; 3] = ["synod-task", "nobody", "65534"];
+
+/// Returns the only user as which tasks may run outside isolated containers. An agent that runs as root
+/// and `has_key` needs one, unless it is configured as `root`. Errors are user-facing messages.
+pub fn choose_task_user(configured: Option<&str>, has_key: bool) -> Result<Option<String>, String> {
+    let is_root = geteuid().is_root();
+    let user = match configured {
+        Some("root") if is_root => return Ok(None),
+        Some(user) => user,
+        None if is_root && has_key => {
+            let usable = DEFAULT_TASK_USERS.into_iter().find(|user| check_task_user(user).is_ok());
+            usable.unwrap_or(DEFAULT_TASK_USERS[0])
+        }
+        None => return Ok(None),
+    };
+
+    check_task_user(user)?;
+    Ok(Some(user.to_owned()))
+}
+
+fn check_task_user(user: &str) -> Result<(), String> {
     let problem = match RunAs::resolve(user, Vec::new()) {
         Ok(Some(found)) if found.uid != 0 => return Ok(()),
         Ok(_) => "this user can read the worker's key".to_owned(),

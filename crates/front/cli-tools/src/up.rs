@@ -19,6 +19,7 @@ use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::Client;
 use synod_jobs_client::JobClient;
+use synod_server::security::tasks::invoking_user;
 use synod_supervisor::shell::shell_quote;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -368,7 +369,7 @@ fn server_args(node: &Node, nodes: &[Node], args: &UpArgs) -> Vec<String> {
         add_flag("listen-consul-urls", format!("http://127.0.0.1:{port}"));
     }
     add_flag("initial-cluster", members.join(","));
-    add_flag("owner-uid", ownership::owner().to_string());
+    add_flag("owner-uid", invoking_user().to_string());
     if let Some(protocol) = args.protocol {
         add_flag("protocol", protocol.to_string());
     }
@@ -390,7 +391,7 @@ fn proxy_args(args: &UpArgs, ports: &ProxyPorts, nodes: &[Node]) -> Vec<String> 
     let members = members.join(",");
     let mut arguments =
         vec!["proxy", "--listen", listen, "--endpoints", &members, "--register", &registered];
-    let owner = ownership::owner().to_string();
+    let owner = invoking_user().to_string();
     arguments.extend(["--owner-uid", &owner]);
     for (option, address) in [("--pages", &ports.pages), ("--dns", &ports.dns)] {
         arguments.extend(address.iter().flat_map(|address| [option, address]));

@@ -104,7 +104,8 @@ pub fn start(
     offered: Arc<AtomicBool>,
 ) -> CliResult<Option<AgentHandle>> {
     let Some(listen_address) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
-    if handle.published().users().enabled {
+    let task_user = crate::security::tasks::node_task_user(settings)?;
+    if task_user.is_none() && handle.published().users().enabled {
         tracing::warn!(
             "jobs run as this node's OS user, so anyone who can submit a job can read the node's \
              keys and data; run `synod worker` as a separate user instead"
@@ -118,6 +119,7 @@ pub fn start(
     let overrides = MachineSettings {
         cache_bytes: settings.cache_bytes,
         own_ports: own_ports(settings),
+        task_user,
         ..overrides
     };
     let session_ttl = synod_jobs_agent::session_ttl(settings.job_session_ttl_s)?;

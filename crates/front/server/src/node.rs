@@ -2,6 +2,7 @@
 
 use crate::config::{env_vars, origins, preflight};
 use crate::security::guard::guard;
+use crate::security::tasks;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
     CliResult, ServerResult, cell_listeners, consul, full_disk, job_agent, listeners, monitor,
@@ -57,7 +58,7 @@ fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
     if args.with_parent {
         die_with_parent();
     }
-    set_owner(args.owner_uid)?;
+    set_owner(args.owner_uid.or_else(|| tasks::default_owner(&settings)))?;
     env_vars::warn_unknown("SYNOD_", known_vars);
     run_node(&settings)
 }
@@ -395,7 +396,7 @@ async fn start_apis(
     synod_join::routes::route(
         &mut router,
         keyspace,
-        signing_file(settings),
+        certificates::signing_file(settings),
         &settings.listen_s3_urls,
     );
     crate::log_tail::route(&mut router);
@@ -453,15 +454,6 @@ fn route_backups(router: &mut Router, context: ApiContext<'_>) {
     let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
     router.register_metrics(synod_backup_service::operations::write_metrics);
-}
-
-/// Returns the cluster file, if clients that it signs are accepted as users.
-fn signing_file(settings: &Settings) -> Option<std::path::PathBuf> {
-    let file = &settings.cluster_file;
-    let can_sign = !file.as_os_str().is_empty()
-        && settings.trusted_ca_file == *file
-        && settings.client_cert_users;
-    can_sign.then(|| file.clone())
 }
 
 fn job_api_config(

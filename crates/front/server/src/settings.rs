@@ -133,8 +133,10 @@ settings! {
     initial_cluster_state: Parsed<ClusterState> = Parsed::new("new", ClusterState::New), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
     /// Token that distinguishes clusters with the same addresses [default: synod-cluster]
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
-    /// Shared secret file from `synod admin cluster-file`. Must be identical on all nodes. Enables TLS on all addresses. In a new cluster, it also enables authentication [default: none]
+    /// Shared secret file from `synod admin cluster-file`. Must be identical on all nodes. Enables TLS on all addresses, and authentication [default: none]
     cluster_file: PathBuf = PathBuf::new(), "SYNOD_CLUSTER_FILE", "FILE";
+    /// Comma-separated further host names or addresses for the certificates that this node issues for itself, such as the name of a load balancer in front [default: none]
+    cert_hosts: List = List::default(), "SYNOD_CERT_HOSTS", "HOSTS";
     /// File of random keys, one per line, that encrypt stored secrets if there is no cluster-file. Must be identical on all nodes [default: none]
     sealing_key_file: PathBuf = PathBuf::new(), "SYNOD_SEALING_KEY_FILE", "FILE";
     /// TLS certificate presented to clients (PEM). Required for https:// URLs [default: none]
@@ -179,7 +181,7 @@ settings! {
     tls_max_version: String = String::new(), "SYNOD_TLS_MAX_VERSION", "VERSION";
     /// Also accept plaintext connections on https:// URLs, while a cluster migrates to TLS [default: false]
     allow_plain: bool = false, "SYNOD_ALLOW_PLAIN", "BOOL";
-    /// Confirm that anyone who can reach this node may read and write, so that `synod status` does not warn about it [default: false]
+    /// Confirm that anyone who can reach this node may read, write and run jobs, so that `synod status` does not warn about it. A cluster file then enables no authentication in a cluster that has data [default: false]
     allow_everybody: bool = false, "SYNOD_ALLOW_EVERYBODY", "BOOL";
     /// Serve /metrics without authentication on the client URLs too [default: false]
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
@@ -263,8 +265,10 @@ settings! {
     monitor_webhooks: List = List::default(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
     /// Labels to add to alerts, as comma-separated NAME=VALUE pairs [default: none]
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
-    /// Schedule jobs and run them on this node. Without authentication, anyone who can reach the client port can run any program as this process's user [default: false]
+    /// Schedule jobs and run them on this node. On loopback, only you and root can submit them. On other addresses, whoever can reach a node can, until you enable authentication [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
+    /// Run programs without an image only as this user, and refuse containers that are not isolated. `root` lifts both restrictions [default: with a TLS key, synod-task or else nobody]
+    task_user: String = String::new(), "SYNOD_TASK_USER", "USER";
     /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
@@ -444,6 +448,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
+        crate::security::tasks::node_task_user(self)?;
         crate::backup::validate(self)?;
         crate::zookeeper::limits(self)?;
         if self.s3_lost_after_s < 4 {

@@ -12,6 +12,7 @@ use synod_api_jobs::worker_guard::{OutputGuard, Verifier};
 use synod_cli_base::access::{MembersArgs, access};
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
+use synod_jobs_agent::run_as::choose_task_user;
 use synod_jobs_agent::{AgentStop, MachineSettings};
 use synod_join::identity::Interruption;
 use synod_join::worker_args::{JoinArgs, Presence};
@@ -48,7 +49,8 @@ pub struct WorkerArgs {
     #[arg(long, env = "SYNOD_PRIVATE_PORTS", value_parser = clap::builder::BoolishValueParser::new())]
     private_ports: bool,
     /// Run programs without an image only as this user, and refuse containers that are not isolated,
-    /// so that tasks cannot read this machine's keys
+    /// so that tasks cannot read this machine's keys. `root` lifts both restrictions [default: for root
+    /// with a certificate, synod-task or else nobody]
     #[arg(long, env = "SYNOD_TASK_USER", value_name = "USER")]
     task_user: Option<String>,
     /// Directory for job output, for objects, and for the certificate from --join
@@ -123,11 +125,10 @@ fn member_cache_bytes(config: &Path) -> u64 {
 }
 
 fn machine_settings(args: &WorkerArgs) -> CliResult<MachineSettings> {
-    args.task_user.as_deref().map(synod_jobs_agent::run_as::check_task_user).transpose()?;
     Ok(MachineSettings {
         cache_bytes: args.member_config.as_deref().map_or(0, member_cache_bytes),
         private_ports: args.private_ports,
-        task_user: args.task_user.clone(),
+        task_user: choose_task_user(args.task_user.as_deref(), false)?,
         ..MachineSettings::parse(&args.job_offer, &args.job_attributes)?
     })
 }
@@ -136,9 +137,13 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
     if let Some(file) = args.members.access.cluster_file() {
         return Err(job_agent::cluster_file_error(file).into());
     }
-    let overrides = machine_settings(&args)?;
+    // A mistake in these settings must not use up a join token.
+    let mut overrides = machine_settings(&args)?;
     let Presence { name, listen: address, advertise_url, identity } =
         args.join.resolve(&mut args.members, &args.data_dir).await?;
+    let has_key = args.members.access.client_cert().is_some();
+    overrides.task_user = choose_task_user(args.task_user.as_deref(), has_key)?;
+
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut restart_signal = signal(SignalKind::user_defined2()).map_err(|e| e.to_string())?;

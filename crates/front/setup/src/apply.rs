@@ -122,7 +122,9 @@ impl Setup {
                         balancer_settings(inspect::public_address(self.machine.address))
                     }
                 };
-                write(service.settings_file(), &text)
+                // Users add tokens and keys to the variables, which only systemd reads.
+                let mode = if *service == Service::Node { PUBLIC } else { 0o600 };
+                system::write(service.settings_file(), text.as_bytes(), mode, None)
             }
             Step::RestoreNode => Record::open()?.restore_node(&self.machine),
             Step::ForgetOldMachines => Record::open()?.forget_machines(&self.machine).await,

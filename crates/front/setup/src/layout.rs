@@ -112,12 +112,12 @@ impl Service {
         }
     }
 
-    /// Returns whether `text` sets only what the package's file sets. Comments vary between versions.
+    /// Returns whether `text` sets only what the package's file sets. Earlier packages set less.
     pub fn is_packaged(self, text: &str) -> bool {
         fn settings(text: &str) -> impl Iterator<Item = &str> {
             text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
         }
-        settings(text).eq(settings(self.packaged_settings()))
+        settings(text).all(|line| settings(self.packaged_settings()).any(|own| own == line))
     }
 
     /// Returns the addresses that the service listens on. `public` is from [`public_address`].

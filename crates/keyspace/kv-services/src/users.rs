@@ -70,13 +70,12 @@ fn secret() -> Result<Bytes> {
 /// The retry interval for bootstrap steps.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Enables authentication in a new, empty cluster, with a passwordless `root` who authenticates by
-/// certificate. Returns once this member has applied the change.
-pub async fn bootstrap_auth(handle: &MemberHandle) -> Result<()> {
+/// Enables authentication in a cluster that has never had it, with a passwordless `root` who
+/// authenticates by certificate. Returns once this member has applied the change.
+pub async fn bootstrap_auth(handle: &MemberHandle, only_if_empty: bool) -> Result<()> {
     propose_until_done(handle, |published| {
-        // Skip a cluster that has data or has already configured authentication.
-        let is_new = published.revision() <= 1;
-        Ok(published.users().next_bootstrap_step(secret()?).filter(|_| is_new).map(Command::Users))
+        let is_due = !only_if_empty || published.revision() <= 1;
+        Ok(published.users().next_bootstrap_step(secret()?).filter(|_| is_due).map(Command::Users))
     })
     .await
 }

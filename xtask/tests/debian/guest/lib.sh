@@ -69,7 +69,6 @@ start_units() {
     synod cluster-file cluster.pem
     install -o synod -m 400 cluster.pem /etc/synod/cluster.pem
     cat >>/etc/synod/synod.toml <<END
-cluster-file = "/etc/synod/cluster.pem"
 listen-client-urls = "https://10.0.0.1:2379,https://127.0.0.1:2379"
 advertise-client-urls = "https://10.0.0.1:2379"
 listen-peer-urls = "https://10.0.0.1:2380"

@@ -11,12 +11,6 @@ use std::path::PathBuf;
 /// Maximum files to examine, so that a large object store does not delay the start.
 const FILES_MAX: usize = 10_000;
 
-/// Returns the user who has started this command, through `sudo` or directly.
-pub(super) fn owner() -> u32 {
-    let caller = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
-    caller.unwrap_or_else(|| geteuid().as_raw())
-}
-
 /// Fails if the cluster would need a file that belongs to another user. Warns root before it leaves
 /// such files among a user's.
 pub(super) fn check(args: &UpArgs, is_demo: bool) -> CliResult {

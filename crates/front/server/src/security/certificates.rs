@@ -31,6 +31,9 @@ const PEER_FILES: (&str, &str) = ("peers.pem", "peers.key");
 pub struct ClusterFileArgs {
     /// Path of the file to create. Anyone who can read it has full access to the cluster
     file: PathBuf,
+    /// Succeed if the file is already a cluster file, and keep it
+    #[arg(long)]
+    if_missing: bool,
 }
 
 /// Arguments of `synod certificate`.
@@ -71,6 +74,9 @@ fn overwrite() -> std::fs::OpenOptions {
 impl ClusterFileArgs {
     /// Creates the cluster file.
     pub fn run(&self) -> CliResult {
+        if self.if_missing && self.file.exists() {
+            return ClusterCa::open(&self.file).map(drop);
+        }
         write_private_file(&self.file, &ClusterCa::generate()?, create_new())
     }
 }
@@ -182,6 +188,7 @@ fn hosts(s: &Settings) -> Vec<String> {
         .map(host)
         .chain(default_hosts)
         .chain(buckets)
+        .chain(s.cert_hosts.value().iter().cloned())
         .collect();
     let is_specific_host = |host: &String| {
         !host.is_empty() && host.parse::<IpAddr>().map_or(true, |ip| !ip.is_unspecified())
@@ -243,7 +250,12 @@ pub fn prepare(settings: &Settings) -> CliResult {
     }
     let issue_certificates = if is_set(file) { issue_from_ca } else { issue_self_signed };
     if creates_cluster_file(settings) {
-        write_private_file(file, &ClusterCa::generate()?, create_new())?;
+        write_private_file(file, &ClusterCa::generate()?, create_new()).map_err(|e| {
+            format!(
+                "cluster-file: {e}; create the file with `synod admin cluster-file`, and let only \
+                 this node's user read it (docs/operate/cluster.md)"
+            )
+        })?;
         tracing::info!(file = %file.display(), "created the cluster file; keep a copy elsewhere");
     }
     issue_certificates(settings)?;
@@ -273,14 +285,28 @@ async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> CliResul
     if !is_set(&settings.cluster_file) {
         return Ok(());
     }
-    synod_kv_services::users::bootstrap_auth(handle).await.map_err(|e| e.to_string())?;
-    if !handle.published().users().enabled {
+
+    // While a cluster moves to TLS, its clients have no certificates yet. And if the file cannot
+    // vouch for root, nobody could log in.
+    let may_stay_open =
+        settings.allow_everybody || settings.allow_plain || signing_file(settings).is_none();
+    let enabled = synod_kv_services::users::bootstrap_auth(handle, may_stay_open).await;
+    enabled.map_err(|e| e.to_string())?;
+
+    if !handle.published().users().enabled && !settings.allow_everybody {
         tracing::warn!(
-            "the cluster file was added to an existing cluster, so it enables TLS but not \
-             authentication: add the user root, then run `synod admin auth enable`"
+            "authentication is off, although the node has a cluster file: add the user root, then \
+             run `synod admin auth enable`"
         );
     }
     Ok(())
+}
+
+/// Returns the cluster file, if clients that it signs are accepted as users.
+pub(crate) fn signing_file(settings: &Settings) -> Option<PathBuf> {
+    let file = &settings.cluster_file;
+    let can_sign = is_set(file) && settings.trusted_ca_file == *file && settings.client_cert_users;
+    can_sign.then(|| file.clone())
 }
 
 /// Returns the URL at which local programs, including jobs, reach this node.

@@ -8,3 +8,4 @@ mod local_access;
 pub(crate) mod redaction_tests;
 pub(crate) mod s3_key;
 pub mod sealing;
+pub mod tasks;

@@ -14,7 +14,8 @@ cp "$RELEASE"/synod-image-*.tar synod-image-amd64.tar
 cp "$CHECKOUT/deploy/compose.yaml" .
 start_docker
 ## after: compose exec
-for port in 2379 22379 32379; do synod put port $port --endpoints 127.0.0.1:$port; done
+docker compose cp n1:/etc/synod/cluster.pem .
+for port in 2379 22379 32379; do synod put port $port --endpoints 127.0.0.1:$port --cluster-file cluster.pem; done
 docker compose down
 ## before: synod tool manual
 needs man
