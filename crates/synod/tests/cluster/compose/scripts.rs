@@ -796,6 +796,12 @@ fn ci_builds_and_deploys_previews_without_root() {
 }
 
 #[test]
+fn hooks_subpaths_logging_and_restarts_work_as_under_docker_compose() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.settings", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn files_that_docker_runs_on_a_small_machine_run() {
     require_program("nft", "apt-get install nftables");
     run("compose.small", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
