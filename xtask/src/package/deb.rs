@@ -87,7 +87,7 @@ fn control_file(program: &Program, bytes: usize, source: &SourceRevision) -> Str
          Installed-Size: {}\n\
          Depends: passwd{libraries}\n\
          Recommends: ca-certificates\n\
-         Suggests: nftables, runc, tini\n\
+         Suggests: apparmor, nftables, runc, tini\n\
          Section: net\n\
          Priority: optional\n\
          Description: coordination of distributed systems in one binary\n \

@@ -13,7 +13,7 @@ PACKAGES = [
     "linux-image-cloud-amd64", "initramfs-tools", "systemd-sysv", "udev", "dbus", "libpam-systemd",
     "login",
     # What Synod's package depends on, recommends and suggests.
-    "passwd", "ca-certificates", "nftables", "runc", "tini",
+    "passwd", "ca-certificates", "apparmor", "nftables", "runc", "tini",
     # What the scenarios use.
     "busybox-static", "curl", "docker-cli", "docker-compose", "docker.io", "iproute2", "jq", "procps",
     "tcpdump",

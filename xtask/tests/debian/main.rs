@@ -31,6 +31,11 @@ fn containers_run_under_the_units() {
 }
 
 #[test]
+fn containers_have_an_apparmor_profile() {
+    play("apparmor");
+}
+
+#[test]
 fn reboot_lets_a_container_save_its_data() {
     play("reboot");
 }

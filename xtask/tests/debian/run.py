@@ -54,6 +54,10 @@ def pack(deb: Path, scenario: str, scratch: Path, images: Path) -> Path:
     busybox = images.parent / "peers/deb/busybox-static/bin/busybox"
     if scenario == "wireguard":
         shutil.copy(busybox, files)
+    if scenario == "apparmor":
+        options = ["-m32", "-nostdlib", "-static", "-fno-pic", "-fno-stack-protector"]
+        source = REFERENCE.with_name("scenarios") / "containers/sockets32.c"
+        subprocess.run(["cc", *options, "-o", files / "sockets32", source], check=True)
     if scenario == "probes":
         shutil.copytree(PROBES, files / "probes")
         subprocess.run([PROBES / "image.sh", busybox, files / "probes/image"], check=True)

@@ -13,6 +13,7 @@
 //! - Unless the agent acknowledges a check's end, the supervisor kills the check's process group.
 
 mod confinement;
+mod filter;
 mod request;
 
 use confinement::Confinement;
@@ -158,7 +159,7 @@ pub unsafe fn run_checker() -> io::Result<()> {
         libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, 0_usize);
     }
 
-    let filter = confinement::seccomp_filter();
+    let filter = filter::program();
     // SAFETY: the caller vouches that there is one thread.
     let Some([agent, container, stdout, stderr]) = (unsafe { serve_forks(PROCESS_NAME) })? else {
         return Ok(());

@@ -1,5 +1,7 @@
 //! The OCI runtime: runc, with crun as a fallback.
 
+mod apparmor;
+
 use crate::mounts;
 use crate::network::{self, NAMESPACE_LINK};
 use crate::rootfs::{ROOT, Stack};
@@ -86,6 +88,13 @@ pub fn find_init() -> Option<PathBuf> {
 /// Returns whether the machine uses cgroup v2 alone.
 fn has_cgroup_v2() -> bool {
     Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
+/// Returns the directories that tell when each processor is throttled, which is a side channel.
+fn thermal_throttle_dirs() -> Vec<String> {
+    let processors = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let dirs = processors.map(|entry| entry.path().join("thermal_throttle"));
+    dirs.filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect()
 }
 
 /// Returns whether the file system of `dir` is known to lack room for the runtime's files.
@@ -187,6 +196,8 @@ impl ContainerRuntime {
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
             cgroup: self.joins_cgroup().then(|| cgroup.display().to_string()),
             cgroup_namespace: has_cgroup_v2(),
+            has_apparmor: synod_task::spawn_blocking(apparmor::ensure_profile).await??,
+            masked_paths: Vec::new(),
             mounts: Vec::new(),
             devices: Vec::new(),
             options: ContainerOptions::default(),
@@ -294,6 +305,8 @@ impl ContainerRuntime {
             user,
             cgroup: self.joins_cgroup().then(|| task.cgroup.display().to_string()),
             cgroup_namespace: has_cgroup_v2(),
+            has_apparmor: apparmor::ensure_profile().map_err(|e| e.to_string())?,
+            masked_paths: thermal_throttle_dirs(),
             mounts,
             devices: crate::host::devices(options)?,
             options: crate::ulimits::attainable(&task.name, options),

@@ -5,11 +5,12 @@
 //!
 //! **Where to look**
 //! - `reference.rs`, `manifest.rs`, `config.rs`: the formats of images.
-//! - `spec.rs`: the runtime spec. `seccomp.rs` has its filter of system calls.
+//! - `spec.rs`: the runtime spec. `seccomp.rs` and `apparmor.rs` have its profiles.
 //! - `project_files/`: merges a project's changes into the volume of a writable bind mount.
 //!
 //! **Must not know**: files, sockets, where images are stored.
 
+pub mod apparmor;
 mod config;
 mod manifest;
 mod options;

@@ -1,7 +1,7 @@
 //! The OCI runtime spec (`config.json`) for runc and crun. Containers get Docker's default
-//! privileges. They share the host's network, PID and UTS namespaces unless they are isolated.
+//! privileges. They share the host's network and UTS namespaces unless they are isolated.
 
-use crate::{ContainerOptions, FileAccess, User, seccomp};
+use crate::{ContainerOptions, FileAccess, User, apparmor, seccomp};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +22,10 @@ pub(crate) const CAPABILITIES: [&str; 13] = [
     "CAP_SYS_CHROOT",
 ];
 /// Paths hidden from the container.
-const MASKED: [&str; 11] = [
+const MASKED: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
+    "/proc/interrupts",
     "/proc/kcore",
     "/proc/keys",
     "/proc/latency_stats",
@@ -53,7 +54,7 @@ const MOUNTS: [(&str, &str, &[&str]); 6] = [
 /// Docker's default size of `/dev/shm`, bytes.
 const SHM_BYTES: u64 = 64 << 20;
 
-/// The settings of a container with PID, UTS and network namespaces of its own.
+/// The settings of a container with UTS and network namespaces of its own.
 #[derive(Clone, Debug)]
 pub struct Namespaces {
     /// The container's host name.
@@ -110,6 +111,10 @@ pub struct RuntimeSpec {
     /// Whether the container sees its own cgroup as the root. Programs look for their limits there.
     /// As in Docker, this is for cgroup v2: with v1, the runtime's mounts have the same effect.
     pub cgroup_namespace: bool,
+    /// Whether the machine has loaded [`apparmor::PROFILE`].
+    pub has_apparmor: bool,
+    /// The paths to hide, besides those that every machine has.
+    pub masked_paths: Vec<String>,
     /// Mounts besides the standard ones. If two have the same path, the later one shadows the
     /// earlier.
     pub mounts: Vec<RuntimeMount>,
@@ -180,9 +185,9 @@ impl RuntimeSpec {
 
     fn all_namespaces(&self) -> Vec<Value> {
         let create = |kind: &str| json!({ "type": kind });
-        let mut all = vec![create("mount"), create("ipc")];
+        let mut all = vec![create("mount"), create("ipc"), create("pid")];
         if let Some(Namespaces { network, .. }) = &self.namespaces {
-            all.extend([create("pid"), create("uts")]);
+            all.push(create("uts"));
             all.extend(network.iter().map(|path| json!({ "type": "network", "path": path })));
         }
         all.extend(self.cgroup_namespace.then(|| create("cgroup")));
@@ -201,6 +206,7 @@ impl RuntimeSpec {
             let kind = format!("RLIMIT_{}", name.to_ascii_uppercase());
             json!({ "type": kind, "soft": rlimit_value(limit.soft), "hard": rlimit_value(limit.hard) })
         });
+        let masked = MASKED.into_iter().chain(self.masked_paths.iter().map(String::as_str));
         let mut document = json!({
             "ociVersion": "1.0.2",
             "process": {
@@ -221,11 +227,14 @@ impl RuntimeSpec {
             "mounts": self.all_mounts(),
             "linux": {
                 "namespaces": self.all_namespaces(),
-                "maskedPaths": MASKED,
+                "maskedPaths": masked.collect::<Vec<_>>(),
                 "readonlyPaths": READ_ONLY,
-                "seccomp": seccomp::profile(),
+                "seccomp": seccomp::profile(&self.options.cap_add),
             },
         });
+        if self.has_apparmor {
+            document["process"]["apparmorProfile"] = json!(apparmor::NAME);
+        }
         let (nodes, mut rules): (Vec<_>, Vec<_>) =
             self.devices.iter().map(DeviceNode::to_json).unzip();
         document["linux"]["devices"] = json!(nodes);
@@ -263,6 +272,8 @@ mod tests {
             user: User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() },
             cgroup: Some("jobs/web.0.7".into()),
             cgroup_namespace: false,
+            has_apparmor: false,
+            masked_paths: Vec::new(),
             mounts: Vec::new(),
             devices: Vec::new(),
             options: ContainerOptions::default(),
@@ -273,7 +284,7 @@ mod tests {
     fn container_shares_the_host_network_unless_isolated() {
         let document = spec().to_json();
         let namespaces = document["linux"]["namespaces"].to_string();
-        assert!(!namespaces.contains("network") && !namespaces.contains("pid"), "{namespaces}");
+        assert!(!namespaces.contains("network") && namespaces.contains("pid"), "{namespaces}");
         assert_eq!(document["process"]["env"], json!(["PORT=80"]));
         assert_eq!(document["process"]["user"]["additionalGids"], json!([34, 40]));
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");

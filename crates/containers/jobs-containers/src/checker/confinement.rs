@@ -19,18 +19,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
-use synod_oci::seccomp::{self, Instruction};
-
-/// The containers' seccomp filter, in the kernel's form.
-pub(super) fn seccomp_filter() -> Vec<libc::sock_filter> {
-    let convert = |Instruction { code, if_true, if_false, operand }| libc::sock_filter {
-        code,
-        jt: if_true,
-        jf: if_false,
-        k: operand,
-    };
-    seccomp::program().into_iter().map(convert).collect()
-}
 
 /// Strings for `execve`.
 struct StringArray {
@@ -95,6 +83,10 @@ impl<'a> Confinement<'a> {
 
         umask(Mode::from_raw_mode(0o022));
         fs::write("/proc/self/oom_score_adj", &request.oom_score_adj)?;
+        // The check's process inherits this, and it takes effect when that executes the command.
+        if let Some(profile) = &request.apparmor_profile {
+            fs::write("/proc/thread-self/attr/apparmor/exec", format!("exec {profile}"))?;
+        }
         let cgroups = request.cgroups.iter().map(|dir| open_cgroup(dir));
         let cgroups = cgroups.collect::<io::Result<_>>()?;
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::{fs, io};
 
-static SECCOMP_PROFILE: LazyLock<Value> = LazyLock::new(synod_oci::seccomp::profile);
+static SECCOMP_PROFILE: LazyLock<Value> = LazyLock::new(|| synod_oci::seccomp::profile(&[]));
 
 /// What a supervisor needs to run a check.
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
@@ -25,6 +25,7 @@ pub(crate) struct Request {
     /// The bits of a [`CapabilitySet`].
     pub(super) capabilities: u64,
     pub(super) no_new_privileges: bool,
+    pub(super) apparmor_profile: Option<String>,
     pub(super) rlimits: Vec<Rlimit>,
     /// The bits of a [`ThreadNameSpaceType`].
     pub(super) namespaces: u32,
@@ -65,6 +66,7 @@ struct Process {
     capabilities: Capabilities,
     rlimits: Vec<Rlimit>,
     no_new_privileges: bool,
+    apparmor_profile: Option<String>,
     #[serde(rename = "args")]
     _args: IgnoredAny,
     #[serde(rename = "terminal")]
@@ -203,7 +205,7 @@ impl Request {
             return Err(unsupported(&format!("the setting {name}")));
         }
         if linux.seccomp != *SECCOMP_PROFILE {
-            return Err(unsupported("the seccomp profile of another release"));
+            return Err(unsupported("another seccomp profile"));
         }
         if cgroups.is_empty() {
             return Err(unsupported("no cgroup"));
@@ -217,6 +219,7 @@ impl Request {
             user: process.user,
             capabilities: process.capabilities.to_set()?.bits(),
             no_new_privileges: process.no_new_privileges,
+            apparmor_profile: process.apparmor_profile,
             rlimits: process.rlimits,
             namespaces: namespaces.collect::<io::Result<ThreadNameSpaceType>>()?.bits(),
             cgroups,
@@ -247,6 +250,8 @@ mod tests {
             user: synod_oci::User { uid: 33, gid: 34, groups: vec![40], home: "/".into() },
             cgroup: Some("jobs/web".into()),
             cgroup_namespace: true,
+            has_apparmor: true,
+            masked_paths: Vec::new(),
             mounts: Vec::new(),
             devices: Vec::new(),
             options: serde_json::from_value::<ContainerOptions>(options).unwrap(),
@@ -271,13 +276,14 @@ mod tests {
             [Rlimit { name: "RLIMIT_NOFILE".into(), soft: 100, hard: u64::MAX }]
         );
         assert!(request.no_new_privileges);
+        assert_eq!(request.apparmor_profile.as_deref(), Some("synod-default"));
     }
 
     #[test]
     fn container_with_other_settings_is_left_to_the_runtime() {
         let tracing = json!(["CAP_SYS_PTRACE"]);
         for (section, name, value) in [
-            ("process", "apparmorProfile", json!("strict")),
+            ("process", "selinuxLabel", json!("strict")),
             ("process", "user", json!({ "uid": 0, "gid": 0, "additionalGids": [], "umask": 63 })),
             (
                 "process",

@@ -139,14 +139,14 @@ def filter_is_that_of_runc() -> None:
     ours, theirs = seccomp_filter(pid), seccomp_filter(main_process("plain"))
     assert parent == "job-checker", parent
 
-    arguments = [0, 1, 2, 40, 40 | 1 << 32, 0x11, *(1 << bit for bit in range(16, 32))]
+    arguments = [0, 1, 2, 8, 38, 39, 40, 40 | 1 << 32, 0x11, 0xFFFFFFFF, *(1 << bit for bit in range(16, 32))]
     for architecture in ARCHITECTURES[platform.machine()]:
         for number in [*range(600), *range(X32_BIT, X32_BIT + 600)]:
             for argument in arguments:
                 seen, wanted = (verdict(one, architecture, number, argument) for one in (ours, theirs))
-                # Ours also denies numbers that x32 does not use, and calls that are newer than runc's library.
-                may_be_stricter = wanted == ALLOW and number > 450
-                assert seen == wanted or may_be_stricter, (hex(architecture), number, argument, hex(seen), hex(wanted))
+                # Ours has no x32, and may know calls that are newer than runc's library.
+                may_differ = seen != ALLOW if number >= X32_BIT else number > 450
+                assert seen == wanted or may_differ, (hex(architecture), number, argument, hex(seen), hex(wanted))
 
 
 def checker_gives_nothing_away() -> None:

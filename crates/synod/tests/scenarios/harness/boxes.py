@@ -27,7 +27,7 @@ def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1"
         tar.add(busybox, "bin/busybox")
         if program:
             tar.add(program, f"bin/{program.name}")
-            for words in map(str.split, run("ldd", program).splitlines()):
+            for words in map(str.split, run("ldd", program, check=False).splitlines()):
                 if words[1:2] == ["=>"]:
                     tar.add(words[2], f"lib/{words[0]}")
                 elif words[0].startswith("/"):
