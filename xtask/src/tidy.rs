@@ -44,6 +44,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-diagnose-databases", 1, &["synod-call-parser"]),
     ("synod-diagnose-ranker", 1, &["synod-diagnose"]),
     ("synod-disk", 2, &[]),
+    ("synod-clock", 2, &[]),
     ("synod-diagnose-recorder", 2, &["synod-disk"]),
     ("synod-monitor-config", 2, &[]),
     ("synod-tls", 2, &[]),

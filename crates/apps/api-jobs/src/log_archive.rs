@@ -202,7 +202,7 @@ impl Archive {
         };
         let evicted = self.budget.evict_access_first(
             &mut objects,
-            now_ms(),
+            synod_clock::expiry_time_ms(self.budget.age_ms),
             |job| owners.of(job_of(job)).into(),
             quota_of,
         );

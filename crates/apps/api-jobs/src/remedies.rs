@@ -96,7 +96,8 @@ impl Healer {
     /// Returns the writes of a round, or `None` if nothing uses remedies. Blocks.
     fn compute(&self) -> Result<Option<Vec<Write>>, JobError> {
         let replica = Replica::from_keyspace(&self.keyspace);
-        let ledger = Ledger::read(replica.reader())?;
+        let mut ledger = Ledger::read(replica.reader())?;
+        ledger.clock_jump_ms = synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS);
         let jobs = replica.view(&Scope::All, Visibility::All)?;
         if ledger.is_empty()
             && jobs.jobs.values().all(|stored| stored.record.job.remedies.is_empty())

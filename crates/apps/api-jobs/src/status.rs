@@ -350,7 +350,7 @@ fn scan(
     } else {
         *stall = StallDetector::default()
     }
-    let upkeep = view.node_upkeep(now_ms);
+    let upkeep = view.node_upkeep(now_ms, synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS));
     let view = view.without_trials();
     let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
         let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)

@@ -16,7 +16,7 @@ use synod_disk::{CacheEntry, EvictableCache};
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::releases::{PointReport, Target};
 use synod_jobs::model::state::keys;
-use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs::JobSnapshot;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -43,7 +43,8 @@ impl Shelf {
         let mut protected = BTreeSet::new();
         for target in view.targets.values().map(|stored| &stored.record) {
             listed.extend(target.points.taken.iter().map(|point| point.id));
-            let needed = target.pending_point().into_iter().chain(target.protected_point(now_ms()));
+            let now_ms = synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS);
+            let needed = target.pending_point().into_iter().chain(target.protected_point(now_ms));
             protected.extend(needed.map(|point| point.id));
         }
 
@@ -175,7 +176,7 @@ pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Ve
 mod tests {
     use super::*;
     use serde_json::json;
-    use synod_jobs::Stored;
+    use synod_jobs::{Stored, now_ms};
 
     /// Returns a view with the points 3 and 2, each before the release with its number.
     fn view(taken_ms: u64, last_success: u64) -> JobSnapshot {

@@ -62,6 +62,8 @@ fn key(remedy: &Remedy) -> String {
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     pub switch: Switch,
+    /// How much of the time is only a jump of the clock, by which no record expires.
+    pub clock_jump_ms: u64,
     switch_revision: i64,
     turn_revision: i64,
     /// Oldest first, each with the revision of its last write.
@@ -144,7 +146,7 @@ impl Ledger {
             let siblings = kept.iter().filter(|service| **service == remedy.service).count();
             let is_surplus = kept.len() >= RECORDS_MAX
                 || siblings >= SERVICE_RECORDS_MAX
-                || now_ms > remedy.began_ms + RETENTION_MS
+                || now_ms > remedy.began_ms + RETENTION_MS + self.clock_jump_ms
                 || !has_service(jobs, remedy);
             let is_needed = remedy.outcome == Outcome::Running
                 || is_unhelped(jobs, remedy)

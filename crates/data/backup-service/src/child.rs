@@ -36,6 +36,7 @@ impl Launcher {
         let mut command = Command::new(&self.program);
         // The program acts as etcd if it is called by that name.
         command.arg0("synod").args(["backup", name]).kill_on_drop(true);
+        command.envs([synod_clock::child_variable()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }

@@ -316,7 +316,9 @@ fn report(
     {
         synod_task::spawn_blocking(move || {
             let _held = (permit, turn);
-            if let Err(error) = series.expire_predecessors(now_ms()) {
+            if let Err(error) = series
+                .expire_predecessors(synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS))
+            {
                 tracing::warn!(%error, "cannot delete the archive of a database's replaced data");
             }
             if let Err(error) = series.expire_tails().and(series.trim_editions()) {

@@ -22,6 +22,8 @@ pub struct History {
     backups: Vec<Manifest>,
     unreadable: Unreadable,
     now_ms: u64,
+    /// How much of that time is only a jump of the clock.
+    clock_jump_ms: u64,
 }
 
 /// A dump, and the backup that holds it.
@@ -112,7 +114,12 @@ impl History {
     /// Orders one cluster's backups by date. A backup that is dated in the future comes first if
     /// another has a higher revision, which proves the date wrong without trusting any clock.
     pub fn new(mut backups: Vec<Manifest>, now_ms: u64) -> History {
-        let mut history = History { backups: Vec::new(), unreadable: Unreadable::new(), now_ms };
+        let mut history = History {
+            backups: Vec::new(),
+            unreadable: Unreadable::new(),
+            now_ms,
+            clock_jump_ms: 0,
+        };
         let past = backups.iter().filter(|backup| !history.is_in_future(backup));
         let revision = past.map(Manifest::revision).max();
         backups.sort_by_cached_key(|backup| {
@@ -170,6 +177,17 @@ impl History {
     /// Returns the time since a backup began, in ms.
     pub fn age_ms(&self, backup: &Manifest) -> u64 {
         self.now_ms.saturating_sub(backup.created_ms())
+    }
+
+    pub(crate) fn set_clock_jump(&mut self, clock_jump_ms: u64) {
+        self.clock_jump_ms = clock_jump_ms;
+    }
+
+    /// Returns the time by which backups expire. A command that is run by hand knows of no jumps, so
+    /// the latest backup has to confirm its clock.
+    pub(crate) fn expiry_time_ms(&self) -> u64 {
+        let latest_ms = self.backups.iter().map(Manifest::created_ms).max().unwrap_or_default();
+        self.now_ms.saturating_sub(self.clock_jump_ms).min(latest_ms)
     }
 
     /// Returns the newest dump of the volume that was created at `created_ms`. If it has none,

@@ -105,7 +105,10 @@ pub fn prune(
     let ids = repository.list()?;
     let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
     let now_ms = synod_s3_client::time::now();
-    let histories = History::by_cluster(backups?, now_ms);
+    let mut histories = History::by_cluster(backups?, now_ms);
+    let clock_jump_ms = synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS);
+    histories.values_mut().for_each(|history| history.set_clock_jump(clock_jump_ms));
+    let expiry_time_ms = histories.values().map(History::expiry_time_ms).max().unwrap_or_default();
     if cluster.is_some_and(|cluster| !histories.contains_key(cluster)) {
         return Err(BackupError::no_backup(cluster));
     }
@@ -121,7 +124,7 @@ pub fn prune(
         let reasons = rules.keep(history);
         for backup in history.backups() {
             let reason = reasons.get(backup.id.as_str()).copied();
-            let reason = reason.filter(|_| !backup.is_outlived(&kept, now_ms));
+            let reason = reason.filter(|_| !backup.is_outlived(&kept, expiry_time_ms));
             if reason.is_some() { &mut kept } else { &mut removed }.push(backup);
             let exception = reason.filter(|reason| *reason != KeepReason::Rule);
             protected.extend(exception.map(|reason| (backup.id.clone(), reason)));

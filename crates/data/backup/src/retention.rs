@@ -142,20 +142,20 @@ impl Retention {
                 keep(KeepReason::LastCopy, last_copies(history, latest));
             }
         }
+        let expiry_time_ms = history.expiry_time_ms();
+        let age_ms = |backup: &Manifest| expiry_time_ms.saturating_sub(backup.created_ms());
         let mut held = BTreeSet::new();
         for shrinkage in history.shrinkages().iter().filter(|_| self.before_shrink_ms > 0) {
             let larger = shrinkage.larger;
             let smaller = shrinkage.smaller;
             let is_latest = all.last().is_some_and(|latest| latest.id == smaller.id);
-            if (is_latest || history.age_ms(larger) < self.before_shrink_ms)
-                && held.insert(&larger.id)
-            {
+            if (is_latest || age_ms(larger) < self.before_shrink_ms) && held.insert(&larger.id) {
                 keep(KeepReason::BeforeShrink, select_among(&|backup| backup.id <= larger.id));
             }
         }
         keep(KeepReason::FutureDate, future);
         keep(KeepReason::HighestRevision, Vec::from_iter(highest));
-        let young = all.iter().filter(|backup| history.age_ms(backup) < self.min_age_ms);
+        let young = all.iter().filter(|backup| age_ms(backup) < self.min_age_ms);
         keep(KeepReason::Young, young.collect());
         kept
     }

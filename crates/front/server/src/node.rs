@@ -219,6 +219,7 @@ async fn serve(
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
+    synod_clock::keep_history(&settings.data_dir).map_err(|e| e.to_string())?;
     tokio::select! {
         founded = certificates::bootstrap(settings, &handle) => founded?,
         end = member_end(&handle) => return end,

@@ -157,6 +157,7 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
     let url = advertise_url.unwrap_or_else(|| format!("{scheme}://{address}"));
     let (scheme, host) = url.split_once("://").unwrap_or((scheme, &url));
     let key = load_or_create_key(&args.data_dir)?;
+    synod_clock::keep_history(&args.data_dir).map_err(|e| e.to_string())?;
     let url_with_key = format!("{scheme}://worker:{key}@{host}");
     let key_header = Access::default().header_at(&url_with_key).unwrap_or_default();
     let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));

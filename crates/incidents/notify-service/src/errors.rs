@@ -174,10 +174,11 @@ impl ErrorKeeper {
 /// Returns the deletions of the next expired records. An ignored error lasts as long as its service.
 fn expired(store: &Store, Observation { jobs, now_ms, .. }: &Observation) -> Result<Vec<Op>> {
     let Records { records, ignored, .. } = store.errors("")?;
+    let now_ms = now_ms.saturating_sub(synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS));
     let expired = records.iter().filter(|(name, record)| {
         let job = name.rsplit_once('/').map_or("", |(job, _)| job);
         let has_service = jobs.jobs.contains_key(job) || jobs.is_frozen(job);
-        !(has_service && ignored.contains(*name)) && record.has_expired(has_service, *now_ms)
+        !(has_service && ignored.contains(*name)) && record.has_expired(has_service, now_ms)
     });
     Ok(expired.take(CHANGES_MAX).flat_map(|(name, _)| forget(name)).collect())
 }

@@ -124,7 +124,8 @@ impl Archive {
     /// out of date, and nothing was written.
     pub async fn save(&mut self, store: &Store, tracker: &mut Tracker) -> Result<bool> {
         let records = tracker.unsaved();
-        let mut dropped = expired(&self.past, now_ms());
+        let now_ms = synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS);
+        let mut dropped = expired(&self.past, now_ms);
         dropped.retain(|one| records.iter().all(|record| record.id != one.id));
         let dropped: Vec<PastIncident> = dropped.into_iter().take(DELETIONS_MAX).cloned().collect();
         if records.is_empty() && dropped.is_empty() {

@@ -238,7 +238,8 @@ async fn observe_loop(service: &Arc<Service>) {
         synod_kv_runtime::sleep_aligned(OBSERVE_INTERVAL).await;
         let Ok(receivers) = service.active_receivers() else { continue };
         let silences = service.store.silences().unwrap_or_default();
-        if let Some(expired) = silences.iter().find(|silence| !silence.is_active(now_ms())) {
+        let expiry_time_ms = synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS);
+        if let Some(expired) = silences.iter().find(|silence| silence.until_ms <= expiry_time_ms) {
             // The next round tries again.
             let _ = service.store.remove_silence(&expired.id).await;
         }

@@ -30,9 +30,12 @@ fn week_of(time_ms: u64) -> u64 {
 impl WeeklyAttempt {
     /// Returns whether the next attempt is due. A leader whose clock is behind sends nothing.
     pub fn is_followed_at(&self, now_ms: u64) -> bool {
+        // An attempt far in the future has its time from a wrong clock.
         match self.is_delivered {
-            true => week_of(now_ms) > week_of(self.at_ms),
-            false => now_ms >= self.at_ms.saturating_add(RETRY_MS),
+            true => {
+                week_of(now_ms) > week_of(self.at_ms) || week_of(now_ms) + 1 < week_of(self.at_ms)
+            }
+            false => now_ms.abs_diff(self.at_ms) >= RETRY_MS,
         }
     }
 }

@@ -32,7 +32,7 @@ use synod_tsdb::{
 use tokio::sync::Semaphore;
 
 /// Maximum time that a sample may be ahead of this node's clock, in milliseconds.
-const FUTURE_MS_MAX: i64 = 600_000;
+pub(crate) const FUTURE_MS_MAX: i64 = 600_000;
 /// Maximum number of families with stored metadata.
 const METADATA_MAX: usize = 20_000;
 

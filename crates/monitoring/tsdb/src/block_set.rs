@@ -2,6 +2,7 @@
 //! query sees either the old blocks or their replacement.
 
 mod event;
+mod floor;
 pub(crate) mod pack;
 
 use crate::block::Block;
@@ -215,6 +216,22 @@ impl BlockSet {
         let _changes = self.change_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let cut_until = head.read().unwrap_or_else(PoisonError::into_inner).next_cut();
         let Some(until) = cut_until else { return Ok(None) };
+        self.cut_until(head, until, now)?;
+        Ok(Some(until))
+    }
+
+    /// Moves all of the head's samples into blocks.
+    pub fn flush(&self, head: &RwLock<Head>, now: i64) -> Result<(), BlockError> {
+        let _changes = self.change_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let locked = head.read().unwrap_or_else(PoisonError::into_inner);
+        let limits = locked.limits();
+        let until = (limits.block_start(locked.newest()) + limits.block_range).max(locked.floor());
+        drop(locked);
+
+        self.cut_until(head, until, now)
+    }
+
+    fn cut_until(&self, head: &RwLock<Head>, until: i64, now: i64) -> Result<(), BlockError> {
         let head_cut = HeadCut::new(head, until);
         for begin in head_cut.blocks() {
             let output = head_cut.write(head, begin, self.new_dest(now, false))?;
@@ -223,7 +240,7 @@ impl BlockSet {
             (self.on_event)(BlockEvent::Cut(path));
         }
         head_cut.trim_head(head);
-        Ok(Some(until))
+        Ok(self.set_floor(until)?)
     }
 
     /// Returns the next blocks to compact, and whether to pack the result immediately. The result

@@ -457,6 +457,13 @@ impl Head {
         self.floor = self.floor.max(floor);
     }
 
+    /// Makes a head whose samples are all in blocks accept samples from `floor` on again.
+    pub fn rewind(&mut self, floor: i64) {
+        debug_assert!(self.newest < self.floor, "the head has samples that are in no block");
+        self.floor = floor;
+        self.newest = NEVER;
+    }
+
     /// Returns the time before which samples are in blocks or being written to one.
     pub fn floor(&self) -> i64 {
         self.floor

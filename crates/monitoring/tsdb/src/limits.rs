@@ -55,7 +55,7 @@ impl Limits {
     }
 
     /// Returns the start of the block range that contains `timestamp_ms`.
-    pub(crate) fn block_start(&self, timestamp_ms: i64) -> i64 {
+    pub fn block_start(&self, timestamp_ms: i64) -> i64 {
         timestamp_ms.div_euclid(self.block_range).saturating_mul(self.block_range)
     }
 }

@@ -124,7 +124,8 @@ impl StoreContext {
                 let mut change = WriteBatch::default();
                 change.conditions.push(mod_revision_eq(pair.key.to_vec(), pair.revision));
                 change.deletes.push(single_key(pair.key.to_vec()));
-                if hold.expires > time::now() || !self.keys.commit(change).await? {
+                let now = synod_clock::expiry_time_ms(synod_s3_client::backup::HOLD_TTL_MS);
+                if hold.expires > now || !self.keys.commit(change).await? {
                     before = before.min(hold.since);
                 }
             }

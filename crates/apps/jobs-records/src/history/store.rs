@@ -128,9 +128,15 @@ pub(super) fn close(read: ReadRange<'_>, removal: &Entry) -> Result<Vec<Change>,
         Change::Delete(tenure::key(&removal.application)),
     ];
 
-    let has_expired = |old: Entry| removal.at_ms.saturating_sub(old.at_ms) > REMOVAL_RETENTION_MS;
-    for (key, stored) in scan(read, REMOVALS, 0)? {
-        if key != own_key && decode(&stored.value).is_some_and(has_expired) {
+    let earlier = scan(read, REMOVALS, 0)?.into_iter();
+    let earlier = Vec::from_iter(earlier.filter_map(|(key, stored)| {
+        Some((key, decode(&stored.value).map(|old: Entry| old.at_ms)?))
+    }));
+
+    // This removal's time may come from a wrong clock, so an earlier one must confirm the age.
+    let confirmed_ms = earlier.iter().map(|(_, at_ms)| *at_ms).max().min(Some(removal.at_ms));
+    for (key, at_ms) in earlier {
+        if key != own_key && confirmed_ms > Some(at_ms + REMOVAL_RETENTION_MS) {
             changes.push(delete(&key));
         }
     }

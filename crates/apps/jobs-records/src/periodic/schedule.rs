@@ -251,7 +251,12 @@ impl JobSnapshot {
         let runs = candidates.filter(|(name, _)| is_suffix(&name[job.len()..]));
         let owner = self.jobs.get(job).map(|stored| stored.record.job.application_name());
         let is_own = |run: &Job| !run.is_service && Some(run.application_name()) == owner;
-        runs.map(|(_, stored)| stored).filter(|stored| is_own(&stored.record.job)).collect()
+        let runs = runs.map(|(_, stored)| stored).filter(|stored| is_own(&stored.record.job));
+
+        // A name may have its time from a wrong clock.
+        let mut runs = Vec::from_iter(runs);
+        runs.sort_by_key(|stored| stored.created);
+        runs
     }
 
     /// Returns the status of the active schedules.

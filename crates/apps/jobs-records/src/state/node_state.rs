@@ -198,8 +198,14 @@ impl JobSnapshot {
         self.offers.values().any(is_full).then(disk_not_full)
     }
 
-    /// Decides which losses to record and which node records to delete.
-    pub fn node_upkeep(&self, now_ms: u64) -> NodeUpkeep {
+    /// Decides which losses to record and which node records to delete. No record expires by the
+    /// last `clock_jump_ms` of the time.
+    pub fn node_upkeep(&self, now_ms: u64, clock_jump_ms: u64) -> NodeUpkeep {
+        let deadline_ms = |record: &NodeRecord| match record.state {
+            NodeState::Stopped | NodeState::Lost => record.deadline_ms() + clock_jump_ms,
+            _ => record.deadline_ms(),
+        };
+
         let mut changes = Vec::new();
         let mut retained = Vec::new();
         for (node, stored) in &self.nodes {
@@ -213,7 +219,7 @@ impl JobSnapshot {
                     let since_ms = since_ms.unwrap_or(now_ms);
                     RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())
                 }
-                None if now_ms >= record.deadline_ms() => {
+                None if now_ms >= deadline_ms(record) => {
                     RecordChange::Forget("the node has been offline for too long")
                 }
                 None => {
@@ -230,7 +236,7 @@ impl JobSnapshot {
             let change = RecordChange::Forget("the limit on records of offline nodes was reached");
             changes.push(((*node).clone(), stored.modified, change));
         }
-        let deadlines = retained.iter().map(|(_, stored)| stored.record.deadline_ms());
+        let deadlines = retained.iter().map(|(_, stored)| deadline_ms(&stored.record));
         let due_ms = if changes.is_empty() { deadlines.min() } else { Some(now_ms) };
         NodeUpkeep { changes, due_ms }
     }

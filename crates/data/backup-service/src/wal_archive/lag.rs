@@ -102,7 +102,8 @@ pub(crate) async fn forget_removed(keyspace: &Keyspace) -> Result<(), String> {
     let handle = keyspace.handle();
     let progress = crate::trials::list(handle, PREFIX)?;
     let has_record = |service: &str| !matches!(read(handle, keys::job(service)), Ok(None));
-    let Some(txn) = removals(&progress, has_record, now_ms()) else { return Ok(()) };
+    let now_ms = synod_clock::expiry_time_ms(REMOVED_RETENTION_MS);
+    let Some(txn) = removals(&progress, has_record, now_ms) else { return Ok(()) };
 
     let write = Command::Txn(txn);
     keyspace.commit_if_permitted(&write, |_| Ok(())).await.map(drop).map_err(|e| e.to_string())

@@ -225,7 +225,11 @@ impl Series {
             self.update_receipt(marks.keys().cloned().collect(), exists)?;
         }
         let until_ms = marks.values().map(|mark| mark.time_ms).max();
-        Ok(Progress { until_ms, due: due(&bases, has_gap, now_ms) })
+
+        // pgBackRest expires the archive by the date of each new base, so a jump makes none due.
+        let steady_ms = now_ms.saturating_sub(synod_clock::jump_ms(BASE_INTERVAL_MS));
+        let due = due(&bases, has_gap, steady_ms).and(due(&bases, has_gap, now_ms));
+        Ok(Progress { until_ms, due })
     }
 
     /// Returns the directories that no base backup in the catalog needs any more.

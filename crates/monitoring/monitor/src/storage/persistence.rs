@@ -1,5 +1,7 @@
 //! Persistence of series: the threads that write the log and the blocks.
 
+mod rewind;
+
 use crate::monitor::{Monitor, Shared, lock_ignoring_poison, now_ms};
 use crate::storage::disk_guard::IngestLevel;
 use std::fs;
@@ -42,6 +44,8 @@ pub(crate) struct Storage {
     spill: Mutex<Option<ChunkSpiller>>,
     /// The error that currently prevents writing blocks.
     blocks_error: Mutex<Option<String>>,
+    /// Held while blocks are cut, and while the head is rewound.
+    maintenance: Mutex<()>,
 }
 
 impl Default for Storage {
@@ -52,6 +56,7 @@ impl Default for Storage {
             spill: Mutex::default(),
             exemplars: Mutex::new(ExemplarStore::new(EXEMPLARS_MAX)),
             blocks_error: Mutex::default(),
+            maintenance: Mutex::default(),
         }
     }
 }
@@ -188,7 +193,7 @@ pub(crate) fn recover(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
     open_blocks(shared);
     // Replay without the series limit, since everything in the log was already accepted.
     let mut head = Head::new(Limits { series: usize::MAX, ..shared.limits() });
-    if let Some(end) = shared.storage.blocks.get().and_then(BlockSet::end) {
+    if let Some(end) = shared.storage.blocks.get().and_then(BlockSet::floor) {
         head.raise_floor(end);
         shared.storage.persisted_until.store(end, Ordering::Relaxed);
     }
@@ -323,6 +328,7 @@ pub(crate) fn write_loop(shared: &Shared, log: Option<SeriesLog<FileDisk>>, stop
         if is_stopping {
             return;
         }
+        writer.follow_clock_back();
     }
 }
 
@@ -390,6 +396,7 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
         if !shared.is_ready() {
             continue;
         }
+        let _maintenance = lock_ignoring_poison(&shared.storage.maintenance);
         shared.disk_guard.check();
         spill(shared);
         let in_backoff = failed_at.is_some_and(|time| time.elapsed() < shared.retry_delay());
@@ -424,7 +431,8 @@ pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
 
 /// Drops old samples from the head and the log while blocks are unavailable.
 fn trim_without_blocks(shared: &Shared) {
-    let oldest = shared.newest().saturating_sub(shared.limits().retention.min(MEMORY_RETENTION_MS));
+    let retention = shared.limits().retention.min(MEMORY_RETENTION_MS);
+    let oldest = shared.newest().min(expiry_time(retention)).saturating_sub(retention);
     trim(&shared.head, oldest, false);
     shared.storage.persisted_until.store(oldest, Ordering::Relaxed);
     delete_spilled(shared, oldest);
@@ -476,9 +484,19 @@ fn log_bytes(shared: &Shared) -> u64 {
     log.map(|m| m.len()).sum()
 }
 
+fn expiry_time(retention: i64) -> i64 {
+    synod_clock::expiry_time_ms(retention.unsigned_abs()) as i64
+}
+
 fn apply_retention(shared: &Shared, blocks: &BlockSet) {
-    let limits = shared.limits();
+    let mut limits = shared.limits();
+    let is_short = limits.retention < limits.block_range * 2;
+
+    // The retention counts back from the newest sample, which may have its time from a wrong clock.
     let newest = shared.newest();
+    let ahead = blocks.end().unwrap_or(newest).max(newest) - expiry_time(limits.retention);
+    limits.retention = limits.retention.saturating_add(ahead.max(0));
+
     blocks.apply_retention(&limits, newest, log_bytes(shared));
     let bytes = blocks.bytes();
     let shortfall = shared.disk_guard.take_shortfall(bytes);
@@ -487,12 +505,12 @@ fn apply_retention(shared: &Shared, blocks: &BlockSet) {
             bytes = shortfall,
             "the disk is nearly full: dropping the oldest metrics blocks"
         );
-        let mut tighter = shared.limits();
+        let mut tighter = limits;
         // A limit of 0 would mean no limit.
         tighter.retention_bytes = (bytes - shortfall).max(1);
         blocks.apply_retention(&tighter, newest, 0);
     }
-    if limits.retention < limits.block_range * 2 {
+    if is_short {
         // With such a short retention, samples can expire before they reach a block.
         trim(&shared.head, newest.saturating_sub(limits.retention), false);
     }

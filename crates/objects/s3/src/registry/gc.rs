@@ -15,7 +15,7 @@ use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, find_object, prepare};
 use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, WriteBatch};
-use crate::time::{self, DAY_MS};
+use crate::time::DAY_MS;
 use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,12 +38,14 @@ pub async fn run(ctx: Arc<StoreContext>, jobs_prefix: String) {
     let mut cache = ReferenceCache::new();
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
-        match collect_garbage(&ctx, &jobs_prefix, &mut cache, time::now()).await {
+        let now = synod_clock::expiry_time_ms(DAY_MS);
+        match collect_garbage(&ctx, &jobs_prefix, &mut cache, now).await {
             Ok(0) => {}
             Ok(count) => tracing::info!(count, "deleted unused layers and manifests"),
             Err(e) => tracing::debug!(error = %e, "cannot delete unused layers; will retry"),
         }
-        if let Err(e) = inventory::expire(&ctx, time::now()).await {
+        let now = synod_clock::expiry_time_ms(inventory::RETENTION_MS);
+        if let Err(e) = inventory::expire(&ctx, now).await {
             tracing::debug!(error = %e, "cannot remove unused images; will retry");
         }
     }

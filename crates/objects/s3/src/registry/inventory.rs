@@ -29,7 +29,7 @@ use synod_s3_client::inventory::{PROVENANCE_HEADER, Provenance, StoredImage, UNU
 /// The key prefix of the running operations, which may start jobs later.
 pub(super) const OPERATIONS: &str = "synod/backup/operation/active/";
 /// The age at which an unused tag expires.
-const RETENTION_MS: u64 = 7 * DAY_MS;
+pub(super) const RETENTION_MS: u64 = 7 * DAY_MS;
 /// The metadata of a tag that holds its provenance, and its maximum size.
 const PROVENANCE: &str = "x-amz-meta-provenance";
 const PROVENANCE_BYTES_MAX: usize = 8 << 10;

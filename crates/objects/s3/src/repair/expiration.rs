@@ -13,7 +13,6 @@ use crate::metadata::commit::{ObjectWrite, prepare};
 use crate::metadata::keyspace::{self as keys, UploadRecord, WriteBatch};
 use crate::metadata::version_cursor::{VersionCursor, VersionEntry};
 use crate::metadata::versioning::find_version;
-use crate::time;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_kv_coordination::txn::{between, key_exists, mod_revision_eq, range_is_empty};
@@ -33,7 +32,7 @@ pub async fn run(ctx: Arc<StoreContext>) {
     loop {
         tokio::time::sleep(BATCH_INTERVAL.max(next_scan.saturating_duration_since(Instant::now())))
             .await;
-        match scan.step(&ctx, time::now()).await {
+        match scan.step(&ctx, synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS)).await {
             Ok(true) => continue,
             Ok(false) => next_scan = Instant::now() + SCAN_INTERVAL,
             Err(e) => {

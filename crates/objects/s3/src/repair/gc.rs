@@ -67,7 +67,8 @@ pub fn unavailable(e: io::Error) -> KeyspaceError {
 impl StoreContext {
     /// Returns whether no upload in progress can still write a record for this blob.
     pub fn is_settled(&self, blob: BlobId) -> bool {
-        blob.created_ms() < self.state_created_ms().max(time::now().saturating_sub(SETTLE_AGE_MS))
+        let now = synod_clock::expiry_time_ms(SETTLE_AGE_MS);
+        blob.created_ms() < self.state_created_ms().max(now.saturating_sub(SETTLE_AGE_MS))
     }
 
     /// Returns when the keyspace was created or restored. A storage worker outlives a restore, so

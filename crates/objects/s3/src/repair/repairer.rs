@@ -130,7 +130,8 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
 pub async fn run_trash_gc(ctx: Arc<StoreContext>) {
     loop {
         tokio::time::sleep(TRASH_INTERVAL).await;
-        if let Err(e) = ctx.empty_trash(time::now().saturating_sub(TRASH_RETENTION_MS)).await {
+        let now = synod_clock::expiry_time_ms(TRASH_RETENTION_MS);
+        if let Err(e) = ctx.empty_trash(now.saturating_sub(TRASH_RETENTION_MS)).await {
             tracing::warn!(error = ?e, "cannot empty the trash; will retry");
         }
     }

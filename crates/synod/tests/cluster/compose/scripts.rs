@@ -379,6 +379,16 @@ fn keeper_sees_to_the_streams_and_the_end_of_its_container() {
 }
 
 #[test]
+fn container_is_confined_and_runs_32_bit_programs() {
+    run("containers.confinement", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
+fn wrong_clock_deletes_nothing_and_stops_no_schedule() {
+    run("data.clocks", &[], &[]);
+}
+
+#[test]
 fn health_check_is_confined_like_its_container() {
     require_program("nft", "apt-get install nftables");
     run("containers.health_checks", &["deb/runc", "deb/busybox-static"], &[]);

@@ -2,7 +2,8 @@
 //!
 //! **Invariant**: one transaction creates a run and advances the job's next time, on condition that
 //! the job's record is unchanged. Each scheduled time therefore starts at most one run and none is
-//! lost, whichever scheduler acts and however late its transaction arrives.
+//! lost, whichever scheduler acts and however late its transaction arrives. If the clock is set back,
+//! the next time goes back too, and the names of the kept runs prevent their repetition.
 
 use crate::model::scheduling::decide::{Transaction, prune_job};
 use crate::model::state::keys;
@@ -14,6 +15,8 @@ pub use synod_jobs_records::periodic::schedule::*;
 
 /// A run that cannot be started within this time is missed.
 const START_DEADLINE_MS: u64 = 60_000;
+/// A schedule waits for a clock that is behind by less than this, such as another scheduler's.
+pub(crate) const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// The number of finished runs that are kept per job.
 const FINISHED_RUNS_MAX: usize = 10;
 /// The scheduler reads the clock at least this often, because the clock may be adjusted.
@@ -33,9 +36,30 @@ pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> 
         let (finished, active): (Vec<_>, Vec<_>) =
             view.runs_of(name).into_iter().partition(|run| view.has_ended(&run.record));
         txns.extend(handle_due_run(view, stored, active.len(), now_ms));
+        txns.extend(follow_clock_back(stored, now_ms));
         txns.extend(finished.into_iter().rev().skip(FINISHED_RUNS_MAX).map(prune_job));
     }
     txns
+}
+
+/// Brings back a next time that a clock far ahead has set. The schedule would otherwise rest until then.
+fn follow_clock_back(stored: &Stored<JobRecord>, now_ms: u64) -> Option<Transaction> {
+    let job = &stored.record.job;
+    let schedule = job.schedule.as_ref().filter(|_| !stored.record.stopped)?;
+    let horizon_ms = now_ms + CLOCK_SKEW_MAX_MS;
+    let next_ms = stored.record.schedule.next_ms.filter(|next_ms| *next_ms > horizon_ms)?;
+    if schedule.next_after(horizon_ms)? >= next_ms {
+        return None;
+    }
+
+    let mut record = stored.record.clone();
+    record.schedule.next_ms = schedule.next_after(now_ms);
+    let key = keys::job(&job.name);
+    Some(Transaction {
+        events: Vec::new(),
+        conditions: vec![Condition::Modified(key.clone(), stored.modified)],
+        changes: vec![Change::Put(key, encode(&record), 0)],
+    })
 }
 
 fn handle_due_run(
@@ -138,6 +162,21 @@ mod tests {
         assert!(keys.snapshot().schedule_statuses()[0].last_run_failed);
         stop(keys, "a");
         assert_eq!((runs_at(keys, 4 * HOUR_MS).len(), state(keys).skipped), (2, 1));
+    }
+
+    #[test]
+    fn schedule_goes_on_after_the_clock_was_ahead() {
+        let keys = &mut hourly(Overlap::Allow, MissedRuns::RunOnce);
+        assert_eq!(runs_at(keys, 24 * HOUR_MS), ["a.19700101T010000Z"]);
+        assert_eq!(runs_at(keys, 25 * HOUR_MS).len(), 2);
+
+        // A small difference between the schedulers' clocks changes nothing.
+        runs_at(keys, 25 * HOUR_MS - 30_000);
+        assert_eq!(state(keys).next_ms, Some(26 * HOUR_MS));
+
+        runs_at(keys, 1_000);
+        assert_eq!(runs_at(keys, HOUR_MS).len(), 2, "that run has already been started");
+        assert_eq!(runs_at(keys, 2 * HOUR_MS).last().unwrap(), "a.19700101T020000Z");
     }
 
     #[test]

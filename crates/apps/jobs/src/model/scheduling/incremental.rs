@@ -8,7 +8,7 @@
 //!
 //! **Invariant**: a round gives the same transactions as `decide` on a snapshot of all keys.
 
-use crate::model::periodic::schedule::TIMER_MAX_MS;
+use crate::model::periodic::schedule::{CLOCK_SKEW_MAX_MS, TIMER_MAX_MS};
 use crate::model::scheduling::decide::{
     FINISHED_JOBS_MAX, PLACEMENTS_MAX, TRANSACTIONS_MAX, Transaction, decide, next_timer_ms,
 };
@@ -87,6 +87,8 @@ pub struct Scheduler {
     autoscaler: Autoscaler,
     /// When the view's refused keys are tried again, Unix time, ms.
     retry_ms: Option<u64>,
+    /// The latest time of a round, since the clock was last set back.
+    latest_ms: u64,
     queries: BTreeMap<String, String>,
     /// The jobs that ask for a standby.
     with_standby: BTreeSet<String>,
@@ -209,7 +211,10 @@ impl Scheduler {
         {
             self.view.refused_keys.clear();
         }
-        self.fire_range(Trigger::Time(0)..=Trigger::Time(now_ms));
+        let is_set_back = now_ms + CLOCK_SKEW_MAX_MS < self.latest_ms;
+        self.latest_ms = if is_set_back { now_ms } else { self.latest_ms.max(now_ms) };
+        let until_ms = if is_set_back { u64::MAX } else { now_ms };
+        self.fire_range(Trigger::Time(0)..=Trigger::Time(until_ms));
         let volumes: Vec<Trigger> =
             volume_names(&self.view).cloned().map(Trigger::Volume).collect();
         self.fire(volumes);

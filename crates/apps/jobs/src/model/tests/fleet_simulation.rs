@@ -231,7 +231,7 @@ impl Fleet {
             (0..self.workers.len()).for_each(|index| self.step_worker(index));
             self.step_scheduler()?;
             if self.now_ms.is_multiple_of(5_000) {
-                for (node, _, change) in self.nodes.node_upkeep(self.now_ms).changes {
+                for (node, _, change) in self.nodes.node_upkeep(self.now_ms, 0).changes {
                     if let RecordChange::MarkLost(record) = change {
                         self.keys.put(keys::node(&node), encode(&record), 0);
                     }

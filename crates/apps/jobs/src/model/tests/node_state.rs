@@ -35,7 +35,7 @@ fn states(store: &FakeKeyspace, now_ms: u64) -> Vec<(NodeState, Option<u64>)> {
 
 /// Applies the leader's changes, and returns when it checks again.
 fn upkeep(store: &mut FakeKeyspace, now_ms: u64) -> Option<u64> {
-    let NodeUpkeep { changes, due_ms } = store.snapshot().node_upkeep(now_ms);
+    let NodeUpkeep { changes, due_ms } = store.snapshot().node_upkeep(now_ms, 0);
     for (node, _, change) in changes {
         match change {
             RecordChange::MarkLost(record) => store.put(keys::node(&node), encode(&record), 0),

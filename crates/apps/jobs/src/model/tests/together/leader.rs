@@ -55,7 +55,7 @@ impl World {
     }
 
     pub fn lead(&mut self) {
-        for (node, _, change) in self.store.view.node_upkeep(self.now_ms).changes {
+        for (node, _, change) in self.store.view.node_upkeep(self.now_ms, 0).changes {
             if let RecordChange::MarkLost(record) = change {
                 self.store.put(keys::node(&node), encode(&record), 0);
             }

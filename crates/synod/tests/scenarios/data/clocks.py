@@ -1,0 +1,91 @@
+"""clocks.py SYNOD PEERS: a clock that is far off, and then corrected, deletes nothing and stops nothing."""
+
+import json
+import os
+import struct
+import time
+import urllib.parse
+import urllib.request
+from functools import partial
+from pathlib import Path
+
+from scenarios.harness.base import TESTS, Machine, main, run, start_cluster, synod, wait_for
+
+DAY = 86_400
+FAULTS = Path("faults")
+API = "http://127.0.0.1:2379"
+#: The log archive is pruned once a minute.
+PRUNING_S = 65
+
+
+def set_clock(days: int) -> None:
+    with FAULTS.open("r+b") as file:
+        file.write(struct.pack("iii", 0, 0, days * DAY))
+
+
+def start_node() -> Machine:
+    FAULTS.write_bytes(bytes(12))
+    run("cc", "-shared", "-fPIC", "-o", "faults.so", TESTS / "cluster/common/faults.c", "-ldl")
+    os.environ.update(LD_PRELOAD=str(Path("faults.so").resolve()), FAULTS=str(FAULTS.resolve()))
+    [machine] = start_cluster(1, "--jobs", "--monitor-sync-ms=500")
+    # Clients have the right time.
+    machine.server = ["env", *(f"{name}={os.environ.pop(name)}" for name in ("LD_PRELOAD", "FAULTS")), *machine.server]
+    return machine
+
+
+def samples(query: str, at: float) -> list[object]:
+    parameters = urllib.parse.urlencode({"query": query, "time": at})
+    with urllib.request.urlopen(f"{API}/api/v1/query?{parameters}") as response:
+        return list(json.load(response)["data"]["result"])
+
+
+def wait_for_new_sample(days: int = 0) -> float:
+    """Returns a time at which the node has measured itself, by a clock that is that far ahead."""
+    since = time.time() + days * DAY
+    wait_for("a new sample", lambda: samples(f"timestamp(up) > {since}", time.time() + days * DAY), 60)
+    return time.time() + days * DAY
+
+
+def runs() -> set[str]:
+    return set(synod("get", "--prefix", "--keys-only", "synod/job/job/tick.").split())
+
+
+def assert_past_is_kept(times: list[float]) -> None:
+    for at in times:
+        wait_for(f"the samples of {at}", partial(samples, "up", at))
+    assert "an early line" in synod("job", "logs", "early", "--grep=early")
+
+
+def test() -> None:
+    machine = start_node()
+    synod("job", "run", "--name=early", "echo", "an early line")
+    synod("job", "run", "--name=tick", "--schedule=@every 10s", "true")
+    wait_for("the archive", lambda: "early" in synod("get", "--prefix", "--keys-only", "synod/s3/"), 90)
+    archived = [key for key in synod("get", "--prefix", "--keys-only", "synod/s3/").split() if "early" in key]
+    times = [wait_for_new_sample()]
+
+    set_clock(400)
+    wait_for_new_sample(400)
+    # After a restart, only the stored history shows that the clock has jumped.
+    machine.crash()
+    time.sleep(PRUNING_S)
+    set_clock(0)
+
+    before = runs()
+    wait_for("a scheduled run", lambda: runs() - before, 60)
+    times.append(wait_for_new_sample())
+    assert set(archived) <= set(synod("get", "--prefix", "--keys-only", "synod/s3/").split())
+    assert_past_is_kept(times)
+
+    set_clock(-400)
+    wait_for_new_sample(-400)
+    set_clock(0)
+    times.append(wait_for_new_sample())
+    time.sleep(2)
+    machine.crash()
+    assert_past_is_kept(times)
+    wait_for_new_sample()
+
+
+if __name__ == "__main__":
+    main(test)
