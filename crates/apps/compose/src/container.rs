@@ -45,7 +45,10 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
     for option in service.strings("security_opt", findings) {
         match option.split_once([':', '=']).unwrap_or((&option, "true")) {
             ("no-new-privileges", value) => options.no_new_privileges = value != "false",
-            ("apparmor", "unconfined") | ("label", "disable") => {}
+            ("label", "disable") => {}
+            ("apparmor", "unconfined") => {
+                findings.ignore(&path, "the AppArmor profile cannot be disabled")
+            }
             ("seccomp", "unconfined") => {
                 findings.ignore(&path, "the seccomp filter cannot be disabled")
             }

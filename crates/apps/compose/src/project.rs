@@ -160,6 +160,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     let bases = crate::build::resolve_contexts(&mut services, disabled, findings);
     let idle = take_idle(&mut services);
     sharing::resolve(&mut services, findings);
+    volumes::share_subpaths(&mut services, findings);
     networks::check_ports(&services, findings);
     networks::check_fixed_addresses(&services, findings);
     crate::extension::check_queues(&services, findings);

@@ -162,6 +162,18 @@ impl Service {
         }
     }
 
+    /// Reports a web port that the file opens to all of IPv4, and the balancers to IPv6 too.
+    fn report_ipv6(&self, number: u16, findings: &mut Findings) {
+        let port = self.public_port(number).map(|(index, _)| &self.job.extras.ports[index]);
+        if port
+            .zip(self.job.isolation.as_ref())
+            .is_some_and(|(port, own)| own.ipv4_only.contains(&port.name))
+        {
+            let message = format!("{number}: the balancers serve this public port over IPv6 too");
+            findings.ignore(&format!("{}.ports", self.path()), message);
+        }
+    }
+
     fn route_http(&mut self, findings: &mut Findings) {
         let Some((index, target)) = self.hand_to_balancers(HTTP) else { return };
         let path = format!("{}.ports", self.path());
@@ -251,6 +263,11 @@ impl Project {
             });
             if service.job.has_host_network() && !ports.web.is_empty() {
                 self.findings.ignore(&format!("{}.network_mode", service.path()), "the balancers hold the ports 80 and 443. If the program listens there, replace this setting with `ports`");
+            }
+            for (number, _) in
+                [(HTTP, http), (HTTPS, https)].into_iter().filter(|(_, is_routed)| *is_routed)
+            {
+                service.report_ipv6(number, &mut self.findings);
             }
             if http {
                 service.route_http(&mut self.findings);

@@ -12,7 +12,7 @@ use crate::{build, container, dotenv, extension, files, host, networks, restart,
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_records::releases::FailureAction;
-use synod_jobs_records::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage, VolumeMount};
+use synod_jobs_records::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
 
 /// Docker's default for `stop_grace_period`.
 const DEFAULT_GRACE_MS: u64 = 10_000;
@@ -82,8 +82,8 @@ pub struct Service {
     pub(crate) restore_point: Option<bool>,
     /// The reservations that the file sets.
     pub(crate) reservations: Reservations,
-    /// Its mounts of named tmpfs volumes, until it is known whether they are shared.
-    pub(crate) tmpfs_volumes: Vec<VolumeMount>,
+    /// The names of the tmpfs volumes that it mounts.
+    pub(crate) tmpfs_volumes: Vec<String>,
 }
 
 /// An entry of `depends_on`.

@@ -7,6 +7,7 @@ mod lifecycle;
 mod remedies;
 mod routing;
 mod siblings;
+mod specification;
 
 use crate::{
     Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, conflicts, orphans,
@@ -192,8 +193,11 @@ fn all_findings_are_listed_together() {
     let text = "services:\n  a: { image: a$NOPE, cpuset: 1, restart: often, pid: host }\n  \
                 b: { image: b, ipc: host, privileged: false, x-note: 1 }\n";
     let findings = read(text).findings;
-    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.ipc"]);
-    assert_eq!(paths(&findings.ignored), ["services.a.restart", "services.a.cpuset", "$NOPE"]);
+    assert_eq!(
+        paths(&findings.refused),
+        ["services.a.restart", "services.a.pid", "services.b.ipc"]
+    );
+    assert_eq!(paths(&findings.ignored), ["services.a.cpuset", "$NOPE"]);
 }
 
 #[test]
@@ -315,12 +319,9 @@ fn restore_point_setting_reaches_the_release() {
 #[test]
 fn failure_action_reaches_the_release() {
     use releases::FailureAction::{Pause, Rollback};
-    for (word, action, findings) in [
-        ("pause", Some(Pause), 0),
-        ("rollback", Some(Rollback), 0),
-        ("continue", Some(Pause), 1),
-        ("stop", None, 1),
-    ] {
+    for (word, action, findings) in
+        [("pause", Some(Pause), 0), ("rollback", Some(Rollback), 0), ("continue", Some(Pause), 1)]
+    {
         let project =
             read_service(&format!("deploy: {{ update_config: {{ failure_action: {word} }} }}"));
         assert_eq!(project.deployment(&Default::default()).services[0].failure_action, action);
@@ -382,15 +383,11 @@ fn published_services_stop_without_draining() {
 }
 
 #[test]
-fn an_ipv4_wildcard_reports_that_ipv6_is_open() {
+fn an_ipv4_wildcard_keeps_ipv6_closed() {
     let ports = "ports: ['0.0.0.0:80:80', '81:81', { host_ip: '0.0.0.0', target: 82 }]";
-    let findings = read_service(ports).findings;
-    assert!(findings.refused.is_empty(), "{findings:?}");
-    let messages: Vec<&str> =
-        findings.ignored.iter().map(|finding| finding.message.as_str()).collect();
-    let expected = [80, 82]
-        .map(|port| format!("{port}: a port published on 0.0.0.0 is also reachable over IPv6"));
-    assert_eq!(messages, expected);
+    let mut project = read_service(ports);
+    assert_eq!(project.findings, Default::default());
+    assert_eq!(Vec::from_iter(&project.services[0].isolation().ipv4_only), ["p80", "p82"]);
 }
 
 #[test]
@@ -625,7 +622,7 @@ fn cpu_and_process_limits_are_obeyed() {
     assert_eq!(limits("cpus: 1.5, pids_limit: 100"), (Some(1_500), Some(100), 0));
     let nested = "deploy: { resources: { limits: { cpus: '0.25', pids: 7 } } }";
     assert_eq!(limits(nested), (Some(250), Some(7), 0));
-    assert_eq!(limits("cpus: 0, pids_limit: -1"), (None, Some(16_384), 1));
+    assert_eq!(limits("cpus: 0, pids_limit: -1"), (None, None, 0));
     assert!(only_refusal(&read_service(&format!("cpus: 1, {nested}"))).contains("conflicts"));
 }
 
@@ -637,12 +634,12 @@ fn empty_settings_select_the_defaults() {
 }
 
 #[test]
-fn misspelt_extension_is_reported() {
-    for (key, notices) in
+fn misspelt_extension_is_refused() {
+    for (key, refusals) in
         [("x-Synod", 1), ("x-snyod", 1), ("x-synd", 1), ("x-synod-base", 0), ("x-sync", 0)]
     {
         let project = read_service(&format!("{key}: {{ hosts: [a.example] }}"));
-        assert_eq!(project.findings.ignored.len(), notices, "{key}");
+        assert_eq!(project.findings.refused.len(), refusals, "{key}");
     }
 }
 

@@ -5,7 +5,7 @@ use crate::findings::Section;
 use crate::service::Context;
 use crate::syntax::{boolean, bytes, file_mode, scalar};
 use crate::{Findings, Project, Service, bind_mounts, host, sharing};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_jobs_records::{Job, JobSnapshot, NAME_MAX, VolumeMount};
@@ -122,19 +122,34 @@ pub(crate) fn mount(
         let source = text("source");
         let target = text("target");
         let read_only = entry.flag("read_only", findings);
+        for other in ["bind", "image", "tmpfs", "volume"].into_iter().filter(|key| *key != kind) {
+            entry.refuse_unsupported(&[(other, &format!("it needs `type: {other}`"))], findings);
+        }
+
         match kind.as_str() {
             "volume" => {
                 let mut options = entry.section("volume", findings);
                 let copies = !options.flag("nocopy", findings);
-                options.finish(&[], findings);
-                let volume = match context.volumes.get(&source) {
+                let subpath = options.parse("subpath", findings, subpath).unwrap_or_default();
+                options.finish(&["labels"], findings);
+
+                let declared = context.volumes.get(&source);
+                if !subpath.is_empty()
+                    && declared.is_none_or(|it| it.host_path.is_some() || it.tmpfs.is_some())
+                {
+                    let message = "not supported for an anonymous volume, a tmpfs or a host path; \
+                                   mount a named volume, or the machine's directory by its own path";
+                    findings.refuse(&format!("{path}.volume.subpath"), message);
+                }
+
+                let volume = match declared {
                     Some(Declared { host_path: Some(live), .. }) => {
                         host::mount(service, live.clone(), (target, read_only), findings);
                         entry.finish(&["consistency"], findings);
                         continue;
                     }
                     Some(Declared { name, tmpfs: Some(options), .. }) => {
-                        service.tmpfs_volumes.push(VolumeMount::new(name, &target));
+                        service.tmpfs_volumes.push(name.clone());
                         let options = options.iter().cloned().chain(read_only.then(|| "ro".into()));
                         let source = MountSource::Tmpfs(options.collect());
                         service.add_mount(Mount { path: target, read_only: false, source });
@@ -142,6 +157,7 @@ pub(crate) fn mount(
                         continue;
                     }
                     Some(Declared { name, limit, standby_ms, max_loss_ms, .. }) => VolumeMount {
+                        subpath,
                         limit: *limit,
                         standby_ms: *standby_ms,
                         max_loss_ms: *max_loss_ms,
@@ -178,11 +194,44 @@ pub(crate) fn mount(
                 service.add_mount(Mount { path: target, read_only: false, source });
             }
             _ => {
-                findings.refuse(&path, format!("{target}: expected the type volume, bind or tmpfs"))
+                let message =
+                    format!("{target}: only the types volume, bind and tmpfs are supported");
+                findings.refuse(&path, message);
+                continue;
             }
         }
         entry.finish(&["consistency"], findings);
     }
+}
+
+/// Parses a path in a volume. The job's validation refuses one that leaves the volume.
+fn subpath(value: &Value) -> Result<String, String> {
+    let text = scalar(value)?;
+    if text.starts_with('/') {
+        return Err("expected a relative path".into());
+    }
+    Ok(Vec::from_iter(text.split('/').filter(|part| !["", "."].contains(part))).join("/"))
+}
+
+/// Leaves each volume of which a service mounts only a part without an owner. An owner's dump would stand
+/// for the whole volume in backups.
+pub(crate) fn share_subpaths(services: &mut [Service], findings: &mut Findings) {
+    let mounts = services.iter().flat_map(|service| &service.job.volumes);
+    let parted = mounts.filter(|mount| !mount.subpath.is_empty()).map(|mount| mount.name.clone());
+    let parted = BTreeSet::from_iter(parted);
+
+    for service in services.iter_mut() {
+        let path = format!("{}.volumes", service.path());
+        let is_per_replica = service.isolation().volume_per_replica;
+        for mount in service.job.volumes.iter_mut().filter(|mount| parted.contains(&mount.name)) {
+            if is_per_replica {
+                findings
+                    .refuse(&path, "`subpath` is not supported with `x-synod.volume_per_replica`");
+            }
+            mount.shared = true;
+        }
+    }
+    sharing::set_groups(services);
 }
 
 /// Returns the mount of an anonymous volume. Docker Compose keeps such volumes across updates, so
@@ -202,27 +251,19 @@ pub(crate) fn shortened(name: String, job_name_len: usize) -> String {
     format!("{name:.*}-{:08x}", max - 9, synod_base::crc32c(name.as_bytes()))
 }
 
-/// Turns each tmpfs volume that is mounted more than once into an ordinary one, because containers
-/// cannot share a tmpfs.
-pub(crate) fn share_tmpfs(services: &mut [Service], findings: &mut Findings) {
-    let all = Vec::from_iter(services.iter().flat_map(|service| service.tmpfs_volumes.clone()));
+/// Refuses each tmpfs volume that is mounted more than once. Containers cannot share a tmpfs, and its files
+/// may be secrets that are not meant for a disk or a backup.
+pub(crate) fn share_tmpfs(services: &[Service], findings: &mut Findings) {
+    let all = Vec::from_iter(services.iter().flat_map(|service| &service.tmpfs_volumes));
     for service in services {
-        for volume in std::mem::take(&mut service.tmpfs_volumes) {
-            if all.iter().filter(|other| other.name == volume.name).count() == 1 {
-                continue;
+        for name in &service.tmpfs_volumes {
+            if all.iter().filter(|other| **other == name).count() > 1 {
+                let message = format!(
+                    "volume {name} is a tmpfs, which cannot be mounted twice; if its files may be on \
+                     disk and in backups, remove its `driver_opts`"
+                );
+                findings.refuse(&format!("{}.volumes", service.path()), message);
             }
-            let mounts = service.isolation().container.mounts.iter_mut();
-            for mount in mounts.filter(|mount| mount.path == volume.path) {
-                mount.read_only = matches!(&mount.source, MountSource::Tmpfs(options) if options.iter().any(|option| option == "ro"));
-                mount.source = MountSource::Volume(VolumeSeed::Image);
-            }
-            let message = format!(
-                "volume {} is shared, so it is kept on disk and in backups instead of in memory",
-                volume.name
-            );
-            findings.ignore(&format!("{}.volumes", service.path()), message);
-            service.job.volumes.push(volume);
-            service.job.stop_first = true;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Settings that run under Docker without a change, and the defaults that deployed services keep.
 
-use super::{cluster, mounts, read, read_service};
+use super::{cluster, mounts, paths, read, read_service};
 use crate::{ImageSource, Project};
 use synod_jobs_records::{Job, is_named_after};
 use synod_oci::{Mount, MountSource};
@@ -38,7 +38,7 @@ fn named_image_is_pulled_if_it_is_not_built() {
 }
 
 #[test]
-fn tmpfs_volume_is_in_memory_unless_it_is_shared() {
+fn tmpfs_volume_is_in_memory_or_refused() {
     let project = |other: &str| {
         read(&format!(
             "services: {{ a: {{ image: a, volumes: ['run:/run'] }}, {other} }}\n\
@@ -51,9 +51,7 @@ fn tmpfs_volume_is_in_memory_unless_it_is_shared() {
     assert_eq!(first_mount(&own).source, MountSource::Tmpfs(options.into()));
     assert!(mounts(&own).is_empty());
     let shared = project("b: { image: a, volumes: ['run:/sockets:ro'] }");
-    assert!(shared.findings.refused.is_empty(), "{:?}", shared.findings);
-    assert_eq!(mounts(&shared), ["myshop_run:/run", "myshop_run:/sockets"]);
-    assert_eq!(shared.groups().len(), 1);
+    assert_eq!(paths(&shared.findings.refused), ["services.a.volumes", "services.b.volumes"]);
 }
 
 #[test]

@@ -12,7 +12,10 @@ fn isolation(settings: &str) -> Isolation {
 
 /// The specification's keys, each list with a file in which `KEY` stands for them.
 const KEYS: [(&str, &str); 20] = [
-    ("services: { a: { image: a } }, KEY", "version name include models networks volumes secrets configs"),
+    (
+        "services: { a: { image: a } }, KEY",
+        "version name include models networks volumes secrets configs",
+    ),
     (
         "services: { a: { KEY } }",
         "annotations attach blkio_config build cap_add cap_drop cgroup cgroup_parent command configs \
@@ -40,8 +43,14 @@ const KEYS: [(&str, &str); 20] = [
         "services: { a: { deploy: { update_config: { KEY } } } }",
         "delay failure_action max_failure_ratio monitor order parallelism",
     ),
-    ("services: { a: { deploy: { restart_policy: { KEY } } } }", "condition delay max_attempts window"),
-    ("services: { a: { deploy: { placement: { KEY } } } }", "constraints max_replicas_per_node preferences"),
+    (
+        "services: { a: { deploy: { restart_policy: { KEY } } } }",
+        "condition delay max_attempts window",
+    ),
+    (
+        "services: { a: { deploy: { placement: { KEY } } } }",
+        "constraints max_replicas_per_node preferences",
+    ),
     (
         "services: { a: { deploy: { resources: { reservations: { KEY } } } } }",
         "cpus devices generic_resources memory",
@@ -50,7 +59,10 @@ const KEYS: [(&str, &str); 20] = [
         "services: { a: { networks: { default: { KEY } } } }",
         "aliases driver_opts gw_priority interface_name ipv4_address ipv6_address link_local_ips mac_address priority",
     ),
-    ("services: { a: { ports: [{ KEY }] } }", "app_protocol host_ip mode name protocol published target"),
+    (
+        "services: { a: { ports: [{ KEY }] } }",
+        "app_protocol host_ip mode name protocol published target",
+    ),
     ("services: { a: { env_file: [{ KEY }] } }", "format path required"),
     ("services: { a: { pre_stop: [{ KEY }] } }", "command environment privileged user working_dir"),
     ("services: { a: { logging: { KEY } } }", "driver options"),
@@ -141,7 +153,10 @@ fn hooks_names_and_logging_reach_the_job() {
 
     let environment = [("A".into(), "1".into()), ("FROM_SHELL".into(), "yes".into())].into();
     let command = ["chown", "1", "/data"].map(String::from).into();
-    assert_eq!(own.post_start, [Hook { command, user: Some("root".into()), working_dir: None, environment }]);
+    assert_eq!(
+        own.post_start,
+        [Hook { command, user: Some("root".into()), working_dir: None, environment }]
+    );
     assert_eq!(own.pre_stop[0].working_dir.as_deref(), Some("/data"));
     assert_eq!((own.dns.servers.len(), &own.dns.search[..]), (1, &["a.test".to_owned()][..]));
     assert_eq!(own.machine_hosts, ["here"]);
@@ -160,7 +175,10 @@ fn raw_env_file_is_not_interpolated() {
 
 #[test]
 fn service_on_the_default_bridge_is_apart_from_its_application() {
-    assert_ne!(isolation("network_mode: bridge").network_order(), isolation("scale: 1").network_order());
+    assert_ne!(
+        isolation("network_mode: bridge").network_order(),
+        isolation("scale: 1").network_order()
+    );
 }
 
 #[test]
@@ -182,4 +200,22 @@ fn only_a_service_without_any_sign_of_a_server_may_be_a_script() {
     let deployed = |project: &Project| cluster([project.services[0].job.clone()]);
     let view = deployed(&read_service("restart: on-failure"));
     assert!(read_service("scale: 1").services[0].job_to_deploy(&view).may_be_script());
+}
+
+#[test]
+fn volume_with_a_subpath_has_no_owner() {
+    let project = |subpath: &str| {
+        read(&format!(
+            "services: {{ a: {{ image: a, volumes: [{{ type: volume, source: v, target: /a, volume: {{ subpath: {subpath} }} }}] }} }}\n\
+             volumes: {{ v: }}"
+        ))
+    };
+
+    let part = project("./x//y/");
+    let mount = &part.services[0].job.volumes[0];
+    assert_eq!((mount.subpath.as_str(), mount.shared), ("x/y", true));
+    assert!(project(".").services[0].job.owns_volumes());
+    for outside in ["/x", "x/../../y"] {
+        assert!(only_refusal(&project(outside)).contains("relative path"), "{outside}");
+    }
 }
