@@ -361,6 +361,7 @@ pub fn docker(root: &Path) -> Result<(), String> {
     if has("micromamba") {
         conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
         conda(&dir, "minio-env", &[MINIO_SERVER])?;
+        conda(&dir, "mysql-env", &["mysql-server=9", "mysql-client=9"])?;
         conda(&dir, "postgres14-env", &["postgresql=14"])?;
         conda(&dir, "postgres18-env", &["postgresql=18"])?;
     }

@@ -3,6 +3,7 @@
 use crate::NodeSettings;
 use crate::container::bundle_dir;
 use crate::directory::Peers;
+use crate::entrypoint::is_initialising;
 use crate::registration::host_of;
 use crate::task_runner::AgentContext;
 use serde::{Deserialize, Serialize};
@@ -278,6 +279,25 @@ impl IsolatedTask {
         Some(roles)
     }
 
+    /// Runs one health check of a container that has not been healthy yet.
+    async fn check_start(
+        &self,
+        check: &ContainerCheck,
+        runtime: &ContainerRuntime,
+        name: &str,
+    ) -> Result<(), CheckFailure> {
+        let pid_file = ContainerRuntime::pid_file(&self.network.dir);
+        let is_temporary = || check.is_of_database && is_initialising(&pid_file);
+
+        // The temporary server may begin or end during the check.
+        let was_temporary = is_temporary();
+        self.check_once(check, runtime, name).await?;
+        if was_temporary || is_temporary() {
+            return Err("its entrypoint is still initialising the database".to_owned().into());
+        }
+        Ok(())
+    }
+
     /// Runs one health check.
     async fn check_once(
         &self,
@@ -377,7 +397,10 @@ impl IsolatedInstance {
             let mut pause = Duration::from_millis(history.first_pause_ms(&check));
             while tokio::time::timeout(pause, sender.closed()).await.is_err() {
                 let begun_ms = started.elapsed().as_millis() as u64;
-                let result = task.check_once(&check, &runtime, &name).await;
+                let result = match history.has_passed() {
+                    true => task.check_once(&check, &runtime, &name).await,
+                    false => task.check_start(&check, &runtime, &name).await,
+                };
                 let ages_ms = begun_ms..started.elapsed().as_millis() as u64;
                 let (decides, pause_ms) = if let Err(CheckFailure::NotRun(error)) = &result {
                     if !std::mem::replace(&mut has_warned, true) {

@@ -42,6 +42,7 @@ mod connections;
 mod container;
 mod directory;
 mod disk_pressure;
+mod entrypoint;
 mod exec;
 mod fingerprint;
 mod gateway;

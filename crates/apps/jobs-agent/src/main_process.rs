@@ -86,7 +86,7 @@ async fn watch(runtime: &Program, pid_file: Option<&Path>) {
     runtime.kill_descendants();
 }
 
-fn read_pid(file: &Path) -> Option<Pid> {
+pub(crate) fn read_pid(file: &Path) -> Option<Pid> {
     let number: i32 = std::fs::read_to_string(file).ok()?.trim().parse().ok()?;
     Pid::from_raw(number.max(0))
 }

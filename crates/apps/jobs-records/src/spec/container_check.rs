@@ -31,6 +31,9 @@ pub struct ContainerCheck {
     /// initialises a database.
     #[serde(default)]
     is_eager: bool,
+    /// Whether the command may pass for such a server, although no client can connect yet.
+    #[serde(default)]
+    pub is_of_database: bool,
 }
 
 /// Returns the program and arguments of a Docker-style health check `test`.
@@ -55,6 +58,7 @@ impl ContainerCheck {
             start_interval_ms: EAGER_PORT_INTERVAL_MS,
             retries: job.check.failure_threshold(),
             is_eager: true,
+            is_of_database: false,
         }
     }
 
@@ -82,6 +86,8 @@ impl ContainerCheck {
         Some(ContainerCheck {
             command,
             is_eager,
+            is_of_database: job.starts_database()
+                || job.volumes.iter().any(|mount| job.database_in(mount).is_some()),
             timeout_ms: resolve_ms(health_check.timeout_ms.or(job.check.timeout_ms), image.timeout)
                 .unwrap_or(TIMEOUT_MS),
             interval_ms: resolve_ms(
@@ -108,6 +114,10 @@ impl CheckHistory {
     /// Creates a history. `has_passed` is set for a healthy container that was adopted.
     pub fn new(has_passed: bool) -> CheckHistory {
         CheckHistory { has_passed, failures: 0 }
+    }
+
+    pub fn has_passed(&self) -> bool {
+        self.has_passed
     }
 
     /// Returns the time from the container's start to its first check, ms.

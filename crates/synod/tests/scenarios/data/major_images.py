@@ -15,8 +15,9 @@ DEBIAN = 15
 UNUSED = {"include", "doc", "gtk-doc", "man", "terminfo", "conda-meta", "openssl", "postgresql.conf.sample"}
 
 
-def add_file(tar: tarfile.TarFile, name: str, content: bytes) -> None:
+def add_file(tar: tarfile.TarFile, name: str, content: bytes, mode: int = 0o644) -> None:
     header = tarfile.TarInfo(name)
+    header.mode = mode
     header.size = len(content)
     tar.addfile(header, io.BytesIO(content))
 
@@ -38,9 +39,9 @@ def conda_layer(prefix: Path) -> bytes:
         tar.add(prefix, str(inside), filter=if_used)
 
         # Debian's clients look for the socket in the first, and conda-forge's in the second.
-        [sample] = prefix.glob("share/**/postgresql.conf.sample")
-        sockets = b"\nunix_socket_directories = '/run/postgresql,/tmp'\n"
-        add_file(tar, str(sample.relative_to("/")), sample.read_bytes() + sockets)
+        settings = b"\nunix_socket_directories = '/run/postgresql,/tmp'\nlisten_addresses = '*'\n"
+        for sample in prefix.glob("share/**/postgresql.conf.sample"):
+            add_file(tar, str(sample.relative_to("/")), sample.read_bytes() + settings)
     return layer.getvalue()
 
 
