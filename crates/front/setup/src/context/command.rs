@@ -152,12 +152,12 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
     Ok(name)
 }
 
-fn warn_unreachable(reason: &str) {
-    note(&format!(
-        "warning: this computer cannot reach the cluster ({reason}). Commands need the machines' own \
+fn describe_unreachable(reason: &str) -> String {
+    format!(
+        "this computer cannot reach the cluster ({reason}). Commands need the machines' own \
          addresses, on the ports 2378, 2379 and 2382 (9000 in an older cluster), or a machine whose sshd forwards connections. \
          SYNOD_SSH=USER@HOST names one"
-    ));
+    )
 }
 
 /// Logs in to the cluster that `synod init` has set up. Returns the
@@ -188,7 +188,7 @@ pub fn log_in_after_init(
     context.inventory.hosts.extend(hosts);
     store.save(&name, &context)?;
     if let Standing::Unknown(reason) = check(&context.credential, context.gateways())? {
-        warn_unreachable(&reason);
+        note(&format!("warning: {}", describe_unreachable(&reason)));
         return Ok((name, false));
     }
     store.save(&name, &Context { gateway: tunnel::gateway(), ..context })?;
@@ -242,8 +242,7 @@ impl LoginArgs {
         match &standing {
             _ if credential.expires_ms <= now_ms() => return refuse("has expired"),
             Standing::Revoked => return refuse("is revoked"),
-            Standing::Unknown(reason) => warn_unreachable(reason),
-            Standing::Valid(_) => {}
+            Standing::Unknown(_) | Standing::Valid(_) => {}
         }
         let user = credential.user.clone();
         let id = credential.id.clone();
@@ -259,6 +258,12 @@ impl LoginArgs {
             machine_list::refresh(&access, endpoints, &mut context.inventory, false);
         }
         store.save(&name, &context)?;
+
+        // The credential may exist nowhere else, so it is kept.
+        if let Standing::Unknown(reason) = &standing {
+            let problem = describe_unreachable(reason);
+            return Err(Error::Cluster(format!("the context {name} is stored, but {problem}")));
+        }
 
         match self.output {
             Format::Json => println!("{}", json!({ "context": name, "user": user, "id": id })),

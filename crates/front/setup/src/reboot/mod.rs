@@ -157,9 +157,11 @@ impl Cluster<'_> {
 }
 
 impl RebootArgs {
-    /// Returns the destinations of the machines that the command is about.
-    fn hosts(&self) -> Result<BTreeMap<String, String>> {
+    /// Returns the destinations of the machines that the command is about, and the names of those that
+    /// have none.
+    fn hosts(&self) -> Result<(BTreeMap<String, String>, Vec<String>)> {
         let mut hosts = context::selected_hosts()?;
+        let mut left_out = Vec::new();
 
         for name in context::machines_without_destination()? {
             let problem = machine_list::describe_missing(&name);
@@ -168,6 +170,7 @@ impl RebootArgs {
             }
             if self.names.is_empty() {
                 note(&format!("warning: one machine is left out, because {problem}"));
+                left_out.push(name);
             }
         }
 
@@ -183,13 +186,13 @@ impl RebootArgs {
         }
 
         hosts.retain(|name, _| self.names.is_empty() || self.names.contains(name));
-        Ok(hosts)
+        Ok((hosts, left_out))
     }
 
     pub fn run(self, connect: &ConnectArgs) -> Result {
         let mode = self.consent.mode(connect.is_json());
         context::refresh_machines(mode.dry_run)?;
-        let hosts = self.hosts()?;
+        let (hosts, left_out) = self.hosts()?;
 
         let mut link = Maintenance::connect(&connect.endpoints, access())?;
         if !mode.dry_run && !link.try_lock("machine reboot", LOCK_TTL, Wait::Never)? {
@@ -197,7 +200,16 @@ impl RebootArgs {
         }
         let result = self.reboot_all(&Cluster { connect, link: &link }, &hosts, mode);
         link.close();
-        result
+        result?;
+
+        match left_out.first().filter(|_| !mode.dry_run) {
+            Some(name) => Err(Error::Cluster(format!(
+                "not rebooted: {}, because {}",
+                left_out.join(", "),
+                machine_list::describe_missing(name)
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn reboot_all(

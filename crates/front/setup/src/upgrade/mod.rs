@@ -51,13 +51,14 @@ impl UpgradeArgs {
         if self.this_machine {
             return machine::run(mode);
         }
+        let is_whole_cluster = self.hosts.is_empty();
         let hosts =
-            if self.hosts.is_empty() { context::stored_hosts(mode.dry_run)? } else { self.hosts };
+            if is_whole_cluster { context::stored_hosts(mode.dry_run)? } else { self.hosts };
         if hosts.is_empty() {
             let reason = "name the machines, as in `synod upgrade root@a root@b root@c`, or pass --this-machine";
             return Err(Error::BadArgument(reason.into()));
         }
-        ssh::with_copies(&hosts, &self.binaries, |hosts| upgrade_all(hosts, mode))
+        ssh::with_copies(&hosts, &self.binaries, |hosts| upgrade_all(hosts, mode, is_whole_cluster))
     }
 }
 
@@ -111,11 +112,14 @@ fn await_migrations(hosts: &[Host]) -> std::result::Result<UpgradeStatus, String
     }
 }
 
-fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
+/// With `is_whole_cluster`, fails at its end if the cluster has further machines.
+fn upgrade_all(hosts: &[Host], mode: Mode, is_whole_cluster: bool) -> Result {
     let before = reports(hosts, mode.dry_run)?;
     before.iter().for_each(|report| mode.print(report));
     let workers: BTreeSet<&String> = before.iter().flat_map(|report| &report.workers).collect();
-    for name in workers.into_iter().filter(|name| before.iter().all(|one| one.name != **name)) {
+    let others = workers.into_iter().filter(|name| before.iter().all(|one| one.name != **name));
+    let others = Vec::from_iter(others.map(String::as_str));
+    for name in &others {
         note(&format!("warning: {name} is in the cluster, but not among these machines"));
     }
     let order = plan::order(&before)?;
@@ -131,8 +135,19 @@ fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
     if let Some(lock) = lock {
         lock.close();
     }
+    result?;
 
-    result
+    if !is_whole_cluster {
+        return Ok(());
+    }
+    let problem = match cluster_status(hosts).and_then(|status| status.progress()) {
+        Some(progress) => progress,
+        None if others.is_empty() => return Ok(()),
+        None => format!("this command has not reached {}", others.join(", ")),
+    };
+    Err(Error::Cluster(format!(
+        "the upgrade is not finished: {problem}\nName the other machines, as in `synod upgrade root@a root@b`"
+    )))
 }
 
 /// Takes the cluster's lock if it can. The upgrade may be the repair of a cluster that does not answer.
