@@ -34,10 +34,19 @@ SELECT format('subscription %I would lose its position: drop it', subname) FROM 
 END
     [ ! -L "$PGDATA/pg_wal" ] || echo "its WAL is outside the data directory"
 
-    # Patroni starts each server as a standby, which empties these tables.
+    # Patroni starts each server as a standby, which empties these tables. One can be logged only after
+    # those that it references, and never in a cycle of references.
     [ -z "${PATRONICTL_CONFIG_FILE:-}" ] || in_each_database <<'END'
-SELECT format('unlogged table %s of database %I would lose its rows: run ALTER TABLE %1$s SET LOGGED, or truncate it', oid::regclass, current_database())
-FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' AND pg_relation_size(oid) > 0;
+SELECT format($q$WITH RECURSIVE filled(t) AS (%s), unlogged AS (SELECT oid FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u'),
+walk(t, depth) AS (SELECT t, 0 FROM filled UNION SELECT confrelid::regclass, depth + 1 FROM walk JOIN pg_constraint ON conrelid = t AND confrelid <> t
+WHERE confrelid IN (TABLE unlogged) AND depth < (SELECT count(*) FROM unlogged)),
+needed AS (SELECT t, max(depth) AS depth FROM walk GROUP BY t)
+SELECT concat('unlogged tables of database ', quote_ident(current_database()), ' would lose their rows. To keep them, ',
+CASE WHEN max(depth) < (SELECT count(*) FROM unlogged) THEN 'run `' || string_agg('ALTER TABLE ' || t::text || ' SET LOGGED', '; ' ORDER BY depth DESC, t) || '`'
+ELSE 'first drop the foreign keys that form a cycle' END,
+'. To discard them, run `TRUNCATE ', (SELECT string_agg(t::text, ', ') FROM filled), ' CASCADE`') FROM needed HAVING count(*) > 0$q$,
+string_agg(format('SELECT %s::regclass WHERE EXISTS (SELECT FROM ONLY %s)', oid, oid::regclass), ' UNION ALL '))
+FROM pg_class WHERE relkind = 'r' AND relpersistence = 'u' HAVING count(*) > 0 \gexec
 END
 }
 
