@@ -2,7 +2,9 @@
 #
 # Copy this file next to your Compose file, and put `include: [postgres.yaml]` in the place of your
 # service `db`. Applications connect to db:5432 as before. Set POSTGRES_PASSWORD in `.env`, and also
-# POSTGRES_USER and POSTGRES_DB if they are not `postgres`.
+# POSTGRES_USER and POSTGRES_DB if they are not `postgres`. POSTGRES_INITDB_ARGS chooses the sort order.
+#
+# If `db` has data already, follow "Move existing data in" in docs/use/databases.md.
 #
 # If the cluster has scheduled backups, pgBackRest archives the WAL there, and
 # `synod volume restore --time` returns to any moment.
@@ -32,6 +34,7 @@ services:
       POSTGRES_USER: &user ${POSTGRES_USER:-postgres}
       POSTGRES_PASSWORD: &password ${POSTGRES_PASSWORD:?the password of the database}
       POSTGRES_DB: &database ${POSTGRES_DB:-${POSTGRES_USER:-postgres}}
+      POSTGRES_INITDB_ARGS: ${POSTGRES_INITDB_ARGS:-}
       # Patroni renames its data directory, which therefore cannot be the mount point.
       PGDATA: /var/lib/postgresql/data/pgdata
       # For `synod exec db psql`.
@@ -125,7 +128,7 @@ configs:
   patroni-configure:
     content: |
       """Prints the settings with what differs between clusters, for Patroni and `patronictl`."""
-      import os, yaml
+      import os, shlex, yaml
 
       env, config = os.environ, yaml.safe_load(open("/etc/patroni/settings.yaml"))
       name, password = env["SYNOD_INSTANCE"], env["POSTGRES_PASSWORD"]
@@ -138,6 +141,19 @@ configs:
           "superuser": {"username": env["POSTGRES_USER"], "password": password},
           "replication": {"username": "replicator", "password": password},
       }
+
+      # Patroni takes only the long options of initdb, each with its value.
+      options: list[str] = []
+      for word in shlex.split(env.get("POSTGRES_INITDB_ARGS", "")):
+          word = {"-E": "--encoding", "-k": "--data-checksums"}.get(word, word)
+          if word.startswith("--"):
+              options.append(word[2:])
+          elif options and "=" not in options[-1] and not word.startswith("-"):
+              options[-1] += f"={word}"
+          else:
+              raise SystemExit(f"POSTGRES_INITDB_ARGS: write {word} as --NAME=VALUE")
+      for name, has_value, value in (option.partition("=") for option in options):
+          config["bootstrap"]["initdb"].append({name: value} if has_value else name)
       print(yaml.safe_dump(config))
   patroni-run:
     content: |

@@ -3,7 +3,7 @@
 use crate::{Condition, Finding, Project};
 use synod_jobs_records::releases::{Dependency, Deployment, Service};
 use synod_jobs_records::volumes::placement::check_one_node;
-use synod_jobs_records::{Job, JobSnapshot};
+use synod_jobs_records::{Job, JobRecord, JobSnapshot};
 
 fn belongs_to(job: &Job, application: &str) -> bool {
     job.isolation.as_ref().is_some_and(|isolation| isolation.application == application)
@@ -94,7 +94,10 @@ impl Project {
             deployment.services.push(Service { job, spec, depends_on, failure_action });
         }
         deployment.restore_points.is_off = self.skips_restore_points;
-        deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
+        if self.stops_orphans {
+            deployment.stop.extend(orphans(self, view));
+            deployment.stop.extend(stopped_orphans(self, view));
+        }
         deployment.stop.extend(self.scaled_to_zero(view));
         deployment.idle.extend(self.idle.iter().map(|service| service.job.name.clone()));
         deployment
@@ -125,6 +128,19 @@ fn contested_volume<'a>(project: &Project, job: &Job, other: &'a Job) -> Option<
         same.any(|mount| !is_own || is_orphan || !mount.shared && !theirs.shared)
     });
     contested.map(|mount| mount.name.as_str())
+}
+
+/// Returns the services that have left the file while they were stopped, and that no release has removed.
+fn stopped_orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
+    let target = view.targets.get(&project.name).map(|stored| &stored.record);
+    let is_left = |record: &&JobRecord| {
+        belongs_to(&record.job, &project.name)
+            && record.stopped
+            && view.has_ended(record)
+            && is_orphan(project, &record.job)
+            && target.is_some_and(|target| !target.has_dropped(&record.job.name))
+    };
+    view.jobs_of(&project.name).filter(is_left).map(|record| record.job.name.clone()).collect()
 }
 
 fn is_orphan(project: &Project, job: &Job) -> bool {

@@ -8,7 +8,7 @@ use super::{RunState, Target};
 use crate::state::snapshot::{OfferTable, TargetTable};
 use crate::volumes::replicas::{database_with, sole_primary};
 use crate::volumes::standby::is_out_of_reach;
-use crate::{Job, JobSnapshot, VolumeId, volume_label};
+use crate::{JobSnapshot, VolumeId, volume_label};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::format_timestamp;
@@ -62,8 +62,10 @@ pub struct RestorePoint {
     pub gaps: BTreeMap<String, String>,
     /// By volume's name: the major version of its PostgreSQL, which can change without a release.
     pub postgres_majors: BTreeMap<String, u32>,
-    /// When it began to wait for a database's primary.
-    pub failover_since_ms: Option<u64>,
+    /// The names of the volumes that it may lack, because the release does not migrate them.
+    pub spared: BTreeSet<String>,
+    /// When it began to wait for a volume that it must not lack.
+    pub waiting_since_ms: Option<u64>,
 }
 
 /// A node's part of a point.
@@ -90,22 +92,27 @@ impl RestorePoint {
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.gaps
             .iter()
+            .filter(|(label, _)| self.is_spared(label))
             .map(|(label, why)| format!("warning: the restore point lacks {label}, because {why}"))
     }
 
-    /// Returns a database of these volumes that is meant to run, and has no primary to copy.
-    pub fn database_in_failover<'a>(&self, view: &'a JobSnapshot) -> Option<&'a Job> {
-        let mut databases = self.names.iter().filter_map(|name| database_with(&view.jobs, name));
-        databases.find(|job| {
-            sole_primary(view, job).is_none()
-                && view.record(&job.name).is_some_and(|live| !live.stopped)
-        })
+    /// Returns the gaps with which the release must not begin.
+    pub fn blocking_gaps(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.gaps.iter().filter(|(label, _)| !self.is_spared(label))
+    }
+
+    fn is_spared(&self, label: &str) -> bool {
+        self.spared.contains(label.split_once('/').map_or(label, |(name, _)| name))
     }
 
     /// Chooses the directories to copy. Another choice gets another ID, so that no earlier report counts.
     pub fn choose_parts(&mut self, view: &JobSnapshot) {
         let earlier = std::mem::take(&mut self.parts);
         self.gaps.clear();
+        let is_stopped = |name: &str| {
+            let database = database_with(&view.jobs, name);
+            database.and_then(|job| view.record(&job.name)).is_some_and(|live| live.stopped)
+        };
 
         for (key, stored) in &view.volumes {
             let record = &stored.record;
@@ -116,6 +123,7 @@ impl RestorePoint {
             let primary = database_with(&view.jobs, &key.0).map(|job| sole_primary(view, job));
             let gap = match primary {
                 Some(Some((number, _))) if number != key.1 => continue,
+                Some(None) if is_stopped(&key.0) => "its database is stopped".to_owned(),
                 Some(None) => "its database has no primary".to_owned(),
                 _ if !view.offers.contains_key(&record.node) => format!("{} is down", record.node),
                 _ if is_out_of_reach(view, key) || view.pending_loads.contains_key(key) => {

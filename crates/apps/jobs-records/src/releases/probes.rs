@@ -12,14 +12,15 @@ pub struct Verification {
     pub routes: BTreeSet<String>,
     /// Those of them that had a page, and must still have one.
     pub pages: BTreeSet<String>,
-    /// Those of them that no balancer has probed in time.
+    /// The routes that no balancer has probed in time.
     pub unchecked: BTreeSet<String>,
     /// The routes that did not work before. All others that are not in `routes` are new. With `None`,
-    /// new routes are not checked.
+    /// only `routes` are checked.
     pub exempt: Option<BTreeSet<String>>,
-    /// The new routes whose probes get no status or 500, with the reason. They may still lack a
-    /// certificate, or tables.
-    pub unanswered: BTreeMap<String, String>,
+    /// Whether the results are only reported, and no route fails the run.
+    pub is_advisory: bool,
+    /// The routes whose probes fail, with the reason.
+    pub failing: BTreeMap<String, String>,
     /// When the balancers were asked.
     pub asked_ms: Option<u64>,
     /// The service whose route has failed.
@@ -27,20 +28,26 @@ pub struct Verification {
 }
 
 impl Verification {
+    /// Returns the check of a run that must not fail because of a route.
+    pub fn advisory() -> Verification {
+        Verification { is_advisory: true, exempt: Some(BTreeSet::new()), ..Verification::default() }
+    }
+
     pub fn is_new(&self, route: &str) -> bool {
-        !self.routes.contains(route)
+        !self.is_advisory
+            && !self.routes.contains(route)
             && self.exempt.as_ref().is_some_and(|exempt| !exempt.contains(route))
     }
 }
 
 impl Run {
-    /// Returns the routes that had to pass, and that no balancer has probed after the release.
+    /// Returns the routes that no balancer has probed after the release.
     pub fn unchecked_routes(&self) -> impl Iterator<Item = &String> {
         self.verification.unchecked.iter()
     }
 
-    /// Returns the new routes that do not work yet, each with the reason.
-    pub fn unanswered_routes(&self) -> &BTreeMap<String, String> {
-        &self.verification.unanswered
+    /// Returns the routes that the run waits for, or that were broken at its end, each with the reason.
+    pub fn failing_routes(&self) -> &BTreeMap<String, String> {
+        &self.verification.failing
     }
 }

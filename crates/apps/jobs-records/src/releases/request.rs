@@ -78,6 +78,9 @@ pub struct Deployment {
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]
     pub restore_points: super::PointSettings,
+    /// For a dry run: the volumes that will have got other data by the time of the release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replaced_volumes: Vec<String>,
     /// Whether to set [`super::Target::is_closed`]. The application must not be serving.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub starts_closed: bool,

@@ -49,7 +49,7 @@ impl Job {
     }
 
     /// Returns the initial state of a new version's release step, if it has one.
-    pub(crate) fn release_step(&self) -> Option<ReleaseStep> {
+    pub fn release_step(&self) -> Option<ReleaseStep> {
         (!self.release_command.is_empty()).then_some(ReleaseStep::Pending)
     }
 

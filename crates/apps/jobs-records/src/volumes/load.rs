@@ -306,7 +306,12 @@ fn begin_load(
         let mark = keys::pending_load(&key.0, key.1);
         write.require(record.clone(), view.volumes.get(&key));
         write.require(mark.clone(), view.pending_loads.get(&key));
-        write.changes.extend(lost.contains(&key).then_some(Change::Delete(record)));
+        if lost.contains(&key) {
+            write.changes.push(Change::Delete(record));
+        } else if let Some(stored) = view.volumes.get(&key).filter(|one| one.record.initialized) {
+            let replaced = VolumeRecord { replaced_ms: now_ms, ..stored.record.clone() };
+            write.changes.push(Change::Put(record, encode(&replaced), 0));
+        }
         write.changes.push(Change::Put(mark, encode(&request.load), 0));
     }
     // The tasks that share a volume must not go on with its old directory.

@@ -194,6 +194,9 @@ pub fn adopt_volume(
         initialized: true,
         loaded_from: String::new(),
         moved_from_ms: None,
+        replaced_ms: current
+            .filter(|current| orphan.is(&key, current))
+            .map_or(now_ms, |current| current.replaced_ms),
         switched_by: 0,
         origin_ms: current.filter(|current| orphan.is(&key, current)).map_or(0, |c| c.origin_ms),
         ..current.cloned().unwrap_or(VolumeRecord { application, ..VolumeRecord::default() })

@@ -65,6 +65,9 @@ pub struct VolumeRecord {
     /// The creation time of the directory that a move or a standby has last taken its data from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_from_ms: Option<u64>,
+    /// When it last got data that may lack earlier writes, as from a restore or a failover, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub replaced_ms: u64,
     /// The ID of the [sequence](super::sequence) that gave it its data, or 0. A failover keeps it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub switched_by: u64,

@@ -161,6 +161,7 @@ pub fn plan_reseed(
             // Users tell orphans apart by this time.
             created_ms: newest_ms + 1 + u64::from(key.1),
             origin_ms: seeded.data_id(),
+            replaced_ms: seeded.replaced_ms,
             initialized: false,
             is_unconfirmed: false,
             fallback: None,

@@ -18,6 +18,7 @@ use crate::volumes::pairing::{grants_of_held_applications, pair, unstopped_job};
 use crate::volumes::placement::{
     grants_with, lacks_volume_data, own_volumes_of, volume_records, volumes_on,
 };
+use crate::volumes::standby::is_out_of_reach;
 use crate::volumes::standby::planned::plan_move_to_standby;
 use crate::{
     Job, JobRecord, JobSnapshot, JobWrite, StopReason, Stored, VolumeId, VolumeKey, VolumeRecord,
@@ -186,13 +187,16 @@ pub fn plan_switch(
         }
         // Another task may have the old port numbers on the new node.
         let ports = current(key).filter(|current| current.node == node).map(|c| c.ports.clone());
+        // A restore may have copied this from the record that it replaces.
+        let moved_from_ms = record.moved_from_ms.filter(|ms| replaced[key] == Some(*ms));
+        let is_whole_move = moved_from_ms.is_some() && !is_out_of_reach(view, key);
         *record = VolumeRecord {
             node: node.to_owned(),
             address: offer.address.clone(),
             machine: offer.machine.clone(),
             ports: ports.unwrap_or_default(),
-            // A restore may have copied this from the record that it replaces.
-            moved_from_ms: record.moved_from_ms.filter(|ms| replaced[key] == Some(*ms)),
+            moved_from_ms,
+            replaced_ms: if is_whole_move { record.replaced_ms } else { created_ms },
             former_major: current(key).and_then(|current| current.former_major.clone()),
             created_ms,
             initialized: true,
@@ -361,6 +365,19 @@ fn check_fit(
     Err(format!("{} cannot run on {node}: {reason}", request.job))
 }
 
+/// Returns a planned record as of its commit. A replacement also discards the writes since its plan.
+fn switched(
+    planned: &VolumeRecord,
+    old: Option<&Stored<VolumeRecord>>,
+    now_ms: u64,
+) -> VolumeRecord {
+    let mut record = planned.clone();
+    if old.map_or(0, |old| old.record.replaced_ms) != planned.replaced_ms {
+        record.replaced_ms = record.replaced_ms.max(now_ms);
+    }
+    record
+}
+
 /// Decides the next step of a switch. `session` is the client's, and `has_held` says whether the
 /// copies were completed under its holds.
 pub fn next_switch_step(
@@ -404,7 +421,9 @@ pub fn next_switch_step(
             }
             Some(true) => vec![
                 match switch.records.get(key).or(switch.emptied.get(key)) {
-                    Some(record) => Change::Put(record_key, encode(record), 0),
+                    Some(record) => {
+                        Change::Put(record_key, encode(&switched(record, stored, now_ms)), 0)
+                    }
                     None => Change::Delete(record_key),
                 },
                 Change::Delete(hold_key),

@@ -36,6 +36,7 @@ impl Upgrades {
             for service in rest.services.iter_mut().filter(|one| one.job == request.service) {
                 service.spec = Some(upgrade.old.clone());
             }
+            rest.replaced_volumes.extend(request.undo.then(|| request.volume.clone()));
         }
         Intent::Deploy(Box::new(rest))
     }

@@ -85,6 +85,7 @@ impl Application<'_> {
         let mut reporter = Reporter { connect: self.connect, prints_states, seen: BTreeMap::new() };
         let mut logs = StartupLogs::new(self.connect);
         let mut point_progress = RolloutProgress::new();
+        let mut route_progress = RolloutProgress::new();
         loop {
             let view = views.borrow_and_update().clone();
             view.check_target_readable(self.name)?;
@@ -101,15 +102,10 @@ impl Application<'_> {
             }
             run.steps.iter().for_each(|step| reporter.report(&view, step));
             if run.state == RunState::Succeeded {
-                for (route, reason) in run.unanswered_routes() {
-                    note(&format!("warning: {route} does not work yet: {reason}"));
-                }
-                for route in run.unchecked_routes() {
-                    note(&format!(
-                        "warning: no balancer has probed {route} since {kind}, so it may not work: see `synod explain`"
-                    ));
-                }
-                return Ok(());
+                return self.check_routes(run);
+            }
+            for (route, reason) in run.failing_routes().iter().filter(|_| run.state.is_active()) {
+                route_progress.say(printable(&format!("waiting for {route}: {reason}")));
             }
             let is_newest = target.release.as_ref() == Some(run);
             let awaits_rollback = run.state == RunState::Failed && run.undoes_failure && is_newest;
@@ -119,6 +115,23 @@ impl Application<'_> {
             reporter.explain_waits(&view, run, &mut logs).await;
             let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
         }
+    }
+
+    /// Fails unless the routes have answered after a run that has succeeded.
+    fn check_routes(&self, run: &Run) -> CliResult {
+        let broken = run.failing_routes().iter();
+        let broken = broken.map(|(route, reason)| format!("{route} does not work: {reason}"));
+        let unknown = run.unchecked_routes().map(|route| format!("no balancer has probed {route}"));
+        let faults = Vec::from_iter(broken.chain(unknown).map(|fault| printable(&fault)));
+        if faults.is_empty() {
+            return Ok(());
+        }
+
+        Err(format!(
+            "the services of {} run as you asked, but {}\n`synod explain` says why",
+            self.name,
+            faults.join(", and ")
+        ))
     }
 
     pub async fn follow_run(&self, run: &Run) -> CliResult {
@@ -168,8 +181,12 @@ impl Application<'_> {
         lines
             .extend((!run.error.is_empty()).then(|| self.ending(&run.kind, run.state, &run.error)));
         if run.resumes_until_ms.is_some() && target.release.as_ref() == Some(run) {
+            let recovery = match run.failures().next() {
+                Some(_) => "the failed services recover",
+                None => "the page works",
+            };
             lines.push(format!(
-                "if the failed services recover within an hour, {} goes on by itself; {} prevents that",
+                "if {recovery} within an hour, {} goes on by itself; {} prevents that",
                 run.kind,
                 synod_advice::release_cancel(self.name)
             ));
@@ -300,9 +317,14 @@ fn describe_point(view: &JobSnapshot, target: &Target, run: &Run, is_slow: bool)
     {
         let busy =
             point.parts.keys().filter(|node| point_report(&view.offers, node, point.id).is_none());
+        let busy = busy.map(|node| format!("{node} is copying the restore point"));
+        let gaps = point
+            .blocking_gaps()
+            .map(|(label, why)| format!("the restore point waits for {label}, because {why}"));
         return busy
-            .map(|node| {
-                format!("{node} is copying the restore point; to go on without one, deploy again with --no-restore-point")
+            .chain(gaps)
+            .map(|wait| {
+                format!("{wait}; to go on without one, deploy again with --no-restore-point")
             })
             .collect();
     }

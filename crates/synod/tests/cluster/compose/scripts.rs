@@ -327,6 +327,11 @@ fn rollback_returns_code_and_data_together() {
 }
 
 #[test]
+fn deployment_succeeds_only_with_a_page_and_with_migrated_data() {
+    releases("without_tables restored");
+}
+
+#[test]
 fn failed_release_is_reported_and_undone() {
     releases("failed secrets plan");
 }
@@ -597,13 +602,27 @@ fn database_refuses_data_that_another_glibc_has_sorted() {
 
 #[test]
 fn postgres_changes_its_major_version_with_every_row() {
-    let cases = ["single", "interrupted"].map(String::from);
+    let cases = ["single", "migrated", "interrupted"].map(String::from);
     run("data.majors", &["deb/runc", "postgres18-env"], &cases);
 }
 
 #[test]
 fn replicated_postgres_archives_its_wal_after_a_major_upgrade() {
     run("data.majors", &["deb/runc", "postgres14-env"], &["replicated".to_owned()]);
+}
+
+#[test]
+fn migration_waits_for_the_init_scripts_of_postgres_and_mysql() {
+    run(
+        "data.first_start",
+        &["deb/runc", "deb/busybox-static", "postgres18-env", "mysql-env"],
+        &[],
+    );
+}
+
+#[test]
+fn move_to_replicated_postgres_keeps_routes_and_sort_order() {
+    run("data.move_to_replicas", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 fn replicas(case: &str) {

@@ -195,7 +195,7 @@ def during_migration(shop: Shop) -> None:
 
 @case
 def lost_machines(shop: Shop) -> None:
-    """The restore point's machine is down. Later, the member that rolls back dies."""
+    """The volume's machine is down, so nothing returns or migrates. Later, the member that rolls back dies."""
     shop.deploy(1, 2)
     machines = {one.name: one for one in MACHINES}
     [home] = [machines[one["node"]] for one in objects("ps") if one["service"] == "db"]
@@ -205,16 +205,54 @@ def lost_machines(shop: Shop) -> None:
     fails(f"{home.name}, which is down", "rollback", "--with-data", "--yes")
     assert shop.states() == ["succeeded"] * 2
 
+    shop.write(3)
+    fails(f"the restore point would lack {shop.name}_data/0, because {home.name} is down", "deploy")
+
     run("ip", "link", "set", home.name, "up")
     crash(home)
     assert wait_for("the database", shop.migrations, 90) == [1, 2]
 
-    client = start("rollback", SYNOD, "rollback", "--with-data", "--yes")
+    client = start("rollback", SYNOD, "rollback", "--with-data", "--to=1", "--yes")
     wait_for("the copy", lambda: "unpacking" in Path("rollback.log").read_text())
     member = dict(zip(shop.operations("state"), shop.operations("node"), strict=True))["running"]
     crash(machines[member])
     assert client.wait() == 0
     assert shop.versions() == [1, 1, 1] and shop.migrations() == [1]
+
+
+@case
+def restored(shop: Shop) -> None:
+    """The data returns to a time before the migration, whose spec stays the same."""
+    shop.deploy(1)
+    shop.exec("db", ": >/data/notes")
+    synod("backup", "create", AS_ROOT)
+    assert "not run again" in said("deploy")
+
+    synod("volume", "restore", f"{shop.name}_data", "--replace", AS_ROOT)
+    assert shop.migrations() == []
+    assert f"{shop.name}-migrate: start" in said("deploy", "--dry-run")
+    for _ in range(2):
+        synod("deploy")
+        assert shop.migrations() == [1]
+
+
+@case
+def without_tables(shop: Shop) -> None:
+    """The first page answers 500 until the user has migrated by hand."""
+    page = "test -e /tables && printf 'Status: 200 OK\\r\\n\\r\\n1\\n' || printf 'Status: 500 Oops\\r\\n\\r\\n'"
+    script = f'mkdir -p /www/cgi-bin; echo "$PAGE" >/www/cgi-bin/index.cgi; chmod +x /www/cgi-bin/index.cgi; {serve("/www")}'
+    shop.save({"web": box(script, environment={"PAGE": f"#!/bin/sh\n{page}"}) | {"x-synod": {"hosts": [shop.host], "port": 80}}})
+    assert "the services keep running" in fails("gets the status 500", "deploy")
+
+    shop.exec("web", "touch /tables")
+    wait_for("the end of the release", lambda: shop.states() == ["succeeded"])
+    synod("deploy")
+    shop.serves(1)
+
+    shop.exec("web", "rm /tables")
+    wait_for("the failing probe", lambda: "status 500" in synod("explain", AS_ROOT, check=False), 60)
+    fails(f"{shop.host} does not work", "deploy")
+    assert shop.states() == ["succeeded"]
 
 
 @case
@@ -408,7 +446,7 @@ def start_balancer(*options: str) -> None:
 
 def test() -> None:
     options = ["--jobs", "--job-offer=cores=8,memory=2GiB", "--bcrypt-cost=4"]
-    if {"with_data", "during_migration", "lost_machines"} & set(sys.argv[3:]):
+    if {"with_data", "during_migration", "lost_machines", "restored"} & set(sys.argv[3:]):
         # Without TLS, only nodes with backups run stored operations. They pass this login on.
         os.environ["SYNOD_USER"] = "root:root"
         synod("backup", "key", "backup.key")

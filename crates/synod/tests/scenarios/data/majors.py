@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import threading
 import time
 from datetime import datetime, timezone
@@ -17,7 +18,7 @@ from scenarios.data.replicas import ARCHIVE, VOLUME, machine_of, primary
 from scenarios.data.volumes import refused
 from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import after
-from scenarios.harness.cases import run_cases
+from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.judge import build_images
 
 [POSTGRES] = build_images("postgres")
@@ -35,6 +36,16 @@ CREATE TABLE rows (id serial PRIMARY KEY);
 ALTER TABLE rows OWNER TO writer;
 CREATE UNLOGGED TABLE unlogged AS SELECT generate_series(1, 1000) AS id;
 ALTER SYSTEM SET work_mem = '7MB';
+"""
+# A table with rows references one that never had any, and two whose rows are gone reference each other.
+UNLOGGED = """
+CREATE UNLOGGED TABLE parents (id int PRIMARY KEY);
+ALTER TABLE unlogged ADD parent int REFERENCES parents;
+CREATE UNLOGGED TABLE emptied (id int PRIMARY KEY, other int);
+CREATE UNLOGGED TABLE emptied_too (id int PRIMARY KEY REFERENCES emptied);
+ALTER TABLE emptied ADD FOREIGN KEY (other) REFERENCES emptied_too;
+INSERT INTO emptied VALUES (1);
+DELETE FROM emptied;
 """
 WRITE = "id=$$(psql -XAtq -c 'INSERT INTO rows DEFAULT VALUES RETURNING id') && echo $$id >>/tmp/acknowledged"
 WRITER = {
@@ -167,6 +178,25 @@ def single() -> None:
     synod("deploy", "compose.yaml", "--down")
 
 
+def migrated() -> None:
+    """An undo discards the work of a migration that has not changed since."""
+    wiki = Application("wiki", 15)
+    synod(*wiki.deployment(18, HOME), UPGRADE)
+
+    migration = WRITER | {"entrypoint": ["psql", "-U", "postgres", "-c", "CREATE TABLE pages ()"], "depends_on": after(db="healthy")}
+    web = WRITER | {"entrypoint": ["sleep", "900"], "depends_on": after(migrate="completed_successfully")}
+    Path("pages.yaml").write_text(json.dumps({"services": {"migrate": migration, "web": web}}))
+    synod(*wiki.deployment(18, HOME), "--override=pages.yaml")
+
+    undo = [*wiki.deployment(15), "--override=pages.yaml", UNDO]
+    assert "wiki-migrate: start" in synod(*undo, "--dry-run")
+    for _ in range(2):
+        synod(*undo, "--yes")
+        assert wiki.sql("SELECT count(*) FROM pages") == "0"
+    wiki.assert_serves(15)
+    synod("deploy", "compose.yaml", "--down")
+
+
 def interrupted() -> None:
     """The command and the member that does the work both die while the database is down."""
     blog = Application("blog", 15)
@@ -211,8 +241,11 @@ def replicated() -> None:
     synod("backup", "create")
 
     refused(UPGRADE, *shop.deployment(15))
-    refused("ALTER TABLE public.unlogged SET LOGGED", *shop.deployment(15), UPGRADE)
-    shop.sql("ALTER TABLE public.unlogged SET LOGGED")
+    shop.sql(UNLOGGED)
+    is_done, said = attempt(*shop.deployment(15), UPGRADE)
+    [keep, discard] = re.findall(r"`((?:ALTER|TRUNCATE) .*?)`", said)
+    assert not is_done and "emptied" not in said, said
+    shop.sql(f"BEGIN; {discard}; ROLLBACK; {keep}")
     synod(*shop.deployment(15), UPGRADE)
     shop.assert_upgraded(15)
     assert shop.sql("SELECT has_schema_privilege('writer', 'public', 'CREATE')") == "t"
@@ -258,7 +291,7 @@ def test() -> None:
         machine.server = ["env", *variables, *machine.server]
 
     push(POSTGRES, "client", 15)
-    run_cases(single, interrupted, replicated)
+    run_cases(single, migrated, interrupted, replicated)
 
 
 main(test)

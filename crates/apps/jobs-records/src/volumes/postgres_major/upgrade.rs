@@ -268,7 +268,11 @@ impl Upgrade {
             left_ms: now_ms,
             image: self.old.image.clone(),
         };
-        for record in switch.records.values_mut().chain(switch.emptied.values_mut()) {
+        for (key, record) in switch.records.iter_mut().chain(&mut switch.emptied) {
+            // A conversion keeps every write.
+            if self.back.is_none() {
+                record.replaced_ms = view.volumes.get(key).map_or(0, |old| old.record.replaced_ms);
+            }
             record.former_major = Some(Box::new(former.clone()));
             record.origin_ms = self.record.origin_ms;
         }

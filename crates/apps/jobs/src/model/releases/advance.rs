@@ -123,8 +123,7 @@ impl Round<'_> {
                 RunState::Running => self.take_steps(&mut run, target).map(|()| None),
                 RunState::Finishing => self.finish(&mut run, target),
                 RunState::Failed if !target.runs().any(|other| other.state.is_active()) => {
-                    self.resume(&mut run);
-                    Ok(None)
+                    self.resume(&mut run).map(|()| None)
                 }
                 _ => Ok(None),
             };
@@ -142,7 +141,7 @@ impl Round<'_> {
     fn take_steps(&mut self, run: &mut Run, target: &mut Target) -> Result<(), JobError> {
         let application = self.archive.application;
         if let RunKind::Release(number) = run.kind {
-            if !self.await_point(run, target) {
+            if !self.await_point(run, target)? {
                 return Ok(());
             }
 
@@ -204,6 +203,11 @@ impl Round<'_> {
                 Verdict::Wait => {}
                 Verdict::Pass => self.conclude(run)?,
                 Verdict::Fail(error) => {
+                    // The user may complete a new site by hand, as by creating its tables.
+                    let check = &run.verification;
+                    if !run.undoes_failure && check.failing.keys().all(|one| check.is_new(one)) {
+                        run.resumes_until_ms = Some(self.cluster.now_ms + RESUME_MS);
+                    }
                     self.txn.events.push(run.enter(application, RunState::Failed, &error));
                 }
             }
@@ -227,22 +231,28 @@ impl Round<'_> {
         self.txn.events.push(run.enter(self.archive.application, RunState::Failed, ""));
     }
 
-    /// Continues a failed release once all versions that had failed have stayed healthy.
-    fn resume(&mut self, run: &mut Run) {
+    /// Continues a failed release once all versions that had failed have stayed healthy, and its
+    /// routes work.
+    fn resume(&mut self, run: &mut Run) -> Result<(), JobError> {
         run.resumes_until_ms.take_if(|until_ms| *until_ms <= self.cluster.now_ms);
         let is_failed = |step: &Step| matches!(step.state, StepState::Failed(_));
         let still_fails = |step: &Step| {
             is_failed(step) && !matches!(self.observe(step), StepState::Done | StepState::Finished)
         };
-        if run.resumes_until_ms.is_none() || run.steps.iter().any(still_fails) {
-            return;
+        if run.resumes_until_ms.is_none()
+            || run.steps.iter().any(still_fails)
+            || !self.cluster.have_routes_recovered(run)?
+        {
+            return Ok(());
         }
 
         for step in run.steps.iter_mut().filter(|step| is_failed(step)) {
             step.state = StepState::Submitted;
         }
         run.resumes_until_ms = None;
+        run.verification.failed = None;
         self.txn.events.push(run.enter(self.archive.application, RunState::Running, ""));
+        Ok(())
     }
 
     /// Returns whether a step is for an unchanged service that is down with its machine, while the run
@@ -269,7 +279,7 @@ impl Round<'_> {
         is_needed.contains(&true) && !is_needed[index]
     }
 
-    fn log(&mut self, run: &RunKind, step: &Step) {
+    pub(super) fn log(&mut self, run: &RunKind, step: &Step) {
         let application = self.archive.application.to_owned();
         let run = run.clone();
         let job = step.job.clone();
@@ -279,7 +289,7 @@ impl Round<'_> {
     }
 
     /// Begins a step if its dependencies are ready. Returns whether it is due, but has to wait.
-    fn begin(&mut self, run: &mut Run, index: usize) -> Result<bool, JobError> {
+    pub(super) fn begin(&mut self, run: &mut Run, index: usize) -> Result<bool, JobError> {
         let view = self.cluster.jobs;
         // A service that runs is changed, and a migration is repeated, only once its dependencies
         // cannot be rolled back.
@@ -406,9 +416,14 @@ impl Round<'_> {
 
         let mut write =
             prepare_step(view, step.action, spec, (is_rollback, run.takes_over), now_ms)?;
-        write.edit_record(|JobRecord { rollout, .. }| {
+        write.edit_record(|JobRecord { job, rollout, .. }| {
             if rollout.previous.is_some() && !is_rollback {
                 rollout.caution = step.policy.caution(rollout.caution);
+            }
+
+            // A release restarts a service only so that it migrates its data again.
+            if step.action == Action::Restart && run.number() > 0 {
+                rollout.release = job.release_step();
             }
         });
         Ok(write)

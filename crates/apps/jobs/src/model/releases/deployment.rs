@@ -73,6 +73,7 @@ impl Draft<'_> {
             covered: inherited.chain(selected.iter().cloned()).collect(),
             selected,
             stop,
+            replaced_volumes: Vec::new(),
             commit: self.latest.as_ref().and_then(|latest| latest.commit.clone()),
             source: self.latest.as_ref().and_then(|latest| latest.source),
             has_own_source: false,
@@ -129,6 +130,8 @@ impl Draft<'_> {
                 content.services.push(Service::new(name.into(), spec.clone()));
             }
         }
+        self.keep_stopped_services(deployment, &current, &mut content);
+
         let kept = || content.services.iter().filter(|service| !selected.contains(&service.job));
         let is_mounted = |file: &String| {
             kept().any(|one| one.spec.mounted_files().any(|(name, _)| name == file))
@@ -137,8 +140,10 @@ impl Draft<'_> {
         let mut secrets = current.secrets.clone();
         let is_taken = |port: u16| content.services.iter().any(|one| one.spec.has_fixed_port(port));
         routes.retain(|name, route| {
-            kept().any(|service| service.job == route.service)
-                || deployment.idle.contains(&route.service)
+            let is_stopped = self.live(&route.service).is_some_and(|live| live.stopped);
+            let is_kept = kept().any(|service| service.job == route.service);
+            is_kept && !is_stopped
+                || (is_kept || deployment.idle.contains(&route.service))
                     && !port_of_route(name).is_some_and(is_taken)
         });
         routes.extend(deployment.routes.clone());
@@ -173,6 +178,7 @@ impl Draft<'_> {
         wanted.stop.extend(deployment.stop.iter().cloned());
         Ok(Wanted {
             route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
+            replaced_volumes: deployment.replaced_volumes.clone(),
             commit: deployment.commit.clone(),
             source: None,
             has_own_source: !deployment.source.is_empty(),
@@ -181,6 +187,33 @@ impl Draft<'_> {
             takes_over: deployment.take_over,
             ..wanted
         })
+    }
+
+    /// Keeps the services that a user has stopped and that the file lacks, so that a file with only a
+    /// part of the application does not delete the routes and certificates of the rest.
+    fn keep_stopped_services(
+        &mut self,
+        deployment: &Deployment,
+        current: &Content<Job>,
+        content: &mut Content<Job>,
+    ) {
+        for Service { job, spec, .. } in &current.services {
+            let is_stopped = spec.is_lasting() && self.member(job).is_some_and(|live| live.stopped);
+            let is_leaving = deployment.stop.contains(job) || deployment.idle.contains(job);
+            if !is_stopped || is_leaving || content.service(job).is_some() {
+                continue;
+            }
+
+            content.services.push(Service::new(job.clone(), spec.clone()));
+            for (name, route) in &current.routes {
+                if route.service == *job && !deployment.routes.contains_key(name) {
+                    let remove = synod_advice::route_remove(name);
+                    self.notice(format!(
+                        "{job} is stopped and not in the file; its route {name} stays until {remove}"
+                    ));
+                }
+            }
+        }
     }
 
     /// Makes some jobs start with this value of a secret, which the release owns.

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 pub use synod_jobs_records::releases::migrations::*;
 
 /// Returns a job and those that it depends on, directly or not.
-fn upstream<'a>(services: &'a [Service<Job>], job: &'a str) -> BTreeSet<&'a str> {
+pub(super) fn upstream<'a>(services: &'a [Service<Job>], job: &'a str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::from([job]);
     for service in services.iter().rev() {
         if found.contains(&*service.job) {

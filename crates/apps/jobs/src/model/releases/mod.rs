@@ -12,7 +12,8 @@
 //! - A secret's file keeps its value until the release that changes it has succeeded.
 //! - A service that a release leaves unchanged need only serve.
 //! - Siblings restart in turn.
-//! - A release that breaks a probe fails.
+//! - A release that breaks a probe, or adds a route that does not work, fails.
+//! - A deployment repeats a migration whose data has been replaced since it ran.
 //! - A rollback runs nothing that runs to completion, and lifts no restriction of a route.
 
 mod advance;
@@ -26,6 +27,7 @@ mod plan;
 mod points;
 mod ports;
 mod probes;
+mod reruns;
 mod rollback;
 mod room;
 mod route_plan;

@@ -3,13 +3,14 @@
 use super::advance::{change_of, prepare_step};
 use super::progress::serves;
 use super::record::{Baseline, FailurePolicy, fingerprint, size_of, sized};
+use super::reruns::must_rerun;
 use super::room::{check_room, store, vacate};
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::turns::describe_waits;
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
-use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, TaskState};
+use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum routes of a release.
@@ -81,16 +82,9 @@ impl Steps {
         &mut self.all[index]
     }
 
-    fn action_of(&self, job: &str) -> Option<Action> {
+    pub fn action_of(&self, job: &str) -> Option<Action> {
         self.indices.get(job).map(|index| self.all[*index].action)
     }
-}
-
-/// Returns the volumes and host paths that hold a job's data.
-fn storage(job: &Job) -> BTreeSet<&str> {
-    let node = job.named_node().filter(|_| job.uses_host());
-    let volumes = job.volumes.iter().map(|mount| mount.name.as_str());
-    volumes.chain(job.written_host_paths()).chain(node).collect()
 }
 
 fn compare(
@@ -112,43 +106,6 @@ fn compare(
         true if has_failed() => (Action::Retry, changes),
         true => (Action::Unchanged, changes),
     }
-}
-
-/// Returns whether the work of a job that has finished may be gone, as a migration's is when its
-/// database has a new volume. `steps` has the steps of its dependencies.
-fn must_rerun(view: &JobSnapshot, service: &Service<Job>, wanted: &Wanted, steps: &Steps) -> bool {
-    let state = |job: &str| view.task(job, 0).map(|task| &task.state);
-    let Some(TaskState::Ended { at_ms, .. }) = state(&service.job) else { return true };
-    let mut needed = BTreeSet::from([&service.job]);
-    for Service { job, spec, depends_on, .. } in wanted.content.services.iter().rev() {
-        if !needed.contains(job) {
-            continue;
-        }
-        needed.extend(depends_on.iter().map(|dependency| &dependency.job));
-        // An earlier deployment may have created the volume, and not have come this far.
-        let is_newer = |key| match view.volumes.get(&key) {
-            Some(volume) => volume.record.data_id() > *at_ms,
-            None => wanted.covered.contains(job),
-        };
-        let keeps_nothing = spec.volumes.is_empty()
-            && spec.written_host_paths().next().is_none()
-            && !service.spec.is_service;
-        let has_restarted = spec.is_service
-            && matches!(state(job), Some(TaskState::Running { since_ms, .. }) if since_ms > at_ms);
-        let loses_state = match steps.action_of(job) {
-            None => false,
-            Some(Action::Unchanged) => keeps_nothing && has_restarted,
-            Some(Action::Start) => true,
-            Some(_) => {
-                keeps_nothing
-                    || view.record(job).is_none_or(|old| storage(&old.job) != storage(spec))
-            }
-        };
-        if loses_state || spec.schedule.is_none() && spec.mounted_keys(0).any(is_newer) {
-            return true;
-        }
-    }
-    false
 }
 
 fn about(job: &str, error: JobError) -> JobError {
@@ -210,6 +167,12 @@ impl Draft<'_> {
                 && must_rerun(view, service, wanted, &steps)
             {
                 action = Action::Start;
+            } else if is_deployment
+                && matches!(action, Action::Unchanged | Action::Retry)
+                && live.is_some_and(|live| self.must_migrate_again(service, live, wanted))
+            {
+                action = Action::Restart;
+                self.notice(format!("{job}: restarts to migrate the data that was replaced"));
             }
             if let Some(live) = live.filter(|live| live.stopped && !self.may_start(job, wanted)) {
                 changes = live.changed_fields(&spec);

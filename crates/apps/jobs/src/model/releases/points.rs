@@ -2,15 +2,18 @@
 //!
 //! **Invariants**
 //! - A release takes no step before its point is complete, and fails if a node that is up cannot copy.
-//! - A release does not wait for a node that is down. Its point then lacks that node's volumes.
+//! - A point has every volume that its release may migrate. The release waits for one that is out of
+//!   reach, and then fails. Meanwhile it only starts a stopped replicated database, to find its primary.
 //! - Once a risky release has begun, the data no longer counts as that of the last success. A further
 //!   attempt therefore keeps the first point, and takes none, unless that success still serves a day later.
 
 use super::advance::Round;
+use super::migrations::upstream;
 use super::progress::{has_completed, serves};
 use super::record::fingerprint;
 use super::submit::{Draft, Wanted};
-use super::{Action, ReleaseKind, Run, RunState, Step, Target};
+use super::{Action, ReleaseKind, Run, RunState, Step, StepState, Target};
+use crate::model::services::rollout::HEALTHY_DEADLINE_MS;
 use crate::{Job, JobError, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::format_timestamp;
@@ -18,8 +21,8 @@ use synod_base::format_timestamp;
 pub use synod_jobs_records::releases::points::*;
 
 const POINTS_MAX: usize = 3;
-/// How long a point waits for a failover, ms. The release may be what repairs the database.
-const FAILOVER_MS: u64 = 60_000;
+/// How long a point waits for a volume that is out of reach, ms. That is enough for a failover.
+const REACH_MS: u64 = 60_000;
 
 /// Returns the warning for a plain rollback to a release, if a later one may have migrated data.
 pub fn rollback_warning(view: &JobSnapshot, application: &str, to: u64) -> Option<String> {
@@ -83,6 +86,45 @@ impl Draft<'_> {
             .any(|service| may_migrate(&service.spec)))
     }
 
+    /// Returns the names of the volumes that a risky release leaves alone.
+    pub fn spared_volumes(
+        &self,
+        wanted: &Wanted,
+        steps: &[Step],
+    ) -> Result<BTreeSet<String>, JobError> {
+        let services = &wanted.content.services;
+        let migrations = self.migrations(wanted)?;
+        let changed = steps.iter().filter(|step| step.action != Action::Unchanged);
+        let changed = Vec::from_iter(changed.filter_map(|step| wanted.content.service(&step.job)));
+
+        // A migration may reach a service that it does not declare.
+        let is_migration = |spec: &Job| {
+            !spec.release_command.is_empty()
+                || self.target.points.settings.services.get(&spec.name) == Some(&true)
+                || migrations.iter().any(|migration| migration.spec.name == spec.name)
+        };
+        if changed.iter().any(|service| is_migration(&service.spec)) {
+            return Ok(BTreeSet::new());
+        }
+
+        // A service with a volume may also migrate its dependencies, but the loss of one of their
+        // several instances must not hold up a hotfix.
+        let dependencies =
+            BTreeSet::from_iter(changed.iter().flat_map(|one| upstream(services, &one.job)));
+        let is_at_risk = |spec: &&Job| {
+            changed.iter().any(|service| service.job == spec.name)
+                || dependencies.contains(&*spec.name)
+                    && (spec.count == 1 || spec.is_replicated_database())
+        };
+
+        let mut names = self.volumes_for_point();
+        let specs = services.iter().map(|service| &service.spec);
+        for name in specs.filter(is_at_risk).flat_map(written_volumes) {
+            names.remove(name);
+        }
+        Ok(names)
+    }
+
     /// Returns the names of the application's volumes, without those that the file leaves out.
     fn volumes_for_point(&self) -> BTreeSet<String> {
         let settings = &self.target.points.settings;
@@ -116,7 +158,7 @@ impl Draft<'_> {
     }
 
     /// Makes a risky release wait for its restore point, and adds that to the plan.
-    pub fn plan_point(&mut self, number: u64, is_skipped: bool) {
+    pub fn plan_point(&mut self, number: u64, is_skipped: bool, spared: BTreeSet<String>) {
         let view = self.cluster.jobs;
         let Some((release, since)) = self.target.fitting_release() else { return };
         if let Some(first) = self.target.points.taken.first().filter(|point| point.before > since)
@@ -148,26 +190,30 @@ impl Draft<'_> {
         let seed = format!("{}/{number}/{}", self.archive.application, self.cluster.now_ms);
         let id = synod_base::hash64(&[seed.as_bytes()]) >> 12;
         let mut point =
-            RestorePoint { id, release, before: number, names, ..RestorePoint::default() };
+            RestorePoint { id, release, before: number, names, spared, ..RestorePoint::default() };
         point.choose_parts(view);
 
         if !point.parts.is_empty() {
             self.notice(format!("a restore point comes first, with {}", point.labels().join(", ")));
         }
-        match point.database_in_failover(view) {
-            Some(job) => self.notice(format!(
-                "{} has no primary: the restore point waits a minute for one, and then leaves it out",
-                job.name
-            )),
-            None => self.submission.plan.notices.extend(point.warnings()),
+        // The replicas of a database have the same reason.
+        if let Some((label, why)) = point.blocking_gaps().next() {
+            self.notice(format!(
+                "the restore point waits for {label}, because {why}; if that lasts, the release fails before it migrates anything"
+            ));
         }
+        self.submission.plan.notices.extend(point.warnings());
         self.target.points.pending = Some(point);
     }
 }
 
 impl Round<'_> {
     /// Returns whether a release may take its steps. Fails the release if its point cannot be taken.
-    pub(super) fn await_point(&mut self, run: &mut Run, target: &mut Target) -> bool {
+    pub(super) fn await_point(
+        &mut self,
+        run: &mut Run,
+        target: &mut Target,
+    ) -> Result<bool, JobError> {
         let view = self.cluster.jobs;
         let has_succeeded = |point: &RestorePoint| {
             target.earlier.iter().any(|outcome| {
@@ -177,34 +223,44 @@ impl Round<'_> {
         let points = &mut target.points;
         let Some(mut point) = points.pending.take().filter(|point| point.before == run.number())
         else {
-            return true;
+            return Ok(true);
         };
         point.choose_parts(view);
+
+        let now_ms = self.cluster.now_ms;
+        let gap =
+            point.blocking_gaps().next().map(|(label, why)| format!("{label}, because {why}"));
+        if let Some(gap) = gap {
+            let is_starting = self.start_databases(run, &point)?;
+            let limit_ms = if is_starting { HEALTHY_DEADLINE_MS } else { REACH_MS };
+            if now_ms.abs_diff(*point.waiting_since_ms.get_or_insert(now_ms)) < limit_ms {
+                points.pending = Some(point);
+            } else {
+                let reason = format!(
+                    "nothing was updated or migrated, since the restore point would lack {gap}. Deploy again once that volume is in use"
+                );
+                self.refuse(run, &reason);
+            }
+            return Ok(false);
+        }
+        point.waiting_since_ms = None;
 
         let mut times = Vec::new();
         for node in point.parts.keys() {
             let Some(report) = point_report(&view.offers, node, point.id) else { continue };
             if let Some(error) = &report.error {
                 let reason = format!(
-                    "nothing was changed, because {node} cannot take a restore point: {error}. To deploy without one, pass --no-restore-point"
+                    "nothing was changed, because {node} cannot take a restore point: {error}"
                 );
-                run.undoes_failure = false;
-                self.txn.events.push(run.enter(
-                    self.archive.application,
-                    RunState::Failed,
-                    &reason,
-                ));
-                return false;
+                self.refuse(run, &reason);
+                return Ok(false);
             }
             times.push(report.taken_ms);
         }
 
-        let now_ms = self.cluster.now_ms;
-        let awaits_primary = point.database_in_failover(view).is_some()
-            && now_ms.abs_diff(*point.failover_since_ms.get_or_insert(now_ms)) < FAILOVER_MS;
-        if awaits_primary || times.len() < point.parts.len() {
+        if times.len() < point.parts.len() {
             points.pending = Some(point);
-            return false;
+            return Ok(false);
         }
 
         for live in view.jobs_of(self.archive.application) {
@@ -220,6 +276,42 @@ impl Round<'_> {
             let keeps_oldest = !points.taken.iter().any(has_succeeded);
             points.taken.remove(POINTS_MAX - usize::from(keeps_oldest));
         }
-        true
+        Ok(true)
+    }
+
+    fn refuse(&mut self, run: &mut Run, reason: &str) {
+        let reason =
+            format!("{reason}. To deploy without a restore point, pass --no-restore-point");
+        run.undoes_failure = false;
+        self.txn.events.push(run.enter(self.archive.application, RunState::Failed, &reason));
+    }
+
+    /// Begins the steps that start the point's replicated databases with their present code. Only a
+    /// running one tells which replica has all commits. Returns whether there are any.
+    fn start_databases(&mut self, run: &mut Run, point: &RestorePoint) -> Result<bool, JobError> {
+        let view = self.cluster.jobs;
+        let mut is_starting = false;
+        for index in 0..run.steps.len() {
+            let step = &run.steps[index];
+            let Some((live, hash)) = view.record(&step.job).zip(step.spec.as_ref()) else {
+                continue;
+            };
+            if step.action != Action::Start
+                || !live.job.is_replicated_database()
+                || !written_volumes(&live.job).any(|name| point.names.contains(name))
+                || !self.archive.spec(hash)?.has_code_of(&live.job)
+            {
+                continue;
+            }
+
+            if step.state == StepState::Waiting {
+                self.begin(run, index)?;
+                if run.steps[index].state != StepState::Waiting {
+                    self.log(&run.kind, &run.steps[index]);
+                }
+            }
+            is_starting |= run.steps[index].state == StepState::Submitted;
+        }
+        Ok(is_starting)
     }
 }

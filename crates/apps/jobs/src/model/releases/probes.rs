@@ -1,5 +1,6 @@
-//! Fails a release that breaks a route whose probes have passed before it, or whose new route answers
-//! with a server error other than 500.
+//! Fails a release that breaks a route whose probes have passed before it, or whose new route does not
+//! work. A route that was broken before fails no release, which may be a part of the repair. Its result
+//! is recorded for the user.
 //!
 //! After the last step, the leader writes each such route again. The balancers then probe it, and report
 //! the revision that they have reached, so no result from before the release counts.
@@ -24,7 +25,7 @@ const DEADLINE_MS: u64 = 60_000;
 /// The same for a new route, whose database may still be creating its files.
 const FIRST_DEADLINE_MS: u64 = 120_000;
 const UNAVAILABLE: u16 = 503;
-/// It shows that a route reaches its program, whose tables many users create after the first deployment.
+/// It shows that the program is up. Its tables may be missing, which many users create by hand.
 const OWN_ERROR: u16 = 500;
 /// The statuses of a wrong host setting, an empty document root and a missing page. They pass a probe,
 /// because an API may have no first page, but not where there was a page before.
@@ -50,6 +51,47 @@ enum Finding {
         reason: String,
         status: Option<u16>,
     },
+}
+
+impl Finding {
+    /// Returns why a route does not work.
+    fn fault(&self, had_page: bool) -> Option<String> {
+        match self {
+            Finding::Fails { reason, .. } => Some(reason.clone()),
+            Finding::Refusal(status) if had_page && NO_PAGE.contains(status) => Some(format!(
+                "its page gets the status {status} (if you mean that, probe another path: docs/use/balancing.md)"
+            )),
+            Finding::Page | Finding::Refusal(_) => None,
+        }
+    }
+
+    fn status(&self) -> Option<u16> {
+        match self {
+            Finding::Page => None,
+            Finding::Refusal(status) => Some(*status),
+            Finding::Fails { status, .. } => *status,
+        }
+    }
+}
+
+/// Returns how long a route may fail with this status after the last step, ms.
+fn deadline_ms(status: Option<u16>, is_new: bool) -> u64 {
+    match status {
+        Some(UNAVAILABLE) => HEALTHY_DEADLINE_MS,
+        Some(status) if is_new && status != OWN_ERROR => FIRST_DEADLINE_MS,
+        _ => DEADLINE_MS,
+    }
+}
+
+fn describe_failure(route: &str, reason: &str, status: Option<u16>, is_new: bool) -> String {
+    let hint = match status {
+        _ if !is_new => return format!("{route} worked before it, but after it {reason}"),
+        Some(OWN_ERROR) => {
+            "the services keep running, so you can read `synod logs`, or migrate with `synod exec`"
+        }
+        _ => "check `x-synod.port`, or probe another path: docs/use/balancing.md",
+    };
+    format!("the new route {route} does not work: {reason} ({hint})")
 }
 
 impl Report {
@@ -91,6 +133,29 @@ impl Cluster<'_> {
             self.jobs.record(service).is_some_and(|one| !one.stopped && one.job.count > 0)
         });
         Ok(routes)
+    }
+
+    /// Returns whether the last probe of one of an application's routes has failed.
+    pub(super) fn has_failing_route(&self, application: &str) -> Result<bool, JobError> {
+        let reports = self.reports()?;
+        for route in self.serving_routes(application)?.keys() {
+            if matches!(self.finding(route, &reports)?, Some(Finding::Fails { .. })) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether a balancer has seen each route work that has failed a run.
+    pub(super) fn have_routes_recovered(&self, run: &Run) -> Result<bool, JobError> {
+        let reports = self.reports()?;
+        for route in run.failing_routes().keys() {
+            let had_page = run.verification.pages.contains(route);
+            if self.finding(route, &reports)?.is_none_or(|one| one.fault(had_page).is_some()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns the check for a new release. It inherits that of an `unfinished` one, so that deploying
@@ -137,11 +202,15 @@ impl Round<'_> {
         }
         let mut routes = cluster.serving_routes(application)?;
         let reports = cluster.reports()?;
-        let content = self.archive.release(run.number())?.content;
+        // While a release takes its steps, the target does not have it.
+        let number = target.release.as_ref().unwrap_or(run).number();
+        let content = self.archive.release(number)?.content;
 
         let changes = cluster.route_changes(application, target, &content)?;
         // These switch only once the release has succeeded.
-        for change in changes.iter().filter(|change| !change.keeps_service) {
+        for change in
+            changes.iter().filter(|one| !one.keeps_service || run.verification.is_advisory)
+        {
             routes.remove(&change.route);
         }
 
@@ -151,10 +220,15 @@ impl Round<'_> {
         } else {
             CHANGES_MAX.saturating_sub(run.verification.routes.len())
         };
-        let added = content.routes.keys().filter(|route| run.verification.is_new(route));
-        let added = BTreeSet::from_iter(added.take(room));
-        routes.retain(|route, _| run.verification.routes.contains(route) || added.contains(route));
+        let check = &run.verification;
+        let further = content.routes.iter().filter(|(name, route)| {
+            let is_deployed = check.exempt.is_some() && run.step(&route.service).is_some();
+            check.is_new(name) || is_deployed && !check.routes.contains(*name)
+        });
+        let further = BTreeSet::from_iter(further.map(|(name, _)| name).take(room));
+        routes.retain(|route, _| check.routes.contains(route) || further.contains(route));
         if routes.is_empty() || reports.is_empty() {
+            run.verification.failing.clear();
             run.verification.unchecked = routes.into_keys().collect();
             return Ok(Verdict::Pass);
         }
@@ -169,48 +243,43 @@ impl Round<'_> {
             }
             return Ok(Verdict::Wait);
         };
+
         let waited_ms = cluster.now_ms.abs_diff(asked_ms);
-        let mut unchecked = BTreeSet::new();
-        let mut unanswered = BTreeMap::new();
+        let check = &mut run.verification;
+        check.unchecked.clear();
+        check.failing.clear();
+
+        let mut is_waiting = false;
+        let mut failure = None;
         for (route, service) in routes {
-            let is_new = added.contains(&route);
-            let had_page = run.verification.pages.contains(&route);
-            let reason = match cluster.finding(&route, &reports)? {
-                Some(Finding::Page) => continue,
-                Some(Finding::Refusal(status)) if !(had_page && NO_PAGE.contains(&status)) => {
-                    continue;
-                }
-                Some(Finding::Fails { reason, status: None | Some(OWN_ERROR) }) if is_new => {
-                    unanswered.insert(route, reason);
-                    continue;
-                }
-                Some(_) if is_new && waited_ms < FIRST_DEADLINE_MS => return Ok(Verdict::Wait),
-                _ if waited_ms < DEADLINE_MS => return Ok(Verdict::Wait),
-                Some(Finding::Fails { status: Some(UNAVAILABLE), .. })
-                    if waited_ms < HEALTHY_DEADLINE_MS =>
-                {
-                    return Ok(Verdict::Wait);
-                }
+            let is_new = check.is_new(&route);
+            let Some(finding) = cluster.finding(&route, &reports)? else {
                 // A balancer that does not answer is an incident of its own.
-                None => {
-                    unchecked.insert(route);
-                    continue;
-                }
-                Some(Finding::Refusal(status)) => format!(
-                    "its page gets the status {status} (if you mean that, probe another path: docs/use/balancing.md)"
-                ),
-                Some(Finding::Fails { reason, .. }) => reason,
+                is_waiting |= waited_ms < DEADLINE_MS;
+                check.unchecked.insert(route);
+                continue;
             };
-            run.verification.failed = Some(service);
-            return Ok(Verdict::Fail(match is_new {
-                true => format!(
-                    "the new route {route} does not work: {reason} (check `x-synod.port`, or probe another path: docs/use/balancing.md)"
-                ),
-                false => format!("{route} worked before it, but after it {reason}"),
-            }));
+            let Some(reason) = finding.fault(check.pages.contains(&route)) else { continue };
+
+            let status = finding.status();
+            let has_worked = check.routes.contains(&route);
+
+            // The result of a route that fails nothing is not worth a long wait.
+            if !is_new && !has_worked {
+                is_waiting |= waited_ms < DEADLINE_MS;
+            } else if waited_ms < deadline_ms(status, is_new) {
+                is_waiting = true;
+            } else if failure.is_none() {
+                failure = Some(describe_failure(&route, &reason, status, is_new));
+                check.failed = Some(service);
+            }
+            check.failing.insert(route, reason);
         }
-        run.verification.unchecked = unchecked;
-        run.verification.unanswered = unanswered;
-        Ok(Verdict::Pass)
+
+        Ok(match failure {
+            Some(error) => Verdict::Fail(error),
+            None if is_waiting => Verdict::Wait,
+            None => Verdict::Pass,
+        })
     }
 }

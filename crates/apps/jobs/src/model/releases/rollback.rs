@@ -8,7 +8,8 @@ use super::route_plan::RouteSource;
 use super::secrets::Versions;
 use super::submit::{Draft, Wanted};
 use super::{
-    Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Submission, Unrestricted,
+    Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Service, Submission,
+    Unrestricted,
 };
 use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
 use std::collections::BTreeSet;
@@ -78,15 +79,27 @@ impl Draft<'_> {
                 _ => {
                     let number =
                         self.release_before(&latest, state == Some(RunState::Succeeded))?;
-                    (self.archive.whole_release(number)?, Some(number))
+                    let release = self.archive.whole_release(number)?;
+                    if state == Some(RunState::Succeeded) {
+                        self.refuse_former_database(&release)?;
+                    }
+                    (release, Some(number))
                 }
             },
             (None, _) => (self.previous_versions()?, None),
         };
         let Release { number, commit, source, mut content, .. } = release;
         let covered = self.cover(&mut content, number);
-        if self.target.is_undone(number) && self.target.pending_return().is_none() {
-            self.notice(format!("warning: the data of release {number} was discarded, and only a deployment runs its migrations again"));
+        let migrates = |service: &Service<Job>| {
+            !covered.contains(&service.job) || !service.spec.release_command.is_empty()
+        };
+        if self.target.is_undone(number)
+            && self.target.pending_return().is_none()
+            && content.services.iter().any(migrates)
+        {
+            return Err(JobError::Invalid(format!(
+                "the data of release {number} was discarded, and a rollback runs no migration: deploy that release's files instead"
+            )));
         }
         if self.target.last_return().is_none()
             && self
@@ -113,6 +126,7 @@ impl Draft<'_> {
             selected: covered.clone(),
             covered,
             stop,
+            replaced_volumes: Vec::new(),
             commit,
             source,
             has_own_source: false,
@@ -162,6 +176,26 @@ impl Draft<'_> {
         Err(JobError::Invalid(format!(
             "{application} has no earlier release that has succeeded; see `synod release list`"
         )))
+    }
+
+    /// Fails if a release would take a database off its volume, which has the writes since that release.
+    fn refuse_former_database(&self, release: &Release<Job>) -> Result<(), JobError> {
+        for JobRecord { job, .. } in self.lasting_jobs() {
+            let Some(earlier) = release.content.service(&job.name) else { continue };
+            let left = job.volumes.iter().find(|mount| {
+                job.database_in(mount).is_some() && !earlier.spec.mounts(&mount.name)
+            });
+            if let Some(mount) = left {
+                return Err(JobError::Invalid(format!(
+                    "in release {}, {} lacks volume {}, which has its present data. To go on without that data, run {}",
+                    release.number,
+                    job.name,
+                    mount.name,
+                    synod_advice::rollback_to(self.archive.application, release.number)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the last change, since `since_ms`, was rolled back without a release.

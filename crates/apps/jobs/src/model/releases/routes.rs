@@ -191,7 +191,7 @@ impl Cluster<'_> {
             let is_claimed = target.routes.get(route).map(|own| &own.service) == from.as_ref();
             let is_leaving = holder.is_some_and(|holder| {
                 holder.job.application_name() == application
-                    && content.service(&holder.job.name).is_none()
+                    && (holder.stopped || content.service(&holder.job.name).is_none())
             });
             match (&from, &to) {
                 _ if old == to => continue,

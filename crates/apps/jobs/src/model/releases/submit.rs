@@ -35,6 +35,8 @@ pub(super) struct Wanted {
     pub selected: BTreeSet<String>,
     /// The jobs to stop first.
     pub stop: Vec<String>,
+    /// [`super::Deployment::replaced_volumes`].
+    pub replaced_volumes: Vec<String>,
     pub commit: Option<String>,
     /// The release that has its Compose files, unless they come with the request.
     pub source: Option<u64>,
@@ -312,7 +314,7 @@ impl<'a> Draft<'a> {
 
         let skips_point = std::mem::take(&mut self.target.points.settings.is_skipped);
         let ends_wait = (skips_point || self.target.points.settings.is_off)
-            && self.target.pending_point().is_some_and(|point| !point.parts.is_empty());
+            && self.target.pending_point().is_some_and(|point| !point.names.is_empty());
 
         let has_drifted = self.has_drifted()?;
         let mut specs = BTreeMap::new();
@@ -352,9 +354,15 @@ impl<'a> Draft<'a> {
                 self.notice(format!("release {number} is the same, and is running already"));
                 return Ok(());
             }
-            // Its client still waits until all services are healthy.
+            // Its client still waits until all services are healthy, and learns of a broken page.
             Some(run) if is_same && is_idle && run.state == RunState::Succeeded => {
                 self.operate(RunKind::Start, steps);
+                if self.cluster.has_failing_route(self.archive.application)?
+                    && let Some(own) =
+                        self.target.operation.as_mut().filter(|own| own.id == self.id)
+                {
+                    own.verification = Verification::advisory();
+                }
                 return Ok(());
             }
             _ => {}
@@ -373,9 +381,10 @@ impl<'a> Draft<'a> {
         number += u64::from(observed.is_some());
 
         let is_risky = self.is_risky(&wanted, &steps)?;
+        let spared = self.spared_volumes(&wanted, &steps)?;
         self.retire_runs(number, observed);
         if is_risky {
-            self.plan_point(number, skips_point);
+            self.plan_point(number, skips_point, spared);
         }
 
         let view = self.cluster.jobs;
@@ -418,7 +427,7 @@ impl<'a> Draft<'a> {
             self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
         match kind {
             // Nothing may keep a rollback from restoring its routes and secrets.
-            ReleaseKind::Rollback(_) => Ok(Verification::default()),
+            ReleaseKind::Rollback(_) => Ok(Verification::advisory()),
             _ => self.cluster.verification(self.archive.application, unfinished),
         }
     }

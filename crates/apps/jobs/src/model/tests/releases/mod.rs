@@ -2,6 +2,7 @@
 
 mod access;
 mod closure;
+mod data;
 mod history;
 mod ports;
 mod probes;

@@ -3,7 +3,7 @@
 use super::world::{File, SHOP, World, file};
 use super::{ROLLBACK, deployed, states, whole};
 use crate::model::releases::RunState::{Failed, Succeeded};
-use crate::model::releases::unfinished_release;
+use crate::model::releases::{Run, unfinished_release};
 use crate::model::state::keys;
 use serde_json::json;
 use synod_client::Change;
@@ -41,6 +41,10 @@ pub(super) fn settle(world: &mut World, broken: &str) {
         }
     }
     panic!("no end: {:#?}", world.target());
+}
+
+fn failing(run: &Option<Run>) -> Vec<&String> {
+    run.iter().flat_map(|run| run.failing_routes().keys()).collect()
 }
 
 fn release(world: &mut World, file: &File, broken: &str) {
@@ -81,6 +85,7 @@ fn release_succeeds_if_the_probe_passes_or_has_failed_before_or_never_answers() 
     release(&mut world, &file(3), "");
     probe(&mut world, "db 0");
     release(&mut world, &file(4), "db 0");
+    assert_eq!(failing(&world.target().release), ["shop.test"]);
     probe(&mut world, "");
     world.deploy(&file(6));
     world.settle();
@@ -114,14 +119,31 @@ fn new_route_with_a_server_error_fails_until_it_works() {
 }
 
 #[test]
-fn new_route_without_a_status_or_with_its_own_error_is_a_warning() {
+fn first_release_with_a_broken_page_fails_keeps_running_and_ends_once_the_page_works() {
     for (version, broken) in [(3, "web 3"), (6, "web 6")] {
         let mut world = World::new();
         probe(&mut world, "");
-        release(&mut world, &file(version), broken);
+        release(&mut world, &File { undoes_failure: true, ..file(version) }, broken);
+        world.write_all(world.lead());
+        assert_eq!((states(&world), world.running()), (vec![Failed], whole(version)));
 
-        let run = world.target().release.clone().unwrap();
-        assert_eq!(run.state, Succeeded);
-        assert_eq!(Vec::from_iter(run.unanswered_routes().keys()), ["shop.test"]);
+        probe(&mut world, "");
+        world.write_all(world.lead());
+        settle(&mut world, "");
+        assert_eq!(states(&world), [Succeeded]);
+        assert!(failing(&world.target().release).is_empty());
     }
+}
+
+#[test]
+fn rollback_and_unchanged_deployment_report_a_page_that_stays_broken() {
+    let mut world = deployed(&[file(1), file(3)]);
+    probe(&mut world, "db 0");
+    release(&mut world, &file(3), "db 0");
+    assert_eq!(failing(&world.target().operation), ["shop.test"]);
+
+    world.submit(ROLLBACK);
+    settle(&mut world, "db 0");
+    assert_eq!((states(&world), world.running()), (vec![Succeeded; 3], whole(1)));
+    assert_eq!(failing(&world.target().release), ["shop.test"]);
 }

@@ -131,6 +131,7 @@ fn first_point_survives_further_attempts_and_brings_back_its_code_and_data() {
     assert_eq!((run.state, run.returns_to), (RunState::Succeeded, Some(2)));
     assert_eq!(world.web_version(), version);
     assert!(orphaned_volumes(&world.store.view).any(|(_, id)| id.created_ms == replaced));
+    assert!(world.store.view.volumes[&data()].record.replaced_ms > point.taken_ms);
     assert_eq!(migration_warning(&world.store.view.offers, &world.store.view.targets, SHOP), "");
 }
 
