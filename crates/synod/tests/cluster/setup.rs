@@ -15,6 +15,29 @@ fn run_case_on_machines(script: &str, needs: &[&str], args: &[String]) {
 }
 
 #[test]
+fn every_listener_gives_strangers_only_what_the_manual_says() {
+    require_program("openssl", "apt-get install openssl");
+    for cluster in ["up", "demo", "server", "init", "package", "compose", "kubernetes"] {
+        run_case_on_machines("access.listeners", &["patroni/bin/python"], &[cluster.into()]);
+    }
+}
+
+#[test]
+fn foreign_page_in_a_real_browser_reads_and_changes_nothing() {
+    require_program("chromium", "apt-get install chromium");
+    require_program("curl", "apt-get install curl");
+    run("access.browser", &[], &[]);
+}
+
+#[test]
+fn site_without_its_certificate_is_not_served_and_the_command_fails() {
+    require_program("openssl", "apt-get install openssl");
+    require_program("nft", "apt-get install nftables");
+    require_program("curl", "apt-get install curl");
+    run("certificates.no_authority", &["deb/pebble", "deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn replicated_postgres_loses_no_row_when_its_machine_fails() {
     run_on_machines("data.failover", &[]);
 }

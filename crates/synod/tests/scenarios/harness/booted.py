@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from scenarios.harness.base import PEERS, SCALE, SYNOD, Machine, packaged, run, start, wait_for
+from scenarios.harness.base import PEERS, ROOT, SCALE, SYNOD, Machine, packaged, run, start, wait_for
 from scenarios.harness.disk import Disk
 
 #: The script's own address on the bridge.
@@ -211,6 +211,16 @@ class Booted(Machine):
             return None
         assert process.returncode == 0, f"{script}: {output}{printed}{rest}"
         return output
+
+    def install_package(self) -> None:
+        """Installs the files of the Debian package."""
+        deploy = ROOT / "deploy"
+        for file in deploy.glob("*.service"):
+            self.write(f"/usr/lib/systemd/system/{file.name}", file.read_text())
+        for name in ("synod.toml", "worker.env", "proxy.env"):
+            self.write(f"/etc/synod/{name}", (deploy / name).read_text())
+        self.write("/root/postinst", (deploy / "debian/postinst").read_text())
+        self.run(f"cp {DOWNLOAD} /usr/bin/synod && sh postinst configure")
 
     def members(self) -> tuple[list[str], int]:
         """Returns the names of the voters, and the number of learners."""

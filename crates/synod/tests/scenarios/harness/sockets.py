@@ -5,7 +5,7 @@ import ctypes
 import errno
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from scenarios.harness.base import SCALE, synod
@@ -15,11 +15,22 @@ Address = tuple[str, int]
 HERE = "/proc/1/ns/net"
 
 
-def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = socket.AF_INET, protocol: int = 0) -> socket.socket:
-    def join(path: str) -> None:
-        with open(path, "rb") as file:
-            assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+def join(namespace: str) -> None:
+    with open(namespace, "rb") as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
 
+
+@contextlib.contextmanager
+def network_of(pid: int) -> Iterator[None]:
+    """Moves this thread, and the commands that it starts, to another process's network."""
+    join(f"/proc/{pid}/ns/net")
+    try:
+        yield
+    finally:
+        join(HERE)
+
+
+def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = socket.AF_INET, protocol: int = 0) -> socket.socket:
     join(namespace)
     created = socket.socket(family, kind, protocol)
     join(HERE)

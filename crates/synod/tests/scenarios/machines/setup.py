@@ -109,22 +109,11 @@ def check_refusals(a: Booted, d: Booted, token: str) -> None:
     assert d.run(FOOTPRINT) == before and a.members() == (["a"], 0)
 
 
-def install_package(machine: Booted) -> None:
-    """Installs the files of the Debian package."""
-    deploy = ROOT / "deploy"
-    for file in deploy.glob("*.service"):
-        machine.write(f"/usr/lib/systemd/system/{file.name}", file.read_text())
-    for name in ("synod.toml", "worker.env", "proxy.env"):
-        machine.write(f"/etc/synod/{name}", (deploy / name).read_text())
-    machine.write("/root/postinst", (deploy / "debian/postinst").read_text())
-    machine.run(f"cp {DOWNLOAD} /usr/bin/synod && sh postinst configure")
-
-
 def grow(a: Booted, b: Booted, c: Booted, d: Booted, token: str) -> None:
     def has_no_two_voters() -> None:
         assert len(a.members()[0]) != 2
 
-    install_package(b)
+    b.install_package()
     assert "gets its vote when a third" in b.run(f"synod join --yes {token}")
     b.run("synod put greeting hello && synod job nodes")
     assert b.members() == (["a"], 1)
