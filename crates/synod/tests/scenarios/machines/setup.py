@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from scenarios.harness.base import ROOT, get, main, wait_for
+from scenarios.harness.base import get, main, wait_for
 from scenarios.harness.booted import DOWNLOAD, Booted, machines, phase
 from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble, wait_for_https

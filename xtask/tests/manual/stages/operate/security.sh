@@ -1,5 +1,6 @@
-# The package would bring the user `synod`, whom the page's `install` names.
+# The package would bring the user `synod`, whom the page's `install` names, and this setting.
 id synod || useradd --system synod
+echo 'cluster-file = "/etc/synod/cluster.pem"' >/etc/synod/synod.toml
 ANN=a-password ROOT=a-password
 ## after: export SYNOD_CLUSTER_FILE
 node 1 --config /etc/synod/synod.toml
