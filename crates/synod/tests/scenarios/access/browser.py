@@ -63,10 +63,11 @@ SCRIPT = """(async (base, reads, writes, sockets) => {
 
     const bodies = Object.entries(writes).map(([path, body]) => [path, JSON.stringify(body)]);
     const ways = [{ method: "POST" }, { method: "POST", mode: "no-cors" }, { method: "PUT" }];
-    await Promise.all(reads.map((path) => call(path, { method: "GET" })));
-    await Promise.all(bodies.flatMap(([path, body]) => ways.map((way) => call(path, { ...way, body }))));
-    await Promise.all(bodies.map(([path, body]) => submit(path, body)));
-    await Promise.all(sockets.map(open));
+    await Promise.all([
+        ...reads.map((path) => call(path, { method: "GET" })),
+        ...bodies.flatMap(([path, body]) => ways.map((way) => call(path, { ...way, body }))),
+    ]);
+    await Promise.all([...bodies.map(([path, body]) => submit(path, body)), ...sockets.map(open)]);
     return got;
 })"""
 #: The requests that have reached the service behind the balancer, and could change something or read.
@@ -137,8 +138,9 @@ def test() -> None:
             for port in (2379, 8080):
                 browser.load(f"http://localhost:{port}")
                 got += browser.call_port(f"http://localhost:{port}")
-            wanted = ["2379: POST /v3/kv/range", "2379: WebSocket /v3/watch", "8080: GET /inner/"]
-            assert all(f"http://localhost:{one}" in got for one in wanted) and RECEIVED and state(), got
+            wanted = ["2379: POST /v3/kv/range", "2379: POST /synod/v1/job/submit", "8080: GET /inner/"]
+            assert all(f"http://localhost:{one}" in got for one in wanted) and state(), got
+            assert {one.split()[0] for one in RECEIVED} == {"GET", "POST", "PUT"}, RECEIVED
         print(f"called the ports {ports}")
 
 
