@@ -79,7 +79,7 @@ impl Project {
                 Some(Dependency { job, needs_health: on.condition == Condition::Healthy })
             };
             let job = service.job.name.clone();
-            let spec = Some(service.job.clone()).filter(|_| !service.is_skipped);
+            let spec = (!service.is_skipped).then(|| service.job_to_deploy(view));
             deployment
                 .routes
                 .extend(service.routes.iter().map(|name| (name.clone(), service.route(name))));
