@@ -4,7 +4,7 @@ use super::*;
 use crate::disk::store::BlobStore;
 use crate::replicas::connector::PeerConnector;
 use crate::test_nodes::{TestCluster, element_text};
-use crate::time::DAY_MS;
+use crate::time::{self, DAY_MS};
 
 async fn rules(nodes: &TestCluster, rules: &[&str]) {
     let rule = |inner: &&str| format!("<Rule><Status>Enabled</Status>{inner}</Rule>");
