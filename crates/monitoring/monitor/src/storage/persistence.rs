@@ -191,8 +191,10 @@ fn log_block_event(event: BlockEvent) {
 /// logs the error and returns `None`; series are then kept in memory only.
 pub(crate) fn recover(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
     open_blocks(shared);
-    // Replay without the series limit, since everything in the log was already accepted.
-    let mut head = Head::new(Limits { series: usize::MAX, ..shared.limits() });
+    // Replay without the series limit, since everything in the log was already accepted. Nothing
+    // expires here, because the newest sample may have its time from a wrong clock.
+    let limits = Limits { series: usize::MAX, retention: i64::MAX / 4, ..shared.limits() };
+    let mut head = Head::new(limits);
     if let Some(end) = shared.storage.blocks.get().and_then(BlockSet::floor) {
         head.raise_floor(end);
         shared.storage.persisted_until.store(end, Ordering::Relaxed);

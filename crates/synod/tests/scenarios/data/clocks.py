@@ -58,8 +58,8 @@ def assert_past_is_kept(times: list[float]) -> None:
 
 def test() -> None:
     machine = start_node()
-    synod("job", "run", "--name=early", "echo", "an early line")
-    synod("job", "run", "--name=tick", "--schedule=@every 10s", "true")
+    synod("job", "run", "--name=early", "--command", "echo", "an early line")
+    synod("job", "run", "--name=tick", "--schedule=@every 10s", "--command", "true")
     wait_for("the archive", lambda: "early" in synod("get", "--prefix", "--keys-only", "synod/s3/"), 90)
     archived = [key for key in synod("get", "--prefix", "--keys-only", "synod/s3/").split() if "early" in key]
     times = [wait_for_new_sample()]
