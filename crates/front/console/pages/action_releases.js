@@ -70,9 +70,9 @@ const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(l
 const ROLLBACK = {
   label: "Roll back",
   question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
-  effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. Routes keep their restrictions, and changes by hand. Removed hosts and closed ports return only if you run the command with --widen-access. ${DATA_STAYS}`,
+  effect: `Its services, schedules and routes return to that release. Secrets keep their values. Routes keep their restrictions, and changes by hand. Removed hosts and closed ports return only if you run the command with --widen-access. ${DATA_STAYS}`,
   commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
-  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number), true), "returns to its earlier value, unless it was set by hand"),
+  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number), true), "keeps its current value"),
   destination,
 };
 

@@ -182,8 +182,6 @@ pub struct Target {
     pub retired_hosts: BTreeSet<String>,
     /// By job and variable: the release that has set it without the Compose file.
     pub overrides: BTreeMap<String, BTreeMap<String, u64>>,
-    /// By secret: the first release after it was last set by hand. Earlier values may be revoked.
-    pub rotations: BTreeMap<String, u64>,
     #[serde(skip_serializing_if = "is_default")]
     pub points: super::RestorePoints,
     /// Whether the containers refuse visitors. This ends once all steps of a release have succeeded.

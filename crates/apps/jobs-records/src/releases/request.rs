@@ -30,7 +30,8 @@ pub enum Intent {
     Rollback {
         /// The release. By default, the last change is undone.
         to: Option<u64>,
-        /// Whether all secrets keep their current values.
+        /// Has no effect, because secrets always keep their values. Clients of version 0.5 send it.
+        #[serde(default)]
         keep_secrets: bool,
         /// Whether removed hosts, closed ports and looser rate limits return.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

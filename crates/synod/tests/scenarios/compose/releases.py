@@ -339,7 +339,7 @@ def secrets(shop: Shop) -> None:
 
     shop.write(2, password="second")
     synod("deploy")
-    assert "returns to its value" in said("rollback") and shop.exec("web", password) == "right"
+    assert "keeps its current value" in said("rollback") and shop.exec("web", password) == "second"
     synod("deploy")
     synod("secret", "set", "password=rotated")
     assert "keeps its current value" in said("rollback", "--to=1") and shop.exec("web", password) == "rotated"

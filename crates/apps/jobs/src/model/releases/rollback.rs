@@ -54,10 +54,8 @@ impl Draft<'_> {
     pub fn rollback(
         &mut self,
         to: Option<u64>,
-        keep_secrets: bool,
         widen_access: bool,
     ) -> Result<Option<Wanted>, JobError> {
-        self.note_rotations()?;
         let state = self.target.release.as_ref().map(|run| run.state);
         let (release, to) = match (to, self.latest.clone()) {
             (Some(number), _) => (self.whole_release(number)?, to),
@@ -109,7 +107,7 @@ impl Draft<'_> {
         {
             self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
         }
-        self.restore_secrets((&mut content, &covered), number, keep_secrets)?;
+        self.keep_secrets((&mut content, &covered), number)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
             let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
@@ -303,33 +301,18 @@ impl Draft<'_> {
         covered
     }
 
-    /// Records the secrets that someone has set by hand since the last release that has succeeded.
-    pub fn note_rotations(&mut self) -> Result<(), JobError> {
-        for (file, generation) in self.settled_content()?.secrets {
-            let own = match (self.versions.read)(&file) {
-                Err(JobError::Denied(_)) => continue,
-                own => own?.map(|own| own.value),
-            };
-            if own != self.versions.value_of(&file, generation)?.map(|version| version.value) {
-                self.target.rotations.insert(file, self.next_number());
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives the jobs the secrets of release `number`, except those that may have been revoked.
-    fn restore_secrets(
+    /// Gives the jobs the value that each secret has now, because an earlier one may have leaked. A release
+    /// changes that value only when it succeeds, so the secrets of a failed one are taken back.
+    fn keep_secrets(
         &mut self,
         (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
         number: u64,
-        keep_secrets: bool,
     ) -> Result<(), JobError> {
         let specs =
             content.services.iter().filter(|one| jobs.contains(&one.job)).map(|one| &one.spec);
         let files: BTreeSet<String> =
             specs.flat_map(Job::mounted_files).map(|(file, _)| file.to_owned()).collect();
         let earlier = std::mem::take(&mut content.secrets);
-        let settled = self.settled_content()?.secrets;
         for file in files {
             let Some(own) = (self.versions.read)(&file)? else {
                 let set = synod_advice::file_set_secret(&file);
@@ -341,25 +324,12 @@ impl Draft<'_> {
                 self.bind_external_secret((content, jobs), &file)?;
                 continue;
             };
-            let is_rotated = self.target.rotations.get(&file).is_some_and(|since| *since > number)
-                || !settled.contains_key(&file);
-            let value = match self
-                .versions
-                .value_of(&file, *generation)?
-                .map(|version| version.value)
+
+            if self.versions.value_of(&file, *generation)?.is_none_or(|old| old.value != own.value)
             {
-                Some(old) if old == own.value => old,
-                _ if keep_secrets => own.value,
-                Some(old) if !is_rotated => {
-                    self.notice(format!("the secret {file} returns to its value of release {number}, unless you pass --keep-secrets"));
-                    old
-                }
-                _ => {
-                    self.notice(format!("the secret {file} keeps its current value, because it was set by hand after release {number}"));
-                    own.value
-                }
-            };
-            self.bind_own_secret((content, jobs), &file, value)?;
+                self.notice(format!("the secret {file} keeps its current value, which differs from that of release {number}"));
+            }
+            self.bind_own_secret((content, jobs), &file, own.value)?;
         }
         Ok(())
     }

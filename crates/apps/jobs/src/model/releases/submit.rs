@@ -127,9 +127,7 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
-            Intent::Rollback { to, keep_secrets, widen_access } => {
-                self.rollback(*to, *keep_secrets, *widen_access)?
-            }
+            Intent::Rollback { to, widen_access, .. } => self.rollback(*to, *widen_access)?,
             Intent::Cancel => return self.cancel(),
             Intent::Start(jobs) => return self.start(RunKind::Start, jobs),
             Intent::Restart(jobs) => return self.start(RunKind::Restart, jobs),
@@ -367,7 +365,6 @@ impl<'a> Draft<'a> {
             }
             _ => {}
         }
-        self.note_rotations()?;
         for route in self.cluster.routes_to(self.archive.application)?.into_keys() {
             if content.routes.contains_key(&route) && !self.target.routes.contains_key(&route) {
                 self.target.adopted_routes.insert(route);

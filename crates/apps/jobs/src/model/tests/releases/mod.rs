@@ -186,23 +186,19 @@ fn mistyped_secret_never_reaches_the_previous_version() {
 }
 
 #[test]
-fn rollback_restores_a_deployed_secret_but_not_one_that_was_rotated() {
+fn rollback_keeps_a_secret_that_a_deployment_or_a_user_has_replaced() {
     let with = |password: &str, version| File { password: password.into(), ..file(version) };
+    let is_kept = |notice: &String| notice.contains("keeps its current value");
+
     let mut world = deployed(&[with("first", 1), with("second", 3)]);
-    assert!(
-        world
-            .submit(ROLLBACK)
-            .notices
-            .iter()
-            .any(|one| one.contains("returns to its value of release 1"))
-    );
+    assert!(world.submit(ROLLBACK).notices.iter().any(is_kept));
     world.settle();
-    assert_eq!(world.password().unwrap(), "first");
+    assert_eq!((world.password().unwrap(), world.running()), ("second".into(), whole(1)));
 
     world.set_file(&secret(), "rotated");
     world.deploy(&with("rotated", 4));
     world.settle();
-    assert!(world.submit(ROLLBACK).notices.iter().any(|one| one.contains("was set by hand")));
+    assert!(world.submit(ROLLBACK).notices.iter().any(is_kept));
     world.settle();
     assert_eq!((world.password().unwrap(), world.running()), ("rotated".into(), whole(1)));
 }
