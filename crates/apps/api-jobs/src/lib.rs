@@ -6,6 +6,7 @@
 //! **Where to look**
 //! - `service.rs`: the API's methods, which call `reads.rs` and `writes.rs`. `access.rs` checks
 //!   their permissions.
+//! - `private_values.rs`: who sees the variables and arguments of a job.
 //! - `releases/`: the submission of releases, and the leader's loop that carries them out.
 //! - `remedies.rs`: the leader's loop that carries out remedies, and their switch.
 //! - `operations.rs`: the submission of backups, moves and restores.
@@ -37,6 +38,7 @@ mod operations;
 mod original_nodes;
 pub mod output;
 mod overview;
+mod private_values;
 mod reads;
 mod rebalancer;
 mod relay_secret;
@@ -99,6 +101,7 @@ pub struct Config {
 /// Registers the endpoints that every member has.
 pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi {
     keyspace.set_historian(history::HISTORIAN);
+    keyspace.set_private_fields(private_values::FIELDS);
     let api = JobApi::route(router, keyspace, &config);
     keyspace.file_quotas().set_lookup(|keyspace, name| {
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Files)?.1)

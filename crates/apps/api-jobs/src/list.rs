@@ -2,35 +2,40 @@
 
 use crate::access::Permissions;
 use crate::output;
+use crate::private_values::hide_from;
 use crate::status::{JOBS_PATH, network_status, read_snapshot, requested_job};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_http::{Caller, Request, Router, query_param, respond};
 use synod_jobs::{JobSnapshot, NodeStatus, Visibility, now_ms};
-use synod_kv_runtime::MemberHandle;
+use synod_kv_services::Keyspace;
 
 /// Registers the jobs page.
-pub fn route(router: &mut Router, handle: MemberHandle) {
+pub fn route(router: &mut Router, keyspace: Keyspace) {
     router.route(JOBS_PATH, output::permission, move |request: Request, caller: Caller| {
-        let handle = handle.clone();
+        let keyspace = keyspace.clone();
         let job = requested_job(&request);
         let [find, state] =
             ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
         let page = move || -> Result<Option<String>, &'static str> {
+            let handle = keyspace.handle();
             let (view, _) =
-                read_snapshot(&handle).ok_or("this node cannot read its copy of the keyspace")?;
+                read_snapshot(handle).ok_or("this node cannot read its copy of the keyspace")?;
             if job.as_ref().is_some_and(|job| view.check_job_readable(job).is_err()) {
                 return Err("a record of this job cannot be read");
             }
             let published = handle.published();
             let permissions = Permissions { users: published.users(), principal: &caller.identity };
             let page = permissions.with_visibility(|visibility| match job {
-                Some(job) => Ok(detail(&view, visibility, &job)),
+                Some(job) => Ok(detail(&view, visibility, &job).map(|mut detail| {
+                    hide_from(&keyspace, &caller.identity, &mut detail);
+                    detail.to_string()
+                })),
                 None => {
                     let mut report = report(&view, visibility, &find, &state);
                     if matches!(visibility, Visibility::All) {
-                        report["network"] = json!(network_status(&handle, &view));
+                        report["network"] = json!(network_status(handle, &view));
                     }
                     Ok(Some(report.to_string()))
                 }
@@ -57,13 +62,13 @@ fn limit_reason(view: &JobSnapshot, visibility: Visibility<'_>, job: &str, reaso
     }
 }
 
-fn detail(view: &JobSnapshot, visibility: Visibility<'_>, job: &str) -> Option<String> {
+fn detail(view: &JobSnapshot, visibility: Visibility<'_>, job: &str) -> Option<Value> {
     view.jobs
         .get(job)
         .filter(|stored| visibility.includes(stored.record.job.application_name()))?;
     let mut detail = view.detail(job, now_ms())?;
     limit_reason(view, visibility, job, &mut detail.pending_reason);
-    serde_json::to_string(&detail).ok()
+    serde_json::to_value(&detail).ok()
 }
 
 /// Returns the job report with counts per state and the drained nodes. `find` filters by name

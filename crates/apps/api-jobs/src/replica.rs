@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_client::Entry;
 use synod_jobs::{Entries, JobError, JobSnapshot, Obstacles, Scope, Visibility, now_ms};
+use synod_kv_coordination::Principal;
 use synod_kv_coordination::txn::between;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
@@ -24,12 +25,23 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Takes the latest state that this node has applied.
+    /// Takes the latest state that this node has applied, with the private values of all jobs.
     pub fn from_keyspace(keyspace: &Keyspace) -> Replica {
         Replica::from_handle(keyspace.handle())
     }
 
     pub fn from_handle(handle: &MemberHandle) -> Replica {
+        let opener = handle.clone();
+        Replica::new(handle, move |pair| opener.open(pair))
+    }
+
+    /// Like [`Replica::from_keyspace`], with only the private values that a principal may see.
+    pub fn seen_by(keyspace: &Keyspace, principal: &Principal) -> Replica {
+        let viewer = keyspace.viewer(principal.clone());
+        Replica::new(keyspace.handle(), move |pair| viewer.iter().for_each(|it| it.show(pair)))
+    }
+
+    fn new(handle: &MemberHandle, show: impl Fn(&mut KeyValue) + Send + Sync + 'static) -> Replica {
         let state = handle.published();
         let revision = state.revision();
         let read = move |from: Bytes, to: Bytes, limit: usize| -> Result<Entries, JobError> {
@@ -40,7 +52,8 @@ impl Replica {
             let found = found.ok_or_else(|| {
                 unavailable("this node cannot read its local copy of the keyspace".into())
             })?;
-            let entry = |kv: KeyValue| {
+            let entry = |mut kv: KeyValue| {
+                show(&mut kv);
                 let created = kv.create_revision;
                 let modified = kv.mod_revision;
                 let session = kv.lease;

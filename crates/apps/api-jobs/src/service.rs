@@ -158,6 +158,7 @@ impl JobApi {
         if matches!(method, "deploy" | "revert") {
             self.await_upgrade().await?;
         }
+        let request = self.restore_hidden(request, caller).await?;
 
         let response = match method {
             "ping" => {
@@ -191,6 +192,7 @@ impl JobApi {
             "remedies" => self.remedies(parse(request)?, caller).await?,
             "pause-remedies" => self.pause_remedies(parse(request)?, caller).await?,
             "discard-record" => json!(self.discard_record(parse(request)?, caller).await?),
+            "open-saved" => json!(self.open_saved(parse(request)?, caller)?),
             "balancer-ports" => self.balancer_ports(caller).await?,
             "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
             "masked-read" => self.masked_read(request, caller).await?,
@@ -219,7 +221,7 @@ impl JobApi {
         let work = move || {
             let users = keyspace.users();
             work(
-                &Replica::from_keyspace(&keyspace),
+                &Replica::seen_by(&keyspace, &principal),
                 Permissions { users: &users, principal: &principal },
             )
         };

@@ -193,7 +193,8 @@ pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
     let found = handle.published().range(&request).ok()?.ok()?;
     let lock_prefix = format!("{JOB_LEADER_LOCK}/");
     let has_scheduler = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
-    let entry = |kv: KeyValue| {
+    let entry = |mut kv: KeyValue| {
+        handle.open(&mut kv);
         let created = kv.create_revision;
         let modified = kv.mod_revision;
         let session = kv.lease;

@@ -48,7 +48,7 @@ fn check_write(
     write.record.as_ref().map_or(Ok(()), |record| permissions.check_job(view, &record.job))
 }
 
-fn check_all_jobs(permissions: Permissions<'_>) -> Result<(), JobError> {
+pub(crate) fn check_all_jobs(permissions: Permissions<'_>) -> Result<(), JobError> {
     match permissions.has_permission(&prefix_range(JOBS.as_bytes()), KeyPermission::Write) {
         true => Ok(()),
         false => Err(JobError::Denied(format!("this change needs WRITE on the prefix {JOBS}"))),

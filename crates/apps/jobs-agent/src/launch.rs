@@ -22,6 +22,12 @@ pub(crate) async fn complete(
     job: &Job,
     spec: &mut LaunchSpec,
 ) -> Result<(), String> {
+    if let Some(setting) = job.hidden_setting() {
+        return Err(format!(
+            "{setting} is sealed, and the node that was asked could not unseal it: see `synod admin secrets status`"
+        ));
+    }
+
     let settings = &runner.shared.settings;
     let user = choose_user(job, settings.overrides.task_user.as_deref(), &settings.name)?;
     crate::disk_pressure::admit(runner).await?;

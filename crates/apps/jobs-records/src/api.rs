@@ -37,6 +37,17 @@ pub struct EtcdAccess {
     /// A client certificate and its key, in PEM. Empty in a cluster without TLS.
     pub identity: String,
 }
+
+/// The request and the response of the method `open-saved`, which opens the sealed values of jobs from a
+/// backup.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct SavedRecords {
+    /// The backup's keyring.
+    pub keyring: String,
+    /// Each job's name and record.
+    pub records: Vec<(String, String)>,
+}
+
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
 

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Entry;
+use synod_jobs_records::spec::private;
 use synod_jobs_records::{Entries, JobSnapshot};
 use synod_kv_coordination::file::{FILES, FilePath, Node};
 use synod_kv_coordination::txn::single_key;
@@ -74,6 +75,9 @@ impl KnownSecrets {
             let secrets = known.by_application.entry(application.to_owned()).or_default();
             job.env.iter().for_each(|(name, value)| secrets.add_variable(name, value));
             secrets.add_command(&job.command);
+            if job.env.values().chain(&job.command).any(|text| private::has_tokens(text)) {
+                known.incomplete.insert(application.to_owned());
+            }
             files.extend(job.files_to_mask().map(|path| (application, path)));
         }
         let failed = jobs.jobs.values().filter(|stored| stored.record.rollout.failed.is_some());
@@ -109,7 +113,8 @@ impl KnownSecrets {
     fn read(keyspace: &Keyspace) -> Result<KnownSecrets> {
         let range = prefix_range(JOB_RECORDS.as_bytes());
         let mut entries = Entries::new();
-        for pair in keyspace.handle().published().page(&range, usize::MAX, usize::MAX)? {
+        for mut pair in keyspace.handle().published().page(&range, usize::MAX, usize::MAX)? {
+            keyspace.handle().open(&mut pair);
             let entry = Entry {
                 value: pair.value,
                 created: pair.create_revision,

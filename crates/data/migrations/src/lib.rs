@@ -11,6 +11,7 @@
 //! - `list.rs`: the migrations.
 //! - `plan.rs`: decides the next step. `runner.rs` takes it, on the leader.
 //! - `nodes.rs`: finds the nodes that are not upgraded, and refuses workers that are too old.
+//! - `sealing.rs`: seals the specs that were stored in clear text.
 //! - `snapshot.rs`: saves the way back.
 //!
 //! **Must not know**: the node's settings, or how a program is installed.
@@ -19,6 +20,7 @@ mod list;
 mod nodes;
 mod plan;
 mod runner;
+mod sealing;
 mod snapshot;
 
 use http::StatusCode;

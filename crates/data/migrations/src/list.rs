@@ -4,11 +4,13 @@
 //!
 //! - It must return [`Edit::Keep`] for a record that it has rewritten, or that it cannot decode.
 //! - Nodes serve while it runs, so they must read both forms, and write only the new one.
-//! - A rewritten key gets a new revision. Do not rewrite records whose revisions are compared with
-//!   each other, as those of jobs are.
+//! - A rewritten key gets a new revision. The revisions of jobs are compared with each other, so
+//!   keep the old one as `sealing.rs` does.
 
 use bytes::Bytes;
 use synod_base::Version;
+use synod_jobs_records::history;
+use synod_jobs_records::state::records::{decode, encode};
 
 /// A one-way change of the records under a prefix.
 pub struct Migration {
@@ -23,7 +25,6 @@ pub struct Migration {
 /// What a migration does with one record.
 pub enum Edit {
     Keep,
-    #[cfg_attr(not(test), expect(dead_code, reason = "the listed migrations only delete"))]
     Replace(Bytes),
     Delete,
 }
@@ -31,12 +32,29 @@ pub enum Edit {
 /// The mark that all members could read encrypted objects. The cluster's version says that now.
 const ENCRYPTION_MARK: &str = "synod/s3/_encryption";
 
-pub const MIGRATIONS: &[Migration] = &[Migration {
-    number: Version(13),
-    summary: "delete the mark that all members support encryption",
-    prefix: ENCRYPTION_MARK,
-    edit: |key, _| if key == ENCRYPTION_MARK.as_bytes() { Edit::Delete } else { Edit::Keep },
-}];
+pub const MIGRATIONS: &[Migration] = &[
+    Migration {
+        number: Version(13),
+        summary: "delete the mark that all members support encryption",
+        prefix: ENCRYPTION_MARK,
+        edit: |key, _| if key == ENCRYPTION_MARK.as_bytes() { Edit::Delete } else { Edit::Keep },
+    },
+    Migration {
+        // The runner seals the specs themselves, which takes the node's key.
+        number: Version::SEALED_SPECS,
+        summary: "seal the variables and arguments of jobs, and remove them from the history",
+        prefix: history::ENTRIES,
+        edit: hide_private_settings,
+    },
+];
+
+fn hide_private_settings(_: &[u8], value: &[u8]) -> Edit {
+    let Some(old) = decode::<history::Entry>(value) else { return Edit::Keep };
+    let mut new = old.clone();
+    new.settings = new.settings.into_iter().map(history::Setting::without_private_values).collect();
+
+    if new == old { Edit::Keep } else { Edit::Replace(encode(&new)) }
+}
 
 #[cfg(test)]
 mod tests {

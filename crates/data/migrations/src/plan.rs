@@ -45,15 +45,27 @@ pub fn next_batch<V: StoreView>(
     migration: &Migration,
     from: &Bytes,
 ) -> Result<Option<Batch>, StoreError> {
-    let range = KeyRange { key: from.clone(), ..prefix_range(migration.prefix.as_bytes()) };
+    plan_batch(state, migration.prefix, from, |pair| Ok((migration.edit)(&pair.key, &pair.value)))
+}
+
+/// Like [`next_batch`], for an edit that needs more than a key and a value.
+pub fn plan_batch<V: StoreView, E: From<StoreError>>(
+    state: &PublishedState<V>,
+    prefix: &str,
+    from: &Bytes,
+    edit: impl Fn(&KeyValue) -> Result<Edit, E>,
+) -> Result<Option<Batch>, E> {
+    let range = KeyRange { key: from.clone(), ..prefix_range(prefix.as_bytes()) };
     let records = state.page(&range, BATCH_RECORDS_MAX, BATCH_BYTES_MAX)?;
     let Some(last) = records.last() else { return Ok(None) };
     let next = [&last.key[..], &[0]].concat().into();
 
     let mut unchanged = Vec::new();
     let mut writes = Vec::new();
-    for KeyValue { key, value, lease, mod_revision, .. } in records {
-        writes.push(match (migration.edit)(&key, &value) {
+    for record in records {
+        let edit = edit(&record)?;
+        let KeyValue { key, lease, mod_revision, .. } = record;
+        writes.push(match edit {
             Edit::Keep => continue,
             Edit::Replace(value) => txn::put(key.clone(), value, lease),
             Edit::Delete => txn::delete(txn::single_key(key.clone())),

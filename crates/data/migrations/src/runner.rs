@@ -1,19 +1,26 @@
 //! The leader's job that takes the steps of `plan.rs`.
 
 use crate::list::{MIGRATIONS, Migration};
-use crate::plan::{self, Step};
-use crate::{nodes, snapshot};
+use crate::plan::{self, Batch, Step};
+use crate::{nodes, sealing, snapshot};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_records::upgrade::SNAPSHOT_DIR;
 use synod_base::Version;
-use synod_kv_runtime::MemberHandle;
+use synod_jobs_records::spec::private;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{JOBS, KEYRING, Principal, prefix_range};
+use synod_kv_runtime::{HostView, MemberHandle};
+use synod_kv_services::access::run_as;
+use synod_kv_services::sealing::SealState;
 use synod_kv_services::{Error, Keyspace, LeaderJob, Result};
-use synod_kv_state::{Command, FIRST_CELL, Outcome, VersionChange};
+use synod_kv_state::{Command, FIRST_CELL, KeyValue, Outcome, PublishedState, VersionChange};
 
 /// The interval at which the leader asks whether all nodes are upgraded.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which it looks for specs in clear text, while the keyring does not change.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// The limits of the exponential backoff after a failure. An attempt may write a whole snapshot.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -28,12 +35,12 @@ impl LeaderJob for Migrator {
 
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
         let mut retry_delay = RETRY_DELAY_MIN;
+        let mut owes_compaction = false;
         loop {
             let taken = match plan::next_step(cell.cluster_version(), MIGRATIONS) {
                 Step::Raise(to) => self.try_raise(to).await,
                 Step::Migrate(migration) => self.migrate(migration).await,
-                // A job that returns is started again.
-                Step::Done => std::future::pending().await,
+                Step::Done => self.seal_late(&mut owes_compaction).await,
             };
 
             if let Err(error) = taken {
@@ -66,7 +73,9 @@ impl Migrator {
 
         let data_dir = handle.data_dir().to_owned();
         let path = data_dir.join(SNAPSHOT_DIR);
-        let saved = self.keyspace.run_blocking(move || snapshot::save(&data_dir, cells)).await?;
+        let sealer = self.keyspace.sealer().clone();
+        let saved =
+            self.keyspace.run_blocking(move || snapshot::save(&data_dir, cells, &sealer)).await?;
         saved.map_err(|e| Error::Unavailable(format!("cannot save {}: {e}", path.display())))?;
 
         // A node may have returned to its previous program meanwhile.
@@ -107,17 +116,18 @@ impl Migrator {
     async fn migrate(&self, migration: &'static Migration) -> Result<()> {
         self.keyspace.barrier().await?;
 
-        let mut from = Bytes::from(migration.prefix);
-        loop {
-            let state = self.keyspace.handle().published();
-            let start = from.clone();
-            let planned =
-                self.keyspace.run_blocking(move || plan::next_batch(&state, migration, &start));
-            let Some(batch) = planned.await?? else { break };
+        self.rewrite(migration.prefix, move |state, from| {
+            Ok(plan::next_batch(state, migration, from)?)
+        })
+        .await?;
 
-            // If a record has changed meanwhile, the same batch is planned again.
-            if batch.txn.success.is_empty() || self.commit(Command::Txn(batch.txn)).await? {
-                from = batch.next;
+        if migration.number == Version::SEALED_SPECS && self.keyspace.seals_fields() {
+            self.seal_specs().await?;
+
+            // Jobs that were deleted are in the history too. A cluster without jobs keeps its history.
+            let jobs = prefix_range(JOBS.as_bytes());
+            if !self.keyspace.handle().published().page(&jobs, 1, usize::MAX)?.is_empty() {
+                self.compact().await?;
             }
         }
 
@@ -127,13 +137,85 @@ impl Migrator {
         Ok(())
     }
 
+    /// Commits the batches that `plan` returns for a prefix. Returns whether it has written any.
+    async fn rewrite(
+        &self,
+        prefix: &'static str,
+        plan: impl Fn(&PublishedState<HostView>, &Bytes) -> Result<Option<Batch>>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<bool> {
+        let mut has_written = false;
+        let mut from = Bytes::from(prefix);
+        loop {
+            let state = self.keyspace.handle().published();
+            let start = from.clone();
+            let plan = plan.clone();
+            let planned = self.keyspace.run_blocking(move || plan(&state, &start));
+            let Some(batch) = planned.await?? else { return Ok(has_written) };
+
+            // If a record has changed meanwhile, the same batch is planned again.
+            has_written |= !batch.txn.success.is_empty();
+            if batch.txn.success.is_empty() || self.commit(Command::Txn(batch.txn)).await? {
+                from = batch.next;
+            }
+        }
+    }
+
+    /// Returns whether any spec was in clear text.
+    async fn seal_specs(&self) -> Result<bool> {
+        let mut has_written = false;
+        for &prefix in private::PREFIXES {
+            let sealer = self.keyspace.sealer().clone();
+            let plan = move |state: &PublishedState<HostView>, from: &Bytes| {
+                let seal = |pair: &KeyValue| sealer.seal(&pair.key, &pair.value);
+                plan::plan_batch(state, prefix, from, |pair| sealing::edit(pair, seal))
+            };
+            has_written |= self.rewrite(prefix, plan).await?;
+        }
+        Ok(has_written)
+    }
+
+    /// Seals the specs of a cluster that gets its keyring after the upgrade. Returns when the keyring
+    /// may have changed.
+    async fn seal_late(&self, owes_compaction: &mut bool) -> Result<()> {
+        let next = self.keyspace.handle().published().revision() + 1;
+        if self.keyspace.sealer().state() == SealState::Sealed {
+            // An attempt that fails may have sealed the last of them.
+            let sealed = self.seal_specs().await;
+            *owes_compaction |= !matches!(sealed, Ok(false));
+            sealed?;
+
+            if *owes_compaction {
+                self.compact().await?;
+                *owes_compaction = false;
+            }
+        }
+
+        self.keyspace
+            .wait_for_change_within(single_key(KEYRING), next, false, RECHECK_INTERVAL)
+            .await;
+        Ok(())
+    }
+
+    /// Discards the earlier values of all keys.
+    async fn compact(&self) -> Result<()> {
+        let state = self.keyspace.handle().published();
+        if state.compacted() < state.revision() {
+            self.commit(Command::Compact { revision: state.revision() }).await?;
+        }
+        Ok(())
+    }
+
     async fn change(&self, change: VersionChange) -> Result<()> {
         self.commit(Command::Version(change)).await.map(drop)
     }
 
     /// Commits a command as the member itself. Returns false if a transaction's conditions have failed.
     async fn commit(&self, command: Command) -> Result<bool> {
-        let (outcome, _) = self.keyspace.commit_if_permitted(&command, |_| Ok(())).await?;
+        let commit = self.keyspace.commit_if_permitted(&command, |_| Ok(()));
+        let (outcome, _) = run_as(Principal::Member, commit).await?;
         Ok(!matches!(outcome, Outcome::Txn(result) if !result.succeeded))
     }
 }

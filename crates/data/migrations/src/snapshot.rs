@@ -7,14 +7,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use synod_api_records::upgrade::SNAPSHOT_DIR;
 use synod_kv_runtime::{HostView, sync_dir};
+use synod_kv_services::sealing::{SealState, Sealer};
 use synod_kv_services::{Error, snapshot};
 use synod_kv_state::PublishedState;
 
-/// The name and the state of each cell.
+/// The name and the state of each cell, beginning with the first.
 pub type Cells = Vec<(String, Arc<PublishedState<HostView>>)>;
 
 /// Replaces the snapshot in a data directory with one file for each cell. It blocks.
-pub fn save(data_dir: &Path, cells: Cells) -> io::Result<()> {
+pub fn save(data_dir: &Path, cells: Cells, sealer: &Sealer) -> io::Result<()> {
     // The attempt of this member's earlier term as leader may still be running.
     static SAVING: Mutex<()> = Mutex::new(());
     let _saving = SAVING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -23,7 +24,7 @@ pub fn save(data_dir: &Path, cells: Cells) -> io::Result<()> {
     let staging = target.with_extension("partial");
     remove(&staging)?;
 
-    if let Err(error) = write_all(&staging, cells) {
+    if let Err(error) = write_all(&staging, cells, sealer) {
         // The disk may be full.
         let _ = remove(&staging);
         return Err(error);
@@ -34,13 +35,20 @@ pub fn save(data_dir: &Path, cells: Cells) -> io::Result<()> {
     sync_dir(data_dir)
 }
 
-fn write_all(dir: &Path, cells: Cells) -> io::Result<()> {
+fn write_all(dir: &Path, cells: Cells, sealer: &Sealer) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(dir)?;
 
-    for (name, state) in cells {
-        let mut file = File::create(dir.join(format!("{name}.db")))?;
+    // The first cell has the jobs, whose variables an earlier program has stored in clear text.
+    let is_sealed = matches!(sealer.state(), SealState::Sealed | SealState::WrongKey);
+    for (index, (name, state)) in cells.into_iter().enumerate() {
+        let seals = is_sealed && index == 0;
+        let suffix = if seals { ".sealed" } else { "" };
+        let file = File::create(dir.join(format!("{name}.db{suffix}")))?;
+        let mut out: Box<dyn Write> =
+            if seals { Box::new(sealer.seal_file(&file)?) } else { Box::new(&file) };
+
         let written = snapshot::write(state, |chunk, _| {
-            file.write_all(&chunk).map_err(|e| Error::Unavailable(e.to_string()))
+            out.write_all(&chunk).map_err(|e| Error::Unavailable(e.to_string()))
         });
         written.map_err(|e| io::Error::other(e.to_string()))?;
         file.sync_all()?;

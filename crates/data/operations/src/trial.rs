@@ -205,7 +205,7 @@ impl Request<'_> {
 
     /// Runs the trials one after the other, and returns their results.
     pub fn run(&self, context: &Context) -> OpResult<Trials> {
-        let saved = Saved::read(context, self.repository, self.backup)?.jobs;
+        let saved = Saved::read_unsealed(context, self.repository, self.backup)?.jobs;
         let mut plans = Plan::all(self.backup, &saved, now_ms());
         let has = |plan: &Plan<'_>, name: &String| {
             plan.labels.contains(name) || plan.copy.volumes.has(name)

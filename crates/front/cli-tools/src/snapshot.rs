@@ -10,9 +10,10 @@ use crate::bbolt::Bbolt;
 use clap::{Args, Subcommand};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{BufWriter, Read, Write};
+use std::io::{BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
@@ -74,6 +75,20 @@ enum SnapshotCommand {
     },
     /// Restore a snapshot into a data directory for a new cluster
     Restore(RestoreArgs),
+    /// Decrypt the snapshot that an upgrade has saved, to FILE without its ending .sealed
+    Unseal(UnsealArgs),
+}
+
+#[derive(Args)]
+struct UnsealArgs {
+    /// Sealed snapshot, such as before-upgrade/main.db.sealed
+    file: PathBuf,
+    /// The cluster file that the cluster had at the upgrade
+    #[arg(long, value_name = "FILE", required_unless_present = "sealing_key_file")]
+    cluster_file: Option<PathBuf>,
+    /// The sealing-key-file that the cluster had at the upgrade
+    #[arg(long, value_name = "FILE")]
+    sealing_key_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
@@ -163,7 +178,34 @@ pub fn run(args: SnapshotArgs) -> CliResult {
             from_zookeeper(&server, &file, &auth, &map_acl)
         }
         SnapshotCommand::Restore(args) => restore(&args),
+        SnapshotCommand::Unseal(args) => unseal(args),
     }
+}
+
+fn unseal(UnsealArgs { file, cluster_file, sealing_key_file }: UnsealArgs) -> CliResult {
+    if file.extension().is_none_or(|ending| ending != "sealed") {
+        return Err(with_path(&file, "expected a file whose name ends with .sealed"));
+    }
+    let keys = synod_server::security::sealing::master_keys(&Settings {
+        cluster_file: cluster_file.unwrap_or_default(),
+        sealing_key_file: sealing_key_file.unwrap_or_default(),
+        ..Settings::default()
+    })?;
+
+    let target = file.with_extension("");
+    let temp = TempFile::next_to(&target)?;
+    let copy = || {
+        std::fs::set_permissions(&temp.0, Permissions::from_mode(0o600))?;
+        let out = File::options().write(true).open(&temp.0)?;
+        keys.unseal_file(BufReader::new(File::open(&file)?), &out)?;
+        out.sync_all()
+    };
+    copy().map_err(|e| with_path(&file, &e.to_string()))?;
+
+    read(&temp.0, |_| Ok(())).map_err(|reason| with_path(&file, &reason))?;
+    std::fs::rename(&temp.0, &target).map_err(|e| with_path(&target, &e.to_string()))?;
+    println!("saved {}, which has the jobs' variables in clear text", target.display());
+    Ok(())
 }
 
 fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]) -> CliResult {

@@ -37,7 +37,8 @@ define({
     label: "Set variable",
     question: ({ name, key }) => `Set ${key ?? "a variable"} of ${name}?`,
     effect: NEW_RELEASE,
-    inputs: ({ key }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2" }]],
+    // The field of a hidden value starts empty, and confirming it so must not blank the variable.
+    inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(key && !value ? { required: "" } : {}) }]],
     commands: (params) => [["env", target_of(params), `${params["key"] || "NAME"}=${params["value"] ?? ""}`]],
   },
   "unset-variable": {

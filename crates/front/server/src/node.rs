@@ -392,7 +392,7 @@ async fn start_apis(
     let consul_listeners = settings.listen_consul()?;
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone(), crate::schemas::all());
-    synod_api_jobs::list::route(&mut router, handle.clone());
+    synod_api_jobs::list::route(&mut router, keyspace.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context));
     synod_join::routes::route(
         &mut router,

@@ -20,7 +20,8 @@ pub fn with_reader<T>(handle: &MemberHandle, work: impl FnOnce(ReadRange<'_>) ->
         let pairs = state.page(&between(from, to), limit, usize::MAX);
 
         let mut entries = Entries::new();
-        for pair in pairs.map_err(|error| JobError::Invalid(error.to_string()))? {
+        for mut pair in pairs.map_err(|error| JobError::Invalid(error.to_string()))? {
+            handle.open(&mut pair);
             let entry = synod_client::Entry {
                 value: pair.value,
                 created: pair.create_revision,

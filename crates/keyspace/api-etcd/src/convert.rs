@@ -1,9 +1,11 @@
 //! Conversions between protobuf messages and keyspace types. Byte strings are shared, not copied.
 
 use crate::error;
+use prost::Message;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::mvccpb;
 use synod_kv_services::ResponseMeta;
+use synod_kv_services::sealing::Viewer;
 use synod_kv_state::{
     Compare, CompareResult, CompareTarget, DeleteRequest, Event, KeyRange, KeyValue, Op, OpResult,
     PutRequest, RangeRequest, RangeResult, SortOrder, SortTarget, TxnRequest, TxnResult, check_txn,
@@ -159,6 +161,22 @@ pub(crate) fn event(e: &Event, with_prev_kv: bool) -> mvccpb::Event {
     }
 }
 
+/// Returns an encoded event as a viewer may see it.
+pub(crate) fn shown_event(viewer: &Viewer, encoded: bytes::Bytes) -> bytes::Bytes {
+    let concerns = |event: &mvccpb::Event| event.kv.iter().any(|kv| viewer.concerns(&kv.key));
+    let Some(mut event) = mvccpb::Event::decode(encoded.clone()).ok().filter(concerns) else {
+        return encoded;
+    };
+
+    for kv in event.kv.iter_mut().chain(&mut event.prev_kv) {
+        let mut pair =
+            KeyValue { key: kv.key.clone(), value: kv.value.clone(), ..KeyValue::default() };
+        viewer.show(&mut pair);
+        kv.value = pair.value;
+    }
+    event.encode_to_vec().into()
+}
+
 pub(crate) fn range_response(
     r: RangeResult,
     header: Option<pb::ResponseHeader>,
@@ -173,7 +191,15 @@ pub(crate) fn range_response(
     }
 }
 
-pub(crate) fn txn_response(r: TxnResult, header: &pb::ResponseHeader) -> pb::TxnResponse {
+pub(crate) fn txn_response(
+    mut r: TxnResult,
+    header: &pb::ResponseHeader,
+    viewer: Option<Viewer>,
+) -> pb::TxnResponse {
+    if let Some(viewer) = viewer {
+        viewer.show_results(&mut r.responses);
+    }
+
     // As in etcd, inner headers carry only the revision. Until the first write, that is the
     // revision from before the transaction.
     let mut revision = header.revision - i64::from(has_writes(&r));

@@ -1,6 +1,6 @@
 //! etcd's KV calls.
 
-use crate::access::permit_txn;
+use crate::access::{current_principal, permit_txn};
 use crate::handler::EtcdApi;
 use crate::{convert, error};
 use std::time::{Duration, Instant};
@@ -48,9 +48,13 @@ impl EtcdApi {
         let secrets = shows_secrets(&self.users(), &request.range);
         let unseal = secrets && request.range.end.is_empty() && request.range.key == S3_ACCESS;
         let sealer = unseal.then(|| self.keyspace().sealer().clone());
+        let viewer = api.keyspace().viewer_of(&request.range);
         let encode = move |mut found: RangeResult, meta| -> synod_kv_services::Result<(T, usize)> {
             if let (Some(sealer), Some(kv)) = (sealer, found.kvs.first_mut()) {
                 kv.value = sealer.open(&kv.key, &kv.value)?;
+            }
+            if let Some(viewer) = viewer {
+                found.kvs.iter_mut().for_each(|pair| viewer.show(pair));
             }
             let response = convert::range_response(found, Some(convert::header(meta)), secrets);
             let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
@@ -194,7 +198,8 @@ impl EtcdApi {
                     self.record_ineffective_call("KV/Txn", &key);
                 }
                 let size = results_size(&result.responses);
-                let build_response = move || encode(convert::txn_response(result, &header));
+                let viewer = api.keyspace().viewer_of_results(&result.responses);
+                let build_response = move || encode(convert::txn_response(result, &header, viewer));
                 api.keyspace().run_sized(size, build_response).await.map_err(error::to_status)
             }
             other => Err(unexpected_outcome(&other)),
@@ -250,10 +255,13 @@ impl EtcdApi {
             permit_txn(&users, &txn).map_err(error::to_status)?;
         }
         let header = self.header(published.revision(), self.handle().term());
+        let viewer = cell.viewer(current_principal());
         // The ranges may be large.
         let read = cell.run_blocking(move || {
             let read = published.read_txn(&txn);
-            read.map(|result| result.map(|result| encode(convert::txn_response(result, &header))))
+            read.map(|result| {
+                result.map(|result| encode(convert::txn_response(result, &header, viewer)))
+            })
         });
         read.await.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)
     }

@@ -178,12 +178,13 @@ async fn stream_range(
     let mut chunk = request.clone();
     let mut sent = 0;
     let mut total = None;
+    let viewer = api.keyspace().viewer_of(&request.range);
     loop {
         chunk.limit = CHUNK_PAIRS.min(max_pairs - sent).max(1);
         let view = published.clone();
         let query = chunk.clone();
         let read = api.keyspace().run_blocking(move || view.range(&query)).await;
-        let result =
+        let mut result =
             read.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)?;
         let total = *total.get_or_insert(result.count);
         sent += result.kvs.len() as i64;
@@ -193,6 +194,9 @@ async fn stream_range(
             let mut next = kv.key.to_vec();
             next.push(0);
             chunk.range.key = next.into();
+        }
+        if let Some(viewer) = &viewer {
+            result.kvs.iter_mut().for_each(|pair| viewer.show(pair));
         }
         let kvs = result.kvs.into_iter().map(convert::key_value).collect();
         let mut response = pb::RangeResponse { kvs, ..Default::default() };

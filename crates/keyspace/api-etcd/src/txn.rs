@@ -50,7 +50,8 @@ impl Transaction for EtcdApi {
         let result =
             transactions::run(self.keyspace(), &txn, plan).await.map_err(error::to_status)?;
         let succeeded = result.succeeded;
-        let responses = convert::txn_response(result, &Default::default()).responses;
+        let viewer = self.keyspace().viewer_of_results(&result.responses);
+        let responses = convert::txn_response(result, &Default::default(), viewer).responses;
         Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }))
     }
 

@@ -547,6 +547,7 @@ fn assemble(
     let mailbox = Arc::new(Mailbox::<CoreMessage>::new());
     let metrics = Arc::new(MemberMetrics::default());
     let shared = Shared {
+        opener: Default::default(),
         mailbox: mailbox.clone(),
         reader: cell.reader(),
         feed: RevisionFeed::new(cell.published().revision(), config.feed_bytes),

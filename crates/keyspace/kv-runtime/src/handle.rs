@@ -10,13 +10,13 @@ use crate::revision_feed::RevisionFeed;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_consensus::{Protocol, Refusal};
 use synod_kv_coordination::Suspicion;
 use synod_kv_replica::{CellEvent, CellReply, CellStatus, RequestFailure, WriteRequest};
-use synod_kv_state::{Outcome, PublishedState, StateReader, Store};
+use synod_kv_state::{KeyValue, Outcome, PublishedState, StateReader, Store};
 use synod_tls::Tls;
 use tokio::sync::{oneshot, watch};
 
@@ -86,7 +86,11 @@ pub(crate) struct Shared {
     pub rejoining: Mutex<BTreeMap<NodeId, Instant>>,
     /// A description of the lost promises that made this member rejoin under a new ID, or empty.
     pub rebuild_reason: String,
+    pub opener: OnceLock<Opener>,
 }
+
+/// Decrypts the sealed fields of a record.
+type Opener = Box<dyn Fn(&mut KeyValue) + Send + Sync>;
 
 /// A handle to a member. Cheap to clone and usable from any thread.
 #[derive(Clone)]
@@ -115,6 +119,18 @@ impl MemberHandle {
         match rx.await {
             Ok(result) => result.map_err(RequestError::Failed),
             Err(_) => Err(RequestError::Stopped),
+        }
+    }
+
+    /// Sets what [`MemberHandle::open`] does. Only the first call has an effect.
+    pub fn set_opener(&self, opener: Opener) {
+        let _ = self.0.opener.set(opener);
+    }
+
+    /// Decrypts the sealed fields of a record from this member's state, for the node's own use.
+    pub fn open(&self, pair: &mut KeyValue) {
+        if let Some(open) = self.0.opener.get() {
+            open(pair);
         }
     }
 

@@ -134,7 +134,8 @@ impl Amendment {
         let mut writes = Vec::new();
         for (key, after) in written {
             if (self.historian.tracks)(&key, after.as_deref().unwrap_or_default()) {
-                let stored = state.page(&single_key(key.clone()), 1, usize::MAX)?.pop();
+                let mut stored = state.page(&single_key(key.clone()), 1, usize::MAX)?.pop();
+                stored.iter_mut().for_each(|pair| self.keyspace.handle().open(pair));
                 let revision = stored.as_ref().map_or(0, |pair| pair.mod_revision);
                 self.guards.push(mod_revision_eq(key.clone(), revision));
                 writes.push((key, [stored.map(|pair| pair.value), after]));

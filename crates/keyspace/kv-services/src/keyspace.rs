@@ -11,7 +11,7 @@ use crate::lease::RenewalBatcher;
 use crate::put_guard::PutGuard;
 use crate::queue_reads::QueueReads;
 use crate::rare_writes::{RareWrites, current_author};
-use crate::sealing::{MasterKeys, Sealer};
+use crate::sealing::{MasterKeys, PrivateFields, Sealer};
 use crate::txn_recovery::TxnRecovery;
 use crate::waiters::Waiters;
 use crate::{Error, LeaderJobs, Result, WorkerScope, audit};
@@ -81,6 +81,7 @@ struct Inner {
     historian: OnceLock<Historian>,
     worker_scope: OnceLock<WorkerScope>,
     put_guard: OnceLock<PutGuard>,
+    private_fields: OnceLock<PrivateFields>,
     disk_guard: Arc<DiskGuard>,
     file_quotas: FileQuotas,
     key_quotas: KeyQuotas,
@@ -141,6 +142,7 @@ impl Keyspace {
             historian: OnceLock::new(),
             worker_scope: OnceLock::new(),
             put_guard: OnceLock::new(),
+            private_fields: OnceLock::new(),
             disk_guard,
             file_quotas: FileQuotas::default(),
             key_quotas: KeyQuotas::default(),
@@ -207,6 +209,10 @@ impl Keyspace {
     /// Has this cell's commits ask `guard` about each put. Only the first call has an effect.
     pub fn set_put_guard(&self, guard: PutGuard) {
         let _ = self.0.put_guard.set(guard);
+    }
+
+    pub(crate) fn private_fields(&self) -> &OnceLock<PrivateFields> {
+        &self.0.private_fields
     }
 
     pub(crate) fn worker_scope(&self) -> Option<WorkerScope> {
@@ -355,12 +361,20 @@ impl Keyspace {
         }
 
         let mut recorder = self.0.historian.get().and_then(|historian| historian.recorder(command));
+        let private_fields =
+            self.0.private_fields.get().filter(|fields| fields.is_written_by(command));
         let done = loop {
             let mut amended: Option<Box<Command>> = None;
             if let Some(recorder) = &mut recorder {
-                let with_entries = Box::pin(recorder.amend(self)).await?;
-                encoded = self.authorize_and_encode(&with_entries, &permit)?;
-                amended = Some(with_entries);
+                amended = Some(Box::pin(recorder.amend(self)).await?);
+            }
+            // The historian compares clear text, so sealing comes after it.
+            if let Some(fields) = private_fields {
+                let clear = amended.unwrap_or_else(|| Box::new(command.clone()));
+                amended = Some(Box::pin(self.seal_fields(fields, clear)).await?);
+            }
+            if let Some(amended) = &amended {
+                encoded = self.authorize_and_encode(amended, &permit)?;
             }
 
             let proposed = amended.as_deref().unwrap_or(command);

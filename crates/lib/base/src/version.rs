@@ -11,7 +11,9 @@ pub struct Version(pub u32);
 
 impl Version {
     /// This program's version.
-    pub const CURRENT: Version = Version(13);
+    pub const CURRENT: Version = Version(14);
+    /// The version from which the variables and arguments of jobs are sealed.
+    pub const SEALED_SPECS: Version = Version(14);
     /// The oldest version whose nodes may share a cluster with this program.
     pub const PREVIOUS: Version = Version(12);
     /// The version of a cluster that has never stored one.

@@ -131,6 +131,11 @@ fn stored_operations_survive_an_upgrade_from_the_previous_version() {
 }
 
 #[test]
+fn variables_are_sealed_in_an_upgrade_from_the_previous_version() {
+    run_with_containers("teams.sealed_upgrade", &[], &[release(PREVIOUS)]);
+}
+
+#[test]
 fn nginx_loses_no_request_in_an_upgrade_from_the_previous_version() {
     run_with_containers("containers.nginx", &["deb/nginx"], &[release(PREVIOUS)]);
 }

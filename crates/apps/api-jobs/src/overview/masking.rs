@@ -1,11 +1,12 @@
 //! Keeps passwords out of the variables that pages show, and the differences between releases.
 //!
-//! This is no access control: whoever sees a release can read its variables with a command. But a page
+//! This is no access control: whoever may change a job can read its variables with a command. But a page
 //! shows them unasked, and to everybody who looks at the screen.
 
 use serde_json::Value;
 use synod_changes::differences::HIDDEN;
 use synod_jobs::Job;
+use synod_jobs::model::spec::private::is_hidden;
 use synod_notify::{Secrets, is_secret_variable, mask};
 
 pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
@@ -17,7 +18,11 @@ pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
 }
 
 pub(super) fn variable(name: &str, text: &str, known: &Secrets) -> Value {
-    if is_secret_variable(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() }
+    if is_secret_variable(name, text) || is_hidden(text) {
+        HIDDEN.into()
+    } else {
+        mask(text, &[known]).into()
+    }
 }
 
 /// Returns the value of a setting as a page may show it.

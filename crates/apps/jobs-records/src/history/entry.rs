@@ -1,6 +1,6 @@
 //! An entry of a history, and its description.
 
-use super::settings::HIDDEN;
+use crate::spec::private::HIDDEN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,12 +2,11 @@
 
 use super::Setting;
 use crate::Job;
+use crate::spec::private::{HIDDEN, is_private_setting};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_notify::{Secrets, is_secret_variable, mask};
 
-/// Replaces a value that may be a password.
-pub const HIDDEN: &str = "(hidden)";
 const TEXT_BYTES_MAX: usize = 160;
 
 /// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
@@ -86,6 +85,16 @@ fn comparable(job: &Job) -> Value {
         json["mount"][mount.path.as_str()] = json!(mount).to_string().into();
     }
     json
+}
+
+impl Setting {
+    /// Returns the setting as it may be stored, and shown to those who may only view its job.
+    pub fn without_private_values(mut self) -> Setting {
+        if is_private_setting(&self.name) {
+            self.before.iter_mut().chain(&mut self.after).for_each(|value| *value = HIDDEN.into());
+        }
+        self
+    }
 }
 
 /// Returns the settings in which two specs differ.

@@ -9,7 +9,7 @@
 //! Concurrent changes may take the same position. They do not conflict, because their hashes differ.
 
 use super::derive::{application_of_job, service_of_route};
-use super::{Entry, Kind, Verb, tenure};
+use super::{Entry, Kind, Setting, Verb, tenure};
 use crate::state::records::{decode, encode};
 use crate::{Entries, JobError, ReadRange, Visibility};
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use synod_base::hash64;
 use synod_client::Change;
 use synod_kv_coordination::{ROUTES, prefix_range};
 
-const ENTRIES: &str = "synod/keyring/history/entry/";
+pub const ENTRIES: &str = "synod/keyring/history/entry/";
 const REMOVALS: &str = "synod/keyring/history/removal/";
 /// Frequent events have their own lane, so that they displace no change of a setting.
 const CHANGES: &str = "change";
@@ -83,7 +83,8 @@ pub fn insert(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, J
     let mut lanes = BTreeMap::<String, Vec<Bytes>>::new();
     for mut entry in entries {
         entry.omitted = entry.settings.len().saturating_sub(SETTINGS_MAX);
-        entry.settings.truncate(SETTINGS_MAX);
+        let kept = entry.settings.into_iter().take(SETTINGS_MAX);
+        entry.settings = kept.map(Setting::without_private_values).collect();
         let prefix = lane_prefix(&entry.application, lane_of(&entry));
         lanes.entry(prefix).or_default().push(encode(&entry));
     }
@@ -169,7 +170,7 @@ impl History {
         let mut stored = Vec::from_iter(stored.into_values());
 
         let first = tenure::first_revision(read, application)?;
-        stored.retain(|stored| stored.modified >= first);
+        stored.retain(|stored| stored.created >= first);
         stored.sort_by_key(|stored| Reverse(stored.created));
         Ok(History(stored.iter().map(|stored| entry_in(application, &stored.value)).collect()))
     }
@@ -286,13 +287,16 @@ impl Query {
         let mut found = Vec::<(i64, Entry)>::new();
         for (name, prefix, keys_max, first) in sources {
             let oldest = found.get(limit).map_or(0, |(revision, _)| *revision);
-            let stored = scan(read, &prefix, keys_max)?.into_values();
-            for stored in
-                stored.filter(|stored| stored.modified > oldest && stored.modified >= first)
-            {
+            for stored in scan(read, &prefix, keys_max)?.into_values() {
+                // A later removal replaces an earlier one. Only a migration rewrites any other entry.
+                let revision = if name.is_empty() { stored.modified } else { stored.created };
+                if revision <= oldest || revision < first {
+                    continue;
+                }
+
                 let entry = entry_in(name, &stored.value);
                 if self.matches(&entry) {
-                    found.push((stored.modified, entry));
+                    found.push((revision, entry));
                 }
             }
 

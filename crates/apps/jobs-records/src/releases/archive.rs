@@ -37,6 +37,19 @@ pub fn source_key(application: &str, number: u64) -> String {
     format!("{}source/{number}", prefix(application))
 }
 
+fn is_key_of_kind(key: &[u8], kind: &[u8]) -> bool {
+    let rest = key.strip_prefix(RELEASES.as_bytes());
+    rest.is_some_and(|rest| rest.split(|byte| *byte == b'/').nth(1) == Some(kind))
+}
+
+pub fn is_source_key(key: &[u8]) -> bool {
+    is_key_of_kind(key, b"source")
+}
+
+pub fn is_spec_key(key: &[u8]) -> bool {
+    is_key_of_kind(key, b"spec")
+}
+
 /// An application's stored releases.
 #[derive(Clone, Copy)]
 pub struct Archive<'a> {
@@ -93,7 +106,10 @@ impl Archive<'_> {
             let bytes = encode(&spec.to_stored());
             let hash = hash(&bytes);
             let key = self.spec_key(&hash);
-            if read_key(self.read, &key)?.is_none_or(|stored| stored.value != bytes) {
+
+            // Sealing changes the order of the fields.
+            let stored = read_key(self.read, &key)?.and_then(|entry| decode::<Job>(&entry.value));
+            if stored.is_none_or(|stored| encode(&stored) != bytes) {
                 new.insert(key, bytes);
             }
             Ok(hash)

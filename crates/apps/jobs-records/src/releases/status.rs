@@ -110,6 +110,13 @@ fn is_outstanding(view: &JobSnapshot, step: &Step, now_ms: u64) -> bool {
     }
 }
 
+/// Returns whether a step has given a job another spec, which the job still has.
+fn has_taken_effect(step: &Step, record: &crate::JobRecord) -> bool {
+    matches!(step.action, Action::Start | Action::Update)
+        && step.state != StepState::Waiting
+        && !record.rollout.has_returned()
+}
+
 /// Describes an application's newest release, if it has left the application between two versions.
 pub fn unfinished_release(
     view: &JobSnapshot,
@@ -142,7 +149,13 @@ pub fn unfinished_release(
     for (job, settled) in run.settled() {
         let live = view.record(job).filter(|record| !record.stopped);
         let step = run.step(job);
-        let differs = live.map(|record| fingerprint(&record.job)) != *settled;
+        let differs = match live {
+            // A viewer cannot compute the fingerprint, and goes by the versions.
+            Some(record) if record.job.hidden_setting().is_some() => {
+                step.is_none_or(|step| has_taken_effect(step, record))
+            }
+            _ => live.map(|record| fingerprint(&record.job)) != *settled,
+        };
         let lacks_change = step.is_some_and(|step| is_outstanding(view, step, now_ms));
         let is_stop = step.is_none_or(|step| step.action == Action::Stop);
         is_unfinished |= lacks_change;

@@ -64,7 +64,7 @@ impl JobSnapshot {
             .running
             .retain(|other| other.is_reservation || other.job != *job || other.task != *task);
         let request =
-            self.request(&stored_job.record.job, vec![*task], stored_job.modified.unsigned_abs());
+            self.request(&stored_job.record.job, vec![*task], stored_job.written().unsigned_abs());
         if returns_to_volumes(&self.jobs, &self.volumes, &request) {
             // An instance that returns to its volumes is placed before all other requests.
             state.pending.clear();

@@ -179,7 +179,8 @@ impl JobRecord {
             ..Rollout::default()
         };
         let schedule = ScheduleState::initial(job, previous, now_ms);
-        JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout, schedule }
+        let job = job.to_stored();
+        JobRecord { job, submitted_ms: now_ms, rollout, schedule, ..JobRecord::default() }
     }
 
     /// Returns the record after updating a running service to `job`. Scaling alone keeps the

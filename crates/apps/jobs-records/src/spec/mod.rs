@@ -11,6 +11,7 @@ pub mod job;
 pub mod lifecycle;
 pub mod locality;
 pub mod ownership;
+pub mod private;
 pub mod remedies;
 pub mod replication;
 pub mod resolver;

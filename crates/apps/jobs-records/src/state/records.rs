@@ -10,7 +10,7 @@ use crate::spec::remedies::{HANG_PREEMPTOR, LEAK_PREEMPTOR};
 use crate::state::change::RESTART_PREEMPTOR;
 use crate::state::runs::run_name;
 use crate::volumes::load::VOLUME_PREEMPTOR;
-use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState};
+use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState, Stored};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -114,11 +114,26 @@ pub struct JobRecord {
     /// The progress of a scheduled job.
     #[serde(default)]
     pub schedule: ScheduleState,
+    /// The revision that the record had when a migration rewrote it. It is never encoded, so it ends
+    /// with the next change. See [`Stored::written`].
+    #[serde(default)]
+    pub written: Option<i64>,
+}
+
+/// The name under which a migration stores [`JobRecord::written`].
+pub const WRITTEN_FIELD: &str = "written";
+
+impl Stored<JobRecord> {
+    /// Returns the revision at which the job has last changed. Use it to order jobs, and `modified` for
+    /// the conditions of a write.
+    pub fn written(&self) -> i64 {
+        self.record.written.unwrap_or(self.modified)
+    }
 }
 
 impl Serialize for JobRecord {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
+        let JobRecord { job, submitted_ms, stopped, rollout, schedule, written: _ } = self;
         let mut record = serializer.serialize_struct("JobRecord", 5)?;
         record.serialize_field("job", job)?;
         record.serialize_field("submitted_ms", submitted_ms)?;

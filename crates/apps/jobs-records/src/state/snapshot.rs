@@ -402,7 +402,7 @@ impl JobSnapshot {
             let mut tasks: Vec<u32> = numbers.collect();
             retain_placeable(self, job, &mut tasks);
             // A batch job's record is written only at submission and when it is stopped.
-            let since = stored.modified.unsigned_abs();
+            let since = stored.written().unsigned_abs();
             let request = |tasks: Vec<u32>| self.request_with(job, tasks, since, disk.as_ref());
             if !job.gang {
                 requests.extend(tasks.into_iter().map(|task| request(vec![task])));

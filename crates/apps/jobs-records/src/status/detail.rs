@@ -4,7 +4,6 @@ use crate::state::runs::run_name;
 use crate::volumes::stateful::awaits_peers;
 use crate::{Job, JobRecord, JobSnapshot, Rollout, RunEnd, TaskState};
 use serde::Serialize;
-use std::collections::BTreeMap;
 
 /// Maximum number of tasks listed.
 const TASKS_MAX: u32 = 1_000;
@@ -12,7 +11,7 @@ const TASKS_MAX: u32 = 1_000;
 /// A job and its tasks.
 #[derive(Serialize, Clone, PartialEq, Debug)]
 pub struct JobDetail {
-    /// The job spec, without its environment variables.
+    /// The job spec, with placeholders for the values of its variables.
     pub job: Job,
     /// A one-word status.
     pub state: &'static str,
@@ -137,15 +136,14 @@ impl JobSnapshot {
                     .map_or(Vec::new(), |task| task.attempts.iter().map(to_finished_run).collect()),
             }
         };
-        let without_env = |job: &Job| Job { env: BTreeMap::new(), ..job.clone() };
         let rollout = record.job.is_service.then(|| {
             let mut rollout = record.rollout.clone();
             let versions = rollout.past.iter_mut().chain(rollout.previous.as_deref_mut());
-            versions.for_each(|version| version.job = without_env(&version.job));
+            versions.for_each(|version| version.job = version.job.with_hidden_variables());
             rollout
         });
         Some(JobDetail {
-            job: without_env(&record.job),
+            job: record.job.with_hidden_variables(),
             state: JobSnapshot::status_name(record, self.task_counts(record)),
             submitted_ms: record.submitted_ms,
             rollout,

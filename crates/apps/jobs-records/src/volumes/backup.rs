@@ -166,7 +166,7 @@ fn obstacle_to_copy(view: &JobSnapshot, key: &VolumeKey) -> Option<DumpAction> {
     }
     let jobs = view.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
     let owners = jobs.filter(|stored| stored.record.job.owns(&key.0));
-    let last_owner = owners.max_by_key(|stored| stored.modified).map(|s| &s.record.job);
+    let last_owner = owners.max_by_key(|stored| stored.written()).map(|s| &s.record.job);
     // Its last dump would make way for a copy of a kind that the user has not chosen.
     if let Some(job) = last_owner.filter(|j| is_unused && j.command_in(DUMP_VARIABLE).is_some()) {
         return skip(format!("no service uses it, and {} had a dump command", job.name));

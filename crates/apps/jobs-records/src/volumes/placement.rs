@@ -214,7 +214,7 @@ pub(crate) fn grants_with<'a>(
 /// write to. It was created after the stop, so the two have never run together.
 pub fn successor_of<'a>(jobs: &'a JobTable, name: &str) -> Option<(&'a JobRecord, &'a str)> {
     let stopped = jobs.get(name).filter(|stored| stored.record.stopped)?;
-    let later = jobs.values().filter(|other| other.created > stopped.modified);
+    let later = jobs.values().filter(|other| other.created > stopped.written());
     let services = later.map(|other| &other.record).filter(|other| other.job.is_service);
     let writers = services
         .filter_map(|other| Some((other, stopped.record.job.volume_written_with(&other.job)?)));

@@ -84,7 +84,7 @@ pub fn database_with<'a>(jobs: &'a JobTable, volume: &str) -> Option<&'a Job> {
 /// Like [`database_with`], but also finds a single replica that has a WAL archive.
 pub fn reseedable_with<'a>(jobs: &'a JobTable, volume: &str) -> Option<&'a Job> {
     let owners = jobs.values().filter(|stored| stored.record.job.owns(volume));
-    let owner = owners.max_by_key(|stored| (!stored.record.stopped, stored.modified))?;
+    let owner = owners.max_by_key(|stored| (!stored.record.stopped, stored.written()))?;
     Some(&owner.record.job).filter(|job| job.is_reseedable())
 }
 

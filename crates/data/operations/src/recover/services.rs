@@ -21,7 +21,7 @@ fn active_spec<'a>(view: &'a JobSnapshot, name: &str) -> Option<&'a Job> {
 pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
     let live = loader.view()?;
-    let saved = Saved::read(recovery.context, recovery.repository, recovery.manifest)?;
+    let saved = Saved::read_unsealed(recovery.context, recovery.repository, recovery.manifest)?;
     let active = live.jobs.keys().filter_map(|name| active_spec(&live, name));
     let services: Vec<&Job> = active.filter(|job| !job.is_temporary()).collect();
     let mut plan = Plan::new(recovery, &loader, &services, &saved.jobs)?;
@@ -148,7 +148,7 @@ pub(super) fn recover(
 ) -> OpResult<Vec<(&'static str, Counts)>> {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
     let Saved { jobs: saved, mut routes, .. } =
-        Saved::read(recovery.context, recovery.repository, recovery.manifest)?;
+        Saved::read_unsealed(recovery.context, recovery.repository, recovery.manifest)?;
     let live = loader.view()?;
     let selected = saved.jobs.values().map(|stored| &stored.record).filter(|record| {
         let job = &record.job;

@@ -85,7 +85,7 @@ impl<'a> Recovery<'a> {
             self,
             loader,
             jobs,
-            &Saved::read(self.context, self.repository, self.manifest)?.jobs,
+            &Saved::read_unsealed(self.context, self.repository, self.manifest)?.jobs,
         )?;
         if !plan.counts.failures.is_empty() {
             return Err(format!("nothing was changed:\n  {}", plan.counts.failures.join("\n  ")));
@@ -238,7 +238,7 @@ impl<'a> Restore<'a> {
             let specs =
                 view.jobs.values().filter(|s| s.record.job.mounted_keys(key.1).any(|k| k == key));
             jobs.extend(
-                specs.max_by_key(|stored| stored.modified).map(|stored| &stored.record.job),
+                specs.max_by_key(|stored| stored.written()).map(|stored| &stored.record.job),
             );
         }
         let Some(job) = jobs.first() else {

@@ -29,7 +29,8 @@ pub fn way_back(cluster: Option<&UpgradeStatus>) -> String {
     match &cluster.snapshot_member {
         Some(member) => format!(
             "{risen}. To go back, restore the snapshot that {member} has saved, with `{PREVIOUS_BINARY} \
-             keyspace snapshot restore {NODE_DIR}/{SNAPSHOT_DIR}/main.db` (docs/operate/upgrade.md)"
+             keyspace snapshot restore {NODE_DIR}/{SNAPSHOT_DIR}/main.db`. A sealed cluster has \
+             to unseal that file first (docs/operate/upgrade.md)"
         ),
         None => format!("{risen}. To go back, restore a backup that the older program has made"),
     }

@@ -385,11 +385,16 @@ impl WatchStream {
         &mut self,
         key: WatchKey,
         revision: i64,
-        events: Vec<Bytes>,
+        mut events: Vec<Bytes>,
     ) -> Result<(), Disconnected> {
         let Some(&id) = self.ids.get(&key) else { return Ok(()) };
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(()) };
         watch.last_sent = Instant::now();
+        // The hub encodes an event once for all watches, whoever their callers are.
+        if let Some(viewer) = watch.api.keyspace().viewer_of(&watch.range) {
+            events = events.into_iter().map(|event| convert::shown_event(&viewer, event)).collect();
+        }
+
         let max_bytes =
             if watch.fragment { self.api.config().request_bytes_max } else { usize::MAX };
         // The header carries the revision of the last event. The store may be further ahead.

@@ -5,6 +5,8 @@
 //! - A sealed value is [`MAGIC`], the index of its data key (u32, little-endian), and the encrypted
 //!   value. It is bound to the key under which it is stored.
 //! - Encryption is ChaCha20-Poly1305, stored as a random nonce, the ciphertext and the tag.
+//! - A sealed field has no magic, and a key that is derived from the data key. Its nonce is a keyed hash
+//!   of its name and value, so a field that has not changed is equal in two backups.
 
 use crate::{Error, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,6 +18,7 @@ use std::fmt;
 
 /// Neither text nor JSON begins with these bytes. The last one is the format's version.
 const MAGIC: &[u8] = b"\xff\0synod-sealed\0\x01";
+const FIELD_PURPOSE: &str = "fields";
 const WRAP_CONTEXT: &[u8] = b"data key";
 
 type Key = [u8; 32];
@@ -26,7 +29,7 @@ fn random<const N: usize>() -> Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn derive(material: &[u8], purpose: &str) -> Key {
+pub(super) fn derive(material: &[u8], purpose: &str) -> Key {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, material), purpose.as_bytes());
     let mut key = [0; 32];
     key.copy_from_slice(tag.as_ref());
@@ -38,8 +41,16 @@ fn cipher(key: &Key) -> Option<LessSafeKey> {
 }
 
 fn encrypt(key: &Key, context: &[u8], plain: &[u8]) -> Result<Vec<u8>> {
+    encrypt_with(random()?, key, context, plain)
+}
+
+fn encrypt_with(
+    nonce: [u8; NONCE_LEN],
+    key: &Key,
+    context: &[u8],
+    plain: &[u8],
+) -> Result<Vec<u8>> {
     let failed = || Error::Internal("encryption failed".into());
-    let nonce = random::<NONCE_LEN>()?;
     let mut text = plain.to_vec();
     cipher(key)
         .ok_or_else(failed)?
@@ -199,18 +210,43 @@ impl Keyring {
     /// Seals a value that will be stored under `name`.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Result<Bytes> {
         let encrypted = encrypt(&self.current()?, name, value)?;
-        let index = ((self.keys.len() - 1) as u32).to_le_bytes();
-        Ok([MAGIC, index.as_slice(), encrypted.as_slice()].concat().into())
+        Ok([MAGIC, self.current_index().as_slice(), encrypted.as_slice()].concat().into())
     }
 
     /// Decrypts the value stored under `name`. An unsealed value is returned unchanged.
     pub fn open(&self, name: &[u8], value: &Bytes) -> Result<Bytes> {
         let Some(rest) = value.strip_prefix(MAGIC) else { return Ok(value.clone()) };
+        self.decrypt_indexed(name, rest, |key| key)
+    }
+
+    /// Seals a part of the value that will be stored under `name`.
+    pub fn seal_field(&self, name: &[u8], value: &[u8]) -> Result<Vec<u8>> {
+        let key = derive(&self.current()?, FIELD_PURPOSE);
+        let nonce_key = hmac::Key::new(hmac::HMAC_SHA256, &derive(&key, "nonces"));
+        let hash =
+            hmac::sign(&nonce_key, &[&(name.len() as u64).to_le_bytes()[..], name, value].concat());
+        let mut nonce = [0; NONCE_LEN];
+        nonce.copy_from_slice(&hash.as_ref()[..NONCE_LEN]);
+
+        Ok([&self.current_index()[..], &encrypt_with(nonce, &key, name, value)?[..]].concat())
+    }
+
+    pub fn open_field(&self, name: &[u8], sealed: &[u8]) -> Result<Bytes> {
+        self.decrypt_indexed(name, sealed, |key| derive(&key, FIELD_PURPOSE))
+    }
+
+    fn current_index(&self) -> [u8; 4] {
+        ((self.keys.len() - 1) as u32).to_le_bytes()
+    }
+
+    /// Decrypts what follows the index of a data key. `subkey` maps that key to the one to use.
+    fn decrypt_indexed(&self, name: &[u8], sealed: &[u8], subkey: fn(Key) -> Key) -> Result<Bytes> {
         let damaged =
             || Error::Corrupt(format!("the sealed value of {} is damaged", name.escape_ascii()));
-        let (index, encrypted) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
+        let (index, encrypted) = sealed.split_first_chunk::<4>().ok_or_else(damaged)?;
         let key = self.keys.get(u32::from_le_bytes(*index) as usize).copied().flatten();
-        decrypt(&key.ok_or_else(wrong_key)?, name, encrypted).map(Bytes::from).ok_or_else(damaged)
+        let key = subkey(key.ok_or_else(wrong_key)?);
+        decrypt(&key, name, encrypted).map(Bytes::from).ok_or_else(damaged)
     }
 }
 

@@ -5,9 +5,13 @@
 //! - On a node that cannot open the keyring, operations that need it fail. The node never falls
 //!   back to clear text, and creates a new key only when root declares the old one lost.
 
+mod fields;
 mod keyring;
+mod stream;
 
+pub use fields::{PrivateFields, SealField, Viewer};
 pub use keyring::{MasterKeys, is_sealed};
+pub use stream::SealedWriter;
 
 use crate::users::propose_until_done;
 use crate::{Error, Keyspace, Result, audit};
@@ -108,6 +112,14 @@ impl Sealer {
     pub fn signing_secrets(&self, users: &AuthStore) -> Vec<Bytes> {
         let sealed = self.keyring().map(|keyring| keyring.signing_secrets()).unwrap_or_default();
         [sealed, vec![users.secret.clone()]].concat()
+    }
+
+    /// Returns a short keyed hash of a text. It tells whether two texts are equal, and confirms no guess.
+    /// A node without the key returns the same for all texts.
+    pub fn tag(&self, users: &AuthStore, text: &str) -> String {
+        let secret = self.signing_secret(users).ok().filter(|secret| !secret.is_empty());
+        let hash = secret.map(|secret| keyring::derive(&keyring::derive(&secret, "tags"), text));
+        hash.unwrap_or_default()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Returns the value to store under `name`, sealed if the cluster is. Run a read barrier first,

@@ -818,6 +818,12 @@ fn new_routes_are_probed_and_services_without_instances_can_run() {
 }
 
 #[test]
+fn planted_secrets_reach_no_snapshot_other_worker_or_viewer() {
+    require_program("nft", "apt-get install nftables");
+    run("teams.planted", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn ci_builds_and_deploys_previews_without_root() {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];

@@ -3,6 +3,7 @@
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, Deployment, ReleaseKind, Service, secret_file};
+use crate::model::spec::private::is_hidden;
 use crate::model::spec::routed::port_of_route;
 use crate::{Job, JobError};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -368,6 +369,11 @@ impl Draft<'_> {
                 ));
             }
             let old = match value {
+                Some(value) if is_hidden(value) => {
+                    return invalid(format!(
+                        "nothing was changed, because the value of {name} is a placeholder for a hidden value: pass the real value"
+                    ));
+                }
                 Some(value) => spec.env.insert(name.clone(), value.clone()),
                 None => spec.env.remove(name),
             };

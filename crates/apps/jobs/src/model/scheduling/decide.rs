@@ -464,7 +464,7 @@ fn prune_finished_jobs(view: &JobSnapshot) -> Vec<Transaction> {
     }
     let mut ended: Vec<_> =
         view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record)).collect();
-    ended.sort_by_key(|(_, stored)| stored.modified);
+    ended.sort_by_key(|(_, stored)| stored.written());
     let excess = (ended.len() + view.settled_finished).saturating_sub(FINISHED_JOBS_MAX);
     ended.iter().take(excess).map(|(_, stored)| prune_job(stored)).collect()
 }

@@ -378,7 +378,7 @@ impl Scheduler {
         running.iter().for_each(|task| usage.add(task));
         let ended = records.jobs.iter().filter(|(_, stored)| records.has_ended(&stored.record));
         let finished: Vec<(i64, String)> =
-            ended.map(|(job, stored)| (stored.modified, job.clone())).collect();
+            ended.map(|(job, stored)| (stored.written(), job.clone())).collect();
         self.finished.extend(finished.iter().cloned());
         self.view.settled_finished = self.finished.len();
         self.parked.insert(name, Family { records, running, finished, triggers });

@@ -212,7 +212,7 @@ fn plans_name_the_changes_by_hand_that_they_overwrite() {
 }
 
 #[test]
-fn entries_have_plain_values_and_no_secrets() {
+fn entries_name_variables_and_have_no_values_or_secrets() {
     let mut world = deployed();
     for (name, value) in
         [("DB_PASSWORD", "hunter2"), ("DB", "postgres://u:hunter3@db"), ("MODE", "fast")]
@@ -223,8 +223,8 @@ fn entries_have_plain_values_and_no_secrets() {
     put(&mut world, TOKEN_KEY, "hunter5".into());
 
     let stored = json!(history(&world).0).to_string();
-    assert!(!stored.contains("hunter"), "{stored}");
-    for expected in ["DB_PASSWORD", "fast", "guest", "token"] {
+    assert!(!stored.contains("hunter") && !stored.contains("fast"), "{stored}");
+    for expected in ["DB_PASSWORD", "MODE", "guest", "token"] {
         assert!(stored.contains(expected), "{expected}: {stored}");
     }
 }

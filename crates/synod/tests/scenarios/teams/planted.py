@@ -1,0 +1,233 @@
+"""planted.py SYNOD PEERS [CASE...]: secrets in `.env`, a secret, an upload's ignored file and a MapReduce job
+are in no snapshot, no other worker's data and no viewer's output."""
+
+import base64
+import functools
+import json
+import os
+import secrets
+import subprocess
+from pathlib import Path
+
+from scenarios.harness.base import SYNOD, key_pair, main, run, start_cluster, synod, wait_for
+from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.sealed import MARK, Cluster, assert_clean, assert_clean_files, enter_project, in_web, record
+
+JOB_API = "/synod/v1/job/"
+ALL_JOBS = {"key": base64.b64encode(b"synod/job/job/").decode(), "range_end": base64.b64encode(b"synod/job/job0").decode()}
+
+
+@functools.cache
+def cluster() -> Cluster:
+    """All work runs on n2, and n3 is the other worker."""
+    made = Cluster(workers=2)
+    synod("job", "drain", "n3")
+    for user in ("viewer", "auditor", "team"):
+        synod("user", "add", user, "--no-password")
+        synod("role", "add", user)
+        synod("user", "grant-role", user, user)
+    synod("role", "grant-application", "team", "shop")
+    synod("role", "grant-application", "viewer", "shop", "--read-only")
+    for prefix in ("synod/job/", "synod/release/", "synod/api/", "synod/service/"):
+        synod("role", "grant-permission", "auditor", "read", prefix, "--prefix")
+
+    enter_project()
+    synod("deploy")
+    return made
+
+
+@functools.cache
+def login(user: str) -> dict[str, str]:
+    credential = synod("credential", "create", user, f"--for={user}").strip()
+    return cluster().without_login | {"SYNOD_CREDENTIAL": credential}
+
+
+@functools.cache
+def certificate(user: str) -> Path:
+    return cluster().certificate(user)
+
+
+def call(user: str, path: str, body: object = None) -> str:
+    status, text = cluster().request(certificate(user), path, body)
+    assert status == 200, (user, path, status, text)
+    return text
+
+
+def values_reach_their_tasks() -> None:
+    cluster()
+    assert in_web("echo $MODE $INLINE; cat /run/secrets/token").split() == [f"{MARK}-{one}" for one in ("variable", "inline", "secret")]
+    started = in_web("cat /tmp/started")
+    assert "unchanged" in synod("deploy", check=False) and in_web("cat /tmp/started") == started
+
+    synod("env", "web", f"BY_HAND={MARK}-by-hand", env=login("team"))
+    assert f"BY_HAND={MARK}-by-hand" in synod("env", "web", env=login("team"))
+    assert in_web("echo $BY_HAND $MODE") == f"{MARK}-by-hand {MARK}-variable"
+
+    check = f'test "$A$0" = {MARK}-flag{MARK}-argument'
+    synod("job", "run", "--name=batch", f"--env=A={MARK}-flag", "--", "sh", "-c", check, f"{MARK}-argument", input="")
+
+
+def upload_and_mapreduce() -> None:
+    work = cluster().work
+    source = work / "source"
+    source.mkdir()
+    (source / ".env.production").write_text(f"KEY={MARK}-ignored\n")
+    (source / ".gitignore").write_text(".env.production\n")
+    (source / "run.sh").write_text("exec sleep 900\n")
+    synod("deploy", "uploaded", "--upload", "--no-port", "--command", "sh", "run.sh", cwd=source)
+    assert list((work / "n2").rglob("run.sh")) and not list((work / "n2").rglob(".env.production"))
+
+    access_key, secret_key = key_pair()
+    store = {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, "AWS_CA_BUNDLE": str(cluster().cluster_file)}
+    store["AWS_ENDPOINT_URL"] = f"https://{cluster().member.address}:9000"
+    for path, body in (("words", ""), ("words/in/a", "one\ntwo\n")):
+        signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{access_key}:{secret_key}"]
+        unsigned_body = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--data-binary", body]
+        run("curl", "-sSf", "--cacert", cluster().cluster_file, *signed, "-XPUT", *unsigned_body, f"{store['AWS_ENDPOINT_URL']}/{path}")
+    job = 'input = "s3://words/in/*"\noutput = "s3://words/out"\nmapper = ["sh", "-c", "test -n \\"$TOKEN\\" && cat"]\n'
+    (work / "count.toml").write_text(job + f'env = {{ TOKEN = "{MARK}-mapreduce" }}\n')
+    assert "2 lines" in synod("mapreduce", "run", "count.toml", "--on", "cluster", env=os.environ | store, cwd=work, check=False)
+
+
+def viewers_see_no_value() -> None:
+    commands = ["env web", "ps --all", "releases web", "releases web --diff --show-values", "release list", "release diff", "history"]
+    commands += ["job status shop-web", "job list", "application show shop"]
+    pages = ["/synod/jobs?job=shop-web", "/synod/applications?name=shop", "/synod/applications/state?name=shop"]
+    pages += ["/synod/applications/diff?name=shop&from=1&to=2"]
+    methods = {"get": {"name": "shop-web"}, "list": {}, "history": {}, "releases": {"application": "shop", "number": 2}}
+    secret_key = key_pair()[1]
+
+    for user in ("viewer", "auditor"):
+        for command in commands:
+            for output in ("text", "json"):
+                assert_clean(f"{user}: {command}", synod(*command.split(), f"--output={output}", env=login(user)), secret_key)
+        for page in pages:
+            assert_clean(f"{user}: {page}", call(user, page), secret_key)
+        for method, body in methods.items():
+            assert_clean(f"{user}: {method}", call(user, JOB_API + method, body), secret_key)
+        assert "MODE=(hidden:" in synod("env", "web", env=login(user))
+        assert "env.BY_HAND" in synod("release", "diff", env=login(user))
+
+    for tool in ("instances", "versions", "releases", "history", "changes"):
+        arguments = {"application": "shop"} if tool == "releases" else {}
+        request = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": tool, "arguments": arguments}}
+        with subprocess.Popen([SYNOD, "mcp"], env=login("viewer"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
+            assert server.stdout
+            print(json.dumps(request), file=server.stdin, flush=True)
+            answer = server.stdout.readline()
+        assert "untrusted-data" in answer, answer
+        assert_clean(f"MCP: {tool}", answer, secret_key)
+
+
+def read_through_etcd(identity: Path) -> str:
+    """Returns all jobs' records, from a range read and from a transaction."""
+    pairs = json.loads(cluster().request(identity, "/v3/kv/range", ALL_JOBS)[1])["kvs"]
+    txn = json.loads(cluster().request(identity, "/v3/kv/txn", {"success": [{"request_range": ALL_JOBS}]})[1])
+    pairs += txn["responses"][0]["response_range"]["kvs"]
+    return "".join(base64.b64decode(pair["value"]).decode() for pair in pairs)
+
+
+def etcd_api_serves_each_its_own() -> None:
+    work, secret_key = cluster().work, key_pair()[1]
+    for identity in (certificate("auditor"), next((work / "n3").rglob("worker.pem"))):
+        records = read_through_etcd(identity)
+        assert "BY_HAND" in records
+        assert_clean(str(identity), records, secret_key)
+
+    # The batch job has ended.
+    own = read_through_etcd(next((work / "n2").rglob("worker.pem")))
+    assert f"{MARK}-variable" in own and f"{MARK}-flag" not in own
+
+    assert_clean("the releases", synod("get", "--prefix", "synod/release/shop/spec/", env=login("auditor")))
+    watch = run("timeout", "2", SYNOD, "watch", "--prefix", "synod/job/job/", "--rev=1", env=login("auditor"), check=False)
+    assert "BY_HAND" in watch, watch
+    assert_clean("a watch", watch, secret_key)
+
+
+def hidden_values_are_never_blanked() -> None:
+    before = record("shop-web")["job"]
+    descriptions = [json.loads(call("viewer", JOB_API + "get", {"name": "shop-web"}))["job"]["job"]]
+    descriptions.append(json.loads(call("root", "/synod/jobs?job=shop-web"))["job"])
+    for spec in descriptions:
+        call("team", JOB_API + "deploy", {"job": spec})
+        assert record("shop-web")["job"] == before
+
+    status, text = cluster().request(certificate("root"), JOB_API + "deploy", {"job": descriptions[0] | {"name": "shop-copy", "volumes": []}})
+    assert status != 200 and "placeholder" in text, text
+
+    [line] = [line for line in synod("env", "web", env=login("viewer")).splitlines() if line.startswith("MODE=")]
+    has_succeeded, said = attempt("env", "web", line)
+    assert not has_succeeded and "placeholder" in said, said
+    assert record("shop-web")["job"] == before
+
+
+def replaced_secret_stays_replaced() -> None:
+    Path("token").write_text(f"{MARK}-replaced")
+    synod("deploy")
+    assert "keeps its current value" in synod("rollback", check=False)
+    assert in_web("echo $BY_HAND; cat /run/secrets/token").split() == [f"{MARK}-by-hand", f"{MARK}-replaced"]
+
+
+def backup_brings_values_back() -> None:
+    location = [f"--key-file={cluster().work}/backup.key"]
+    synod("backup", "key", cluster().work / "backup.key")
+    synod("backup", "create", f"--to={cluster().work}/backups", *location)
+
+    synod("stop", "web")
+    synod("del", "synod/job/job/shop-web", check=False)
+    synod("backup", "recover", "--service=shop-web", f"--from={cluster().work}/backups", *location)
+    assert wait_for("the service", lambda: in_web("echo $MODE")) == f"{MARK}-variable"
+
+
+def nothing_is_stored_in_clear_text() -> None:
+    secret_key = key_pair()[1]
+    snapshot = cluster().snapshot()
+    assert b"BY_HAND" in snapshot
+    assert_clean("the snapshot", snapshot, secret_key)
+    for name in ("n1", "n3"):
+        assert_clean_files(cluster().work / name, secret_key)
+        assert_clean(f"the log of {name}", (cluster().work / f"{name}.log").read_bytes(), secret_key)
+
+
+def values_end_with_their_application() -> None:
+    synod("application", "remove", "shop", "--volumes", "--yes")
+    synod("stop", "uploaded")
+    left = synod("get", "--prefix", "--keys-only", "synod/")
+    assert "shop/secret" not in left and "synod/release/shop" not in left and "job/shop-web" not in left, left
+    wait_for("the worker's cleanup", lambda: assert_clean_files(cluster().work / "n2") is None, 10)
+
+
+def cluster_that_is_sealed_later() -> None:
+    os.chdir(cluster().work)
+    Path("later").mkdir()
+    os.chdir("later")
+    del os.environ["SYNOD_CLUSTER_FILE"]
+    [machine] = start_cluster(1)
+    synod("job", "run", "--detach", "--name=early", f"--env=A={MARK}-early", "--", "true", input="")
+
+    Path("sealing.key").write_text(secrets.token_hex(32))
+    Path("sealing.key").chmod(0o600)
+    machine.node.terminate()
+    machine.node.wait()
+    machine.server.append("--sealing-key-file=sealing.key")
+    machine.boot()
+    wait_for("the rotation", lambda: synod("admin", "secrets", "rotate"))
+
+    wait_for("the sealing", lambda: assert_clean("the snapshot", cluster().snapshot()) is None, 10)
+    assert record("early")["job"]["env"] == {"A": f"{MARK}-early"}
+
+
+main(
+    lambda: run_cases(
+        values_reach_their_tasks,
+        upload_and_mapreduce,
+        viewers_see_no_value,
+        etcd_api_serves_each_its_own,
+        hidden_values_are_never_blanked,
+        replaced_secret_stays_replaced,
+        backup_brings_values_back,
+        nothing_is_stored_in_clear_text,
+        values_end_with_their_application,
+        cluster_that_is_sealed_later,
+    )
+)
