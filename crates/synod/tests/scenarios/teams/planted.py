@@ -27,6 +27,7 @@ def cluster() -> Cluster:
         synod("role", "add", user)
         synod("user", "grant-role", user, user)
     synod("role", "grant-application", "team", "shop")
+    synod("role", "grant-permission", "team", "read", "synod/s3/synod-images/box/", "--prefix")
     synod("role", "grant-application", "viewer", "shop", "--read-only")
     for prefix in ("synod/job/", "synod/release/", "synod/api/", "synod/service/"):
         synod("role", "grant-permission", "auditor", "read", prefix, "--prefix")
@@ -67,16 +68,19 @@ def values_reach_their_tasks() -> None:
     synod("job", "run", "--name=batch", f"--env=A={MARK}-flag", "--", "sh", "-c", check, f"{MARK}-argument", input="")
 
 
-def upload_and_mapreduce() -> None:
+def upload_leaves_out_an_ignored_file() -> None:
     work = cluster().work
     source = work / "source"
     source.mkdir()
     (source / ".env.production").write_text(f"KEY={MARK}-ignored\n")
     (source / ".gitignore").write_text(".env.production\n")
     (source / "run.sh").write_text("exec sleep 900\n")
-    synod("deploy", "uploaded", "--upload", "--no-port", "--command", "sh", "run.sh", cwd=source)
+    synod("deploy", "uploaded", "--upload", "--no-port", "--min-healthy-time=1s", "--command", "sh", "run.sh", cwd=source)
     assert list((work / "n2").rglob("run.sh")) and not list((work / "n2").rglob(".env.production"))
 
+
+def mapreduce_gets_its_keys() -> None:
+    work = cluster().work
     access_key, secret_key = key_pair()
     store = {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, "AWS_CA_BUNDLE": str(cluster().cluster_file)}
     store["AWS_ENDPOINT_URL"] = f"https://{cluster().member.address}:9000"
@@ -86,7 +90,8 @@ def upload_and_mapreduce() -> None:
         run("curl", "-sSf", "--cacert", cluster().cluster_file, *signed, "-XPUT", *unsigned_body, f"{store['AWS_ENDPOINT_URL']}/{path}")
     job = 'input = "s3://words/in/*"\noutput = "s3://words/out"\nmapper = ["sh", "-c", "test -n \\"$TOKEN\\" && cat"]\n'
     (work / "count.toml").write_text(job + f'env = {{ TOKEN = "{MARK}-mapreduce" }}\n')
-    assert "2 lines" in synod("mapreduce", "run", "count.toml", "--on", "cluster", env=os.environ | store, cwd=work, check=False)
+    said = synod("mapreduce", "run", "count.toml", "--on", "cluster", env=os.environ | store, cwd=work, check=False)
+    assert "2 lines" in said, said
 
 
 def viewers_see_no_value() -> None:
@@ -146,7 +151,7 @@ def etcd_api_serves_each_its_own() -> None:
 
 def hidden_values_are_never_blanked() -> None:
     before = record("shop-web")["job"]
-    descriptions = [json.loads(call("viewer", JOB_API + "get", {"name": "shop-web"}))["job"]["job"]]
+    descriptions = [json.loads(call("viewer", JOB_API + "get", {"name": "shop-web"}))["status"]["job"]]
     descriptions.append(json.loads(call("root", "/synod/jobs?job=shop-web"))["job"])
     for spec in descriptions:
         call("team", JOB_API + "deploy", {"job": spec})
@@ -191,7 +196,7 @@ def nothing_is_stored_in_clear_text() -> None:
 
 def values_end_with_their_application() -> None:
     synod("application", "remove", "shop", "--volumes", "--yes")
-    synod("stop", "uploaded")
+    synod("job", "stop", "uploaded")
     left = synod("get", "--prefix", "--keys-only", "synod/")
     assert "shop/secret" not in left and "synod/release/shop" not in left and "job/shop-web" not in left, left
     wait_for("the worker's cleanup", lambda: assert_clean_files(cluster().work / "n2") is None, 10)
@@ -203,7 +208,7 @@ def cluster_that_is_sealed_later() -> None:
     os.chdir("later")
     del os.environ["SYNOD_CLUSTER_FILE"]
     [machine] = start_cluster(1)
-    synod("job", "run", "--detach", "--name=early", f"--env=A={MARK}-early", "--", "true", input="")
+    synod("job", "run", "--detach", "--anyway", "--name=early", f"--env=A={MARK}-early", "--", "true", input="")
 
     Path("sealing.key").write_text(secrets.token_hex(32))
     Path("sealing.key").chmod(0o600)
@@ -220,7 +225,8 @@ def cluster_that_is_sealed_later() -> None:
 main(
     lambda: run_cases(
         values_reach_their_tasks,
-        upload_and_mapreduce,
+        upload_leaves_out_an_ignored_file,
+        mapreduce_gets_its_keys,
         viewers_see_no_value,
         etcd_api_serves_each_its_own,
         hidden_values_are_never_blanked,

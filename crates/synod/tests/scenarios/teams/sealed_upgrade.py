@@ -27,10 +27,11 @@ def test() -> None:
     # The migration rewrites these in the opposite order.
     owners = ("second", "first")
     for name in owners:
-        run(PREVIOUS, "deploy", name, "--no-port", "--volume=shared:data", f"--env=A={MARK}-{name}", "--command", "sleep", "900")
+        settings = ["--no-port", "--min-healthy-time=1s", "--volume=shared:data", f"--env=A={MARK}-{name}"]
+        run(PREVIOUS, "deploy", name, *settings, "--command", "sleep", "900")
         if name == "first":
             run(PREVIOUS, "backup", "create", f"--to={cluster.work}/backups", backups[1])
-        run(PREVIOUS, "stop", name)
+        run(PREVIOUS, "stop", f"default/{name}")
     revisions = [last_write(name) for name in owners]
     started = in_web("cat /tmp/started", PREVIOUS)
     assert MARK.encode() in cluster.snapshot(PREVIOUS)
