@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import ssl
 import subprocess
@@ -48,7 +49,7 @@ class Cluster:
         self.workers: dict[str, subprocess.Popen[bytes]] = {}
         # A worker reloads the program from this path.
         self.program = Path("synod").resolve()
-        self.program.symlink_to(program)
+        shutil.copy(program, self.program)
 
         run(program, "cluster-file", self.cluster_file)
         self.without_login = dict(os.environ)
@@ -81,7 +82,7 @@ class Cluster:
 
     def upgrade(self) -> None:
         self.program.unlink()
-        self.program.symlink_to(SYNOD)
+        shutil.copy(SYNOD, self.program)
         self.node.terminate()
         self.node.wait()
         self.start_member()

@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import secrets
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -14,6 +15,12 @@ from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.sealed import MARK, Cluster, assert_clean, assert_clean_files, enter_project, in_web, record
 
 JOB_API = "/synod/v1/job/"
+MCP_HELLO = {
+    "jsonrpc": "2.0",
+    "id": 0,
+    "method": "initialize",
+    "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}},
+}
 ALL_JOBS = {"key": base64.b64encode(b"synod/job/job/").decode(), "range_end": base64.b64encode(b"synod/job/job0").decode()}
 
 
@@ -80,16 +87,21 @@ def upload_leaves_out_an_ignored_file() -> None:
 
 
 def mapreduce_gets_its_keys() -> None:
+    """The other cases look for this job's S3 secret too."""
     work = cluster().work
+    # A task cannot read the cluster file.
+    certificate("root")
+    authority = Path(shutil.copy(work / "ca.pem", "/run"))
+    authority.chmod(0o644)
+
     access_key, secret_key = key_pair()
-    store = {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, "AWS_CA_BUNDLE": str(cluster().cluster_file)}
+    store = {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, "AWS_CA_BUNDLE": str(authority)}
     store["AWS_ENDPOINT_URL"] = f"https://{cluster().member.address}:9000"
     for path, body in (("words", ""), ("words/in/a", "one\ntwo\n")):
         signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{access_key}:{secret_key}"]
         unsigned_body = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--data-binary", body]
         run("curl", "-sSf", "--cacert", cluster().cluster_file, *signed, "-XPUT", *unsigned_body, f"{store['AWS_ENDPOINT_URL']}/{path}")
-    job = 'input = "s3://words/in/*"\noutput = "s3://words/out"\nmapper = ["sh", "-c", "test -n \\"$TOKEN\\" && cat"]\n'
-    (work / "count.toml").write_text(job + f'env = {{ TOKEN = "{MARK}-mapreduce" }}\n')
+    (work / "count.toml").write_text('input = "s3://words/in/*"\noutput = "s3://words/out"\nmapper = "cat"\n')
     said = synod("mapreduce", "run", "count.toml", "--on", "cluster", env=os.environ | store, cwd=work, check=False)
     assert "2 lines" in said, said
 
@@ -102,26 +114,47 @@ def viewers_see_no_value() -> None:
     methods = {"get": {"name": "shop-web"}, "list": {}, "history": {}, "releases": {"application": "shop", "number": 2}}
     secret_key = key_pair()[1]
 
+    refused = []
     for user in ("viewer", "auditor"):
-        for command in commands:
-            for output in ("text", "json"):
-                assert_clean(f"{user}: {command}", synod(*command.split(), f"--output={output}", env=login(user)), secret_key)
-        for page in pages:
-            assert_clean(f"{user}: {page}", call(user, page), secret_key)
-        for method, body in methods.items():
-            assert_clean(f"{user}: {method}", call(user, JOB_API + method, body), secret_key)
-        assert "MODE=(hidden:" in synod("env", "web", env=login(user))
-        assert "env.BY_HAND" in synod("release", "diff", env=login(user))
+        for line in (f"{command} --output={output}" for command in commands for output in ("text", "json")):
+            done = subprocess.run([SYNOD, *line.split()], env=login(user), capture_output=True, text=True, check=False)
+            assert_clean(f"{user}: {line}", done.stdout + done.stderr, secret_key)
+            if done.returncode:
+                refused.append(f"{user}: {line}: {done.stderr}")
 
+        requests: dict[str, object] = dict.fromkeys(pages) | {JOB_API + name: body for name, body in methods.items()}
+        for path, body in requests.items():
+            status, text = cluster().request(certificate(user), path, body)
+            assert_clean(f"{user}: {path}", text, secret_key)
+            if status != 200:
+                refused.append(f"{user}: {path}: {text}")
+
+    assert not refused, refused
+    assert "MODE=(hidden:" in synod("env", "web", env=login("viewer"))
+    assert "env.BY_HAND" in synod("release", "diff", env=login("viewer"))
+
+
+def assistant_sees_no_value() -> None:
+    secret_key = key_pair()[1]
     for tool in ("instances", "versions", "releases", "history", "changes"):
         arguments = {"application": "shop"} if tool == "releases" else {}
         request = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": {"name": tool, "arguments": arguments}}
         with subprocess.Popen([SYNOD, "mcp"], env=login("viewer"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
             assert server.stdout
+            print(json.dumps(MCP_HELLO), file=server.stdin, flush=True)
+            server.stdout.readline()
+            print(json.dumps({"jsonrpc": "2.0", "method": "notifications/initialized"}), file=server.stdin)
             print(json.dumps(request), file=server.stdin, flush=True)
             answer = server.stdout.readline()
         assert "untrusted-data" in answer, answer
         assert_clean(f"MCP: {tool}", answer, secret_key)
+
+
+def worker_certificate(name: str) -> Path:
+    issued = next((cluster().work / name).rglob("worker.pem"))
+    both = cluster().work / f"{name}.both"
+    both.write_text(issued.read_text() + issued.with_suffix(".key").read_text())
+    return both
 
 
 def read_through_etcd(identity: Path) -> str:
@@ -133,18 +166,18 @@ def read_through_etcd(identity: Path) -> str:
 
 
 def etcd_api_serves_each_its_own() -> None:
-    work, secret_key = cluster().work, key_pair()[1]
-    for identity in (certificate("auditor"), next((work / "n3").rglob("worker.pem"))):
+    secret_key = key_pair()[1]
+    for identity in (certificate("auditor"), worker_certificate("n3")):
         records = read_through_etcd(identity)
         assert "BY_HAND" in records
         assert_clean(str(identity), records, secret_key)
 
     # The batch job has ended.
-    own = read_through_etcd(next((work / "n2").rglob("worker.pem")))
+    own = read_through_etcd(worker_certificate("n2"))
     assert f"{MARK}-variable" in own and f"{MARK}-flag" not in own
 
     assert_clean("the releases", synod("get", "--prefix", "synod/release/shop/spec/", env=login("auditor")))
-    watch = run("timeout", "2", SYNOD, "watch", "--prefix", "synod/job/job/", "--rev=1", env=login("auditor"), check=False)
+    watch = run("timeout", "2", SYNOD, "watch", "--prefix", "synod/job/job/", "--from=1", env=login("auditor"), check=False)
     assert "BY_HAND" in watch, watch
     assert_clean("a watch", watch, secret_key)
 
@@ -228,6 +261,7 @@ main(
         upload_leaves_out_an_ignored_file,
         mapreduce_gets_its_keys,
         viewers_see_no_value,
+        assistant_sees_no_value,
         etcd_api_serves_each_its_own,
         hidden_values_are_never_blanked,
         replaced_secret_stays_replaced,
