@@ -48,6 +48,9 @@ impl CommandError {
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            CommandError::Exited { code, stderr } if stderr.is_empty() => {
+                write!(f, "exit code {code}, with nothing on stderr")
+            }
             CommandError::Exited { code, stderr } => write!(f, "exit code {code}: {stderr}"),
             CommandError::InputUnread => {
                 f.write_str("the command exited without reading the whole dump")

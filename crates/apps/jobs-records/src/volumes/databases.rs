@@ -158,7 +158,11 @@ impl Database {
 
     /// Returns the script that writes a dump to stdout. That of Redis exits with 77 in a replica or a Sentinel.
     pub fn dump_script(self, job: &Job) -> Script {
-        self.script(job, "dump")
+        let redis = concat!(
+            include_str!("databases/redis_snapshot.sh"),
+            include_str!("databases/redis_dump.sh")
+        );
+        self.script(job, if self == Database::Redis { redis } else { "dump" })
     }
 
     /// Returns the script that loads a dump from stdin into a new instance.

@@ -27,7 +27,11 @@ impl RedisFlush {
         if paths.is_empty() || !job.gets_flushed() {
             return None;
         }
-        let mut script = redis.script(job, include_str!("databases/redis_flush.sh"));
+        let main = concat!(
+            include_str!("databases/redis_snapshot.sh"),
+            include_str!("databases/redis_flush.sh")
+        );
+        let mut script = redis.script(job, main);
         script.input += &(paths.join("\n") + "\n");
         let command = include_str!("databases/redis_running.sh").into();
         let probe = Script { command, input: String::new() };

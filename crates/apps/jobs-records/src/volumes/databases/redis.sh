@@ -14,21 +14,8 @@ make_dir() {
     dir=$(mktemp -d 2>/dev/null || mktemp -d -p /data)
     trap 'kill $source 2>/dev/null || :; rm -rf "$dir"' EXIT
 }
-dump() {
-    if ! has replication role:master; then
-        ! has replication role: || skip "a load would detach the replica from its master"
-        ! grep -qs '\[sentinel\]' /proc/[0-9]*/cmdline || skip "a Sentinel has no data"
-        fail "the server does not answer, or refuses the login"
-    fi
-    # The files are better than a dump that cannot be loaded.
-    [ -n "$(cli COMMAND INFO replicaof)" ] && [ -n "$(get databases)" ] || fail "a load needs the commands REPLICAOF and CONFIG"
-    [ "$(get cluster-enabled)" != yes ] && [ "$(get tls-replication)" != yes ] || fail "a load needs replication without TLS or a cluster"
-    make_dir
-    cli --rdb "$dir/dump.rdb" >&2
-    cat "$dir/dump.rdb"
-}
 is_alive() { kill -0 $source || fail "$(tail -n 3 "$dir/log")"; }
-is_serving() { is_alive; grep -qi 'ready to accept' "$dir/log"; }
+is_serving() { is_alive; grep -qsi 'ready to accept' "$dir/log"; }
 is_synced() {
     is_alive
     has replication master_sync_in_progress:1 || idle=$((idle + 1))
