@@ -3,6 +3,7 @@
 
 mod checksum;
 mod key_test;
+mod lifecycle;
 mod object_lock;
 mod profile;
 mod request;
@@ -13,6 +14,7 @@ mod tests;
 mod versions;
 
 pub use key_test::KeyRights;
+pub use lifecycle::Lifecycle;
 pub use object_lock::{DefaultLock, Extension};
 pub(crate) use versions::{Past, UNVERSIONED, Version, Versions};
 

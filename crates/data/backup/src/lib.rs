@@ -68,7 +68,7 @@ pub mod trials;
 mod upload;
 pub mod wal_archive;
 
-pub use bucket::{Bucket, DefaultLock, Extension, KeyRights};
+pub use bucket::{Bucket, DefaultLock, Extension, KeyRights, Lifecycle};
 pub use check::{Damage, check};
 #[cfg(feature = "server")]
 pub use compare::{PageFn, compare};

@@ -6,7 +6,8 @@
 use crate::lock::{Contention, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest};
 use crate::records::read_catalog;
-use crate::{BackupError, History, KeepReason, Repository, Result, Retention, Target};
+use crate::repository::MANIFESTS;
+use crate::{BackupError, History, KeepReason, Lifecycle, Repository, Result, Retention, Target};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 
@@ -32,8 +33,12 @@ pub struct PruneReport {
     pub removed: Vec<String>,
     /// The number of chunks that were deleted.
     pub removed_chunks: u64,
-    /// The total length of their files.
+    /// The total length of their files, if the target has freed it.
     pub freed_bytes: u64,
+    /// That length, if the bucket keeps the files as earlier versions.
+    pub hidden_bytes: u64,
+    /// The rules of such a bucket.
+    pub lifecycle: Option<Lifecycle>,
     /// Whether nothing was deleted because a backup is running.
     pub deferred: bool,
     /// Whether something remains because the key or the bucket forbids its deletion.
@@ -128,6 +133,7 @@ pub fn prune(
         }
     }
     let mut needed = needed_chunks(repository, &kept)?;
+    let lifecycle = kept_versions(repository, &ids)?;
 
     let undeletable = match &lock {
         Some(lock) => remove_backups(repository, lock, &removed)?,
@@ -142,6 +148,7 @@ pub fn prune(
         protected,
         removed: sorted_ids(&removed),
         refused: !undeletable.is_empty(),
+        lifecycle,
         ..Default::default()
     };
 
@@ -153,6 +160,14 @@ pub fn prune(
 
     lock.iter().try_for_each(TargetLock::sweep)?;
     Ok(report)
+}
+
+/// Returns the rules of a target that keeps deleted files. `ids` are those of its backups.
+fn kept_versions(repository: &Repository, ids: &[String]) -> Result<Option<Lifecycle>> {
+    let (Target::S3(bucket), Some(id)) = (repository.parts().0, ids.last()) else {
+        return Ok(None);
+    };
+    bucket.kept_versions(&format!("{MANIFESTS}/{id}")).map_err(BackupError::Target)
 }
 
 fn sorted_ids(backups: &[&Manifest]) -> Vec<String> {
@@ -200,7 +215,10 @@ fn remove_unused_chunks(
             report.refused |= gone.contains(&false);
             for ((_, bytes), _) in batch.iter().zip(gone).filter(|(_, is_gone)| *is_gone) {
                 report.removed_chunks += 1;
-                report.freed_bytes += bytes;
+                match report.lifecycle {
+                    Some(_) => report.hidden_bytes += bytes,
+                    None => report.freed_bytes += bytes,
+                }
             }
         }
     }

@@ -13,6 +13,7 @@ mod salvage;
 mod second_target;
 mod stolen_key;
 mod store;
+mod versioned;
 
 use crate::check::verify;
 use crate::stream::{CellHeader, StateHeader, frame};

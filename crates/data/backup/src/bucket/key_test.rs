@@ -1,7 +1,7 @@
 //! Finds out what the bucket's access key may do, by trying it on a file of its own.
 
 use super::request::Call;
-use super::{Bucket, DefaultLock};
+use super::{Bucket, DefaultLock, Lifecycle};
 use crate::key::random;
 use crate::manifest::hex;
 use crate::{BackupError, CLOCK_SKEW_MAX_MS, Result, Target};
@@ -18,6 +18,7 @@ pub struct KeyRights {
     pub deletes_versions: bool,
     pub lock: Option<DefaultLock>,
     pub extends_locks: bool,
+    pub lifecycle: Lifecycle,
 }
 
 impl KeyRights {
@@ -26,8 +27,15 @@ impl KeyRights {
         if self.versioned { !self.deletes_versions } else { !self.overwrites && !self.deletes }
     }
 
-    /// Says what the backups are protected against, and what is missing.
+    /// Says what the backups are protected against, when their space is freed, and what is missing.
     pub fn describe(&self) -> Vec<String> {
+        let mut lines = self.describe_protection();
+        lines.extend(self.versioned.then(|| self.lifecycle.describe_versions()));
+        lines.extend(self.lifecycle.describe_files());
+        lines
+    }
+
+    fn describe_protection(&self) -> Vec<String> {
         if !self.survives_theft() {
             let right = match (self.versioned, self.deletes) {
                 (true, _) => "delete the versions of files",
@@ -84,7 +92,11 @@ impl Bucket {
         let written = self.call(&Call { body: "first", ..on_file(Method::PUT) })?;
         let version = written.headers().get("x-amz-version-id").and_then(|id| id.to_str().ok());
 
-        let mut rights = KeyRights { lock: self.default_lock()?, ..KeyRights::default() };
+        let mut rights = KeyRights {
+            lock: self.default_lock()?,
+            lifecycle: self.lifecycle()?,
+            ..KeyRights::default()
+        };
         if let Some(lock) = &rights.lock {
             let until_ms = self.time_ms()? + lock.period_ms() + CLOCK_SKEW_MAX_MS;
             rights.extends_locks = self.put_retention(name, &lock.mode, until_ms).is_ok();

@@ -32,6 +32,12 @@ pub struct State {
     pub lacks_conditions: bool,
     /// Whether an ETag is not the MD5 of its file, as with SSE-KMS.
     pub has_opaque_etags: bool,
+    /// Whether it admits to its versions, as every bucket at Backblaze B2 does.
+    pub shows_versioning: bool,
+    /// Whether the key may read the bucket's settings.
+    pub hides_settings: bool,
+    /// The days of the lifecycle rule for noncurrent versions.
+    pub noncurrent_days: Option<u32>,
     /// The names of the files that requests have downloaded.
     pub downloaded: Vec<String>,
     /// The header with each file's metadata. Like a careful forger, [`State::change`] keeps it.
@@ -68,6 +74,22 @@ impl State {
         }
     }
 
+    /// Returns the space that all versions take.
+    pub fn billed_bytes(&self) -> usize {
+        let kept = self.changes.iter().enumerate().filter(|(id, _)| !self.expired.contains(id));
+        kept.filter_map(|(_, (_, content))| content.as_ref()).map(Vec::len).sum()
+    }
+
+    fn lifecycle(&self) -> (u16, Vec<u8>) {
+        let Some(days) = self.noncurrent_days else { return (404, Vec::new()) };
+        let rules = format!(
+            "<LifecycleConfiguration><Rule><Filter><Prefix></Prefix></Filter><Status>Enabled</Status>\
+             <NoncurrentVersionExpiration><NoncurrentDays>{days}</NoncurrentDays>\
+             </NoncurrentVersionExpiration></Rule></LifecycleConfiguration>"
+        );
+        (200, rules.into())
+    }
+
     fn versions(&self) -> Vec<u8> {
         let kept = self.changes.iter().enumerate().filter(|(id, _)| !self.expired.contains(id));
         let entries = kept.map(|(id, (name, content))| {
@@ -86,6 +108,12 @@ impl State {
     fn query(&self, query: &str) -> (u16, Vec<u8>) {
         match query.split_once('=').unwrap() {
             ("object-lock", _) => (404, Vec::new()),
+            ("versioning" | "lifecycle", _) if self.hides_settings => (403, Vec::new()),
+            ("versioning", _) => {
+                let status = if self.shows_versioning { "<Status>Enabled</Status>" } else { "" };
+                (200, format!("<VersioningConfiguration>{status}</VersioningConfiguration>").into())
+            }
+            ("lifecycle", _) => self.lifecycle(),
             ("versions", _) => match self.hides_versions {
                 Some(status) => (status, Vec::new()),
                 None => (200, self.versions()),
@@ -255,7 +283,13 @@ impl Store {
                 .insert(path.clone(), metadata.map(|line| line.clone() + "\r\n").collect());
         }
 
-        let metadata = state.metadata.get(&path).cloned().unwrap_or_default();
+        let mut metadata = state.metadata.get(&path).cloned().unwrap_or_default();
+        if state.shows_versioning
+            && let Some(id) =
+                state.changes.iter().rposition(|(name, _)| path == format!("/b/{name}"))
+        {
+            metadata += &format!("x-amz-version-id: {id}\r\n");
+        }
         let etag = match method == "HEAD" && !state.has_opaque_etags {
             true => synod_base::hex(&synod_s3_md5::md5(&body)),
             false => "1".into(),
