@@ -363,6 +363,7 @@ pub fn docker(root: &Path) -> Result<(), String> {
         conda(&dir, "minio-env", &[MINIO_SERVER])?;
         conda(&dir, "postgres14-env", &["postgresql=14"])?;
         conda(&dir, "postgres18-env", &["postgresql=18"])?;
+        conda(&dir, "valkey-env", &["valkey-server=9"])?;
     }
     if has("npm") {
         npm(&dir, "axe", AXE)?;

@@ -49,6 +49,7 @@ mod shells;
 mod spec;
 pub mod status;
 pub mod tickets;
+mod unbacked;
 mod unreadable;
 mod upgrade;
 pub mod what_if;

@@ -2,6 +2,7 @@
 
 use crate::original_nodes::OriginalNodes;
 use crate::replica::Replica;
+use crate::unbacked::Uncopied;
 use crate::unreadable::UnreadableKeys;
 use crate::workers;
 use bytes::Bytes;
@@ -10,8 +11,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_diagnose::{
-    CrowdedService, DamagedStandby, FailingInstance, FullVolume, JobSignals, OperationSignal,
-    VolumeDisk, WaitingVolume, WorseReleaseSignal,
+    BackupPolicy, CrowdedService, DamagedStandby, FailingInstance, FullVolume, JobSignals,
+    OperationSignal, VolumeDisk, WaitingVolume, WorseReleaseSignal,
 };
 use synod_facts::{Record, Schema};
 use synod_http::{InProcess, Request, query_param};
@@ -165,6 +166,7 @@ struct Scan {
     standbys: BTreeMap<VolumeKey, StandbyStatus>,
     damaged_standbys: Vec<DamagedStandby>,
     crowded: Vec<CrowdedService>,
+    uncopied: Uncopied,
     lost_volumes: Vec<WaitingVolume>,
     original_nodes: Vec<String>,
     full_disks: Vec<VolumeDisk>,
@@ -342,6 +344,7 @@ fn scan(
     handle: &MemberHandle,
     stall: &mut StallDetector,
     others: &UnreadableKeys,
+    backups: BackupPolicy,
 ) -> Option<(Scan, NodeUpkeep)> {
     let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
     // Without a scheduler, writes are due for a known reason.
@@ -377,6 +380,7 @@ fn scan(
                 .unwrap_or_default(),
             point_bytes: point_bytes(&view),
             crowded: crowded_services(&view, now_ms),
+            uncopied: Uncopied::read(&Replica::from_handle(handle), &view, backups)?,
             damaged_standbys: damaged_standbys(&view, &standbys),
             standbys,
             unreadable: view
@@ -404,7 +408,7 @@ fn scan(
 
 impl JobScanner {
     /// Starts scanning. Must be called within a Tokio runtime.
-    pub fn watch(handle: MemberHandle, schemas: Vec<Schema>) -> JobScanner {
+    pub fn watch(handle: MemberHandle, schemas: Vec<Schema>, backups: BackupPolicy) -> JobScanner {
         let unreadable = Arc::new(UnreadableKeys::new(schemas));
         let last_scan = Arc::<Mutex<Scan>>::default();
         let weak_scan = Arc::downgrade(&last_scan);
@@ -430,7 +434,7 @@ impl JobScanner {
                     let unreadable = unreadable.clone();
                     let mut detector = std::mem::take(&mut stall);
                     let scan = move || {
-                        scan(&handle, &mut detector, &unreadable)
+                        scan(&handle, &mut detector, &unreadable, backups)
                             .map(|(scan, upkeep)| (scan, upkeep, detector))
                     };
                     let scanned = match revision {
@@ -489,6 +493,7 @@ impl JobScanner {
             full_disks,
             damaged_standbys,
             crowded,
+            uncopied,
             unloaded,
             operations,
             failed_schedules,
@@ -532,6 +537,7 @@ impl JobScanner {
             full_disks,
             damaged_standbys,
             crowded,
+            unbacked: uncopied.into_signals(now_ms()).into_iter().take(SIGNALLED_MAX).collect(),
             full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
             unloaded,
             operations,

@@ -65,12 +65,11 @@ impl Predictor {
         let mut volumes = Vec::new();
         for (key, Stored { record, .. }) in &view.volumes {
             let label = volume_label(key);
-            let has_past = record.moved_from_ms.is_some() || !record.loaded_from.is_empty();
             let own =
                 trials.volumes.iter().filter(|kind| kind.volume == label || kind.volume == key.0);
 
             // The trial of a deleted namesake proves nothing.
-            let own = own.filter(|kind| has_past || kind.last.began_ms >= record.created_ms);
+            let own = own.filter(|kind| record.is_in_backup_of(kind.last.began_ms));
             let worked =
                 own.map(|kind| kind.last.outcome.has_worked().then_some(kind.last.began_ms));
             let worked_ms = worked.min().flatten();

@@ -44,7 +44,7 @@ fn check_not_shared(services: &[Service], findings: &mut Findings) {
 }
 
 /// Returns the service that owns a volume, among its mounts. The owner keeps its ports and its
-/// reserved capacity, and its dump command covers the volume.
+/// reserved capacity, and its dump command may stand for the volume.
 fn owner<'a>(mounts: &[(&'a Job, &VolumeMount)]) -> Option<&'a str> {
     let sole = |is_candidate: &dyn Fn(&Job, &VolumeMount) -> bool| {
         let mut jobs = mounts.iter().filter(|(job, mount)| is_candidate(job, mount)).map(|m| m.0);
@@ -81,11 +81,7 @@ pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
             let owns = owners.get(&mount.name) == Some(&job.name)
                 && owners.remove(&mount.name).is_some()
                 || job.is_service && is_anonymous(job, mount);
-            // A dump command stands for all that its service owns, and knows nothing of a mounted file.
-            let is_beside_dump = job.command_in(DUMP_VARIABLE).is_some()
-                && job.count == 1
-                && job.mount_at(&mount.path).is_some_and(|mount| mount.volume_file().is_some());
-            job.volumes[index].shared = !owns || is_beside_dump;
+            job.volumes[index].shared = !owns;
         }
         let has_fixed_port = job.extras.ports.iter().any(|port| port.number.is_some());
         match (job.count > 1 || job.scaling.is_some(), job.volumes.iter().any(|mount| mount.shared))

@@ -7,7 +7,7 @@ use crate::upkeep::{Chore, UPKEEP_KEY, Upkeep};
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
 use synod_backup::audit::{AUDIT_KEY, Audit};
-use synod_backup::status::{LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
+use synod_backup::status::{DECLINED_KEY, LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
 use synod_backup::trials::{Outcome, TRIALS_KEY, Trials, VolumeTrials};
 use synod_diagnose::{BackupProblem, BackupTarget};
 use synod_jobs_client::now_ms;
@@ -186,6 +186,13 @@ impl BackupStatus {
         read_record(&self.handle, AUDIT_KEY).filter(|_| !self.steps.is_empty())
     }
 
+    /// Returns the age at which the last backup is too old, unless no backups are expected.
+    fn max_age_s(&self) -> Option<u64> {
+        let is_declined =
+            self.steps.is_empty() && matches!(read_key(&self.handle, DECLINED_KEY), Ok(Some(_)));
+        (self.max_age_s > 0 && !is_declined).then_some(self.max_age_s)
+    }
+
     /// Returns what `synod doctor` warns about.
     pub fn problems(&self) -> Vec<BackupProblem> {
         if is_rehearsal(&self.handle) == Ok(true) {
@@ -196,7 +203,7 @@ impl BackupStatus {
             failed.map(|(step, run)| BackupProblem::Failed { step, node: run.node }).collect();
         let last: Option<LastBackup> = read_record(&self.handle, LAST_BACKUP_KEY);
         let since_ms = last.as_ref().map_or(self.created_ms, |last| last.began_ms);
-        if self.max_age_s > 0 && now_ms().abs_diff(since_ms) / 1_000 > self.max_age_s {
+        if self.max_age_s().is_some_and(|max_s| now_ms().abs_diff(since_ms) / 1_000 > max_s) {
             problems
                 .push(last.map_or(BackupProblem::Missing, |l| BackupProblem::TooOld { id: l.id }));
         }
@@ -258,8 +265,8 @@ impl BackupStatus {
         page.describe(METRICS);
         if let Some(last) = read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY) {
             page.scalar("synod_backup_last_success_timestamp_seconds", last.began_ms / 1_000);
-            if self.max_age_s > 0 {
-                page.scalar("synod_backup_max_age_seconds", self.max_age_s);
+            if let Some(max_age_s) = self.max_age_s() {
+                page.scalar("synod_backup_max_age_seconds", max_age_s);
             }
             page.scalar("synod_backup_duration_seconds", last.took_ms as f64 / 1e3);
             page.scalar("synod_backup_added_bytes", last.added_bytes);

@@ -6,10 +6,12 @@
 //! - A loss ends only after something that can be restored was seen in the target.
 
 mod archive;
+mod copies;
 mod findings;
 mod inventory;
 mod restorable;
 
+pub use copies::VolumeStock;
 pub use inventory::{Inventory, Stock};
 pub use restorable::Restorable;
 

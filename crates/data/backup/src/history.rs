@@ -208,14 +208,20 @@ impl History {
                 let Some((larger, before)) = last.insert(part.clone(), (backup, size)) else {
                     continue;
                 };
-                let is_files = |label: &String| {
-                    larger.volumes.iter().any(|v| v.is_files && v.labels().contains(label))
+                let is_files = |backup: &Manifest, label: &String| {
+                    let copy = backup.dumps().find(|(v, _)| v.labels().contains(label));
+                    copy.map(|(volumes, _)| volumes.is_files)
                 };
                 let significant = match &part {
                     Part::Keys => KEYS_MIN,
                     Part::Objects => OBJECT_BYTES_MIN,
-                    Part::Volume(label) if is_files(label) => FILE_BYTES_MIN,
-                    Part::Volume(_) => DUMP_BYTES_MIN,
+                    Part::Volume(label) => match (is_files(larger, label), is_files(backup, label))
+                    {
+                        // A database's files are far larger than its dump.
+                        (Some(true), Some(false)) => continue,
+                        (Some(true), _) => FILE_BYTES_MIN,
+                        _ => DUMP_BYTES_MIN,
+                    },
                 };
                 if before >= significant && size < before / 2 {
                     found.push(Shrinkage { larger, smaller: backup, part, sizes: (before, size) });

@@ -89,9 +89,17 @@ pub struct Packed {
     pub stored_bytes: u64,
     /// The first four bytes of the ID from which the next backup authenticates packs.
     pub next_check: u32,
-    /// Set if the pause for this copy was near its limit, or the previous copy is damaged.
+    /// Set if the pause for this copy was near its limit, the previous copy is damaged, or it may lack writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+}
+
+impl Packed {
+    /// Puts a warning before those that it has.
+    pub fn add_warning(&mut self, text: &str) {
+        let others = self.warning.take().map(|others| format!("; {others}")).unwrap_or_default();
+        self.warning = Some(format!("{text}{others}"));
+    }
 }
 
 /// An instance's volume dump, or the reason why the backup has none.
@@ -145,8 +153,16 @@ impl InstanceVolumes {
         self.names.iter().any(|name| name == volume)
     }
 
-    /// Returns the volumes as `NAME/NUMBER`.
+    /// Returns whether its names are paths on a machine. No entry has both those and volumes.
+    pub fn is_of_host(&self) -> bool {
+        self.names.iter().any(|name| name.starts_with('/'))
+    }
+
+    /// Returns the volumes as `NAME/NUMBER`, or the host paths.
     pub fn labels(&self) -> Vec<String> {
+        if self.is_of_host() {
+            return self.names.clone();
+        }
         self.names.iter().map(|name| format!("{name}/{}", self.instance)).collect()
     }
 

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub const ROOT: &str = "synod/backup/";
 pub const IDENTITY_KEY: &str = "synod/backup/identity";
 pub const LAST_BACKUP_KEY: &str = "synod/backup/last";
+/// Exists while a user has declared that the cluster needs no backups.
+pub const DECLINED_KEY: &str = "synod/backup/declined";
 /// Followed by a service's name. The value is the latest time that can be restored, in Unix ms, or at
 /// first the time at which the service began to archive.
 pub const ARCHIVES: &str = "synod/backup/archives/";

@@ -9,7 +9,9 @@ use synod_base::printable;
 use synod_jobs_records::volumes::replicas::database_with;
 
 fn find<'a>(history: &'a History, volume: &str) -> OpResult<VolumeCopy<'a>> {
-    let (name, number) = volume.split_once('/').unwrap_or((volume, "0"));
+    // A host path has no number.
+    let numbered = volume.split_once('/').filter(|_| !volume.starts_with('/'));
+    let (name, number) = numbered.unwrap_or((volume, "0"));
     let instance =
         number.parse().map_err(|_| format!("{volume:?}: expected NAME or NAME/NUMBER"))?;
     let mut listed = history.backups().last().into_iter().flat_map(|backup| &backup.volumes);
@@ -26,9 +28,7 @@ fn find<'a>(history: &'a History, volume: &str) -> OpResult<VolumeCopy<'a>> {
         labels.sort();
         labels.dedup();
         let others = if labels.is_empty() { "no volume".into() } else { labels.join(", ") };
-        printable(&format!(
-            "volume {name}/{instance} has no dump; the backups have dumps of {others}"
-        ))
+        printable(&format!("volume {volume} has no dump; the backups have dumps of {others}"))
     })
 }
 

@@ -21,6 +21,7 @@ mod context;
 pub mod copies;
 pub mod create;
 pub mod data_rollback;
+pub mod decline;
 pub mod drain;
 pub mod dump;
 pub mod exec;

@@ -77,6 +77,11 @@ pub fn report_left_out(context: &Context, manifest: &Manifest) {
     }
 }
 
+/// Says that a host path's dump returns only by hand.
+pub fn describe_host_dump(path: &str) -> String {
+    format!("the host path {path} is not restored; `synod backup dump` writes its dump to a file")
+}
+
 /// Formats a duration in its two largest units.
 pub fn format_age(ms: u64) -> String {
     let unit = match ms / 1_000 {

@@ -420,9 +420,8 @@ impl VolumeSaver<'_> {
         };
         let mut dump = copy(PackedWriter::new(repository))?;
         if let Ok(Dump { packed: Some(packed), .. }) = &mut dump {
-            let other = packed.warning.take().map(|text| format!("; {text}")).unwrap_or_default();
-            packed.warning = Some(format!(
-                "all files were copied again, and its earlier backups may not restore: {damage}{other}"
+            packed.add_warning(&format!(
+                "all files were copied again, and its earlier backups may not restore: {damage}"
             ));
         }
         Ok(dump)
@@ -469,7 +468,7 @@ impl VolumeSaver<'_> {
             }
             other => other.clone(),
         };
-        Ok(vec![self.save_by(target, &action)?])
+        Ok(with_host_paths_apart(self.save_by(target, &action)?))
     }
 
     /// Gives the node of the volumes time to finish a reload. Returns whether any node has reloaded.
@@ -515,6 +514,17 @@ impl VolumeSaver<'_> {
             may_lack_migrations: false,
         })
     }
+}
+
+/// Gives the host paths of a dump an entry of their own, because restores and trials fill only volumes.
+fn with_host_paths_apart(copy: InstanceVolumes) -> Vec<InstanceVolumes> {
+    let part = |is_of_host: bool| {
+        let mut part = copy.clone();
+        part.names.retain(|name| name.starts_with('/') == is_of_host);
+        part.created_ms.retain(|name, _| name.starts_with('/') == is_of_host);
+        (!part.names.is_empty()).then_some(part)
+    };
+    [false, true].into_iter().filter_map(part).collect()
 }
 
 /// Returns whether a node's agent has started again between two views.

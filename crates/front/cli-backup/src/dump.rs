@@ -12,7 +12,7 @@ use synod_operations::{Backups, of_kind, read_history};
 
 #[derive(Args)]
 pub(super) struct DumpArgs {
-    /// Volume, as shown by `synod backup list --output json`; the default instance is 0, or the primary
+    /// Volume or host path, as shown by `synod backup list --output json`; the default instance is 0, or the primary
     /// of a replicated database
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,

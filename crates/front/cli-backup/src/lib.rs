@@ -46,7 +46,7 @@ use synod_cli_base::{CliResult, note, printable};
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::operations::{self, BackupSelection};
 use synod_operations::summary::{describe, has_saved_namesake, report_left_out, to_json};
-use synod_operations::{Backups, archives, new_runtime};
+use synod_operations::{Backups, archives, decline, new_runtime};
 use synod_supervisor::terminal;
 
 pub use volume_command::VolumeArgs;
@@ -81,6 +81,14 @@ enum BackupCommand {
     },
     /// Keep using this cluster, after you have deleted the one that was rebuilt in its place
     DismissSuccessor {
+        #[command(flatten)]
+        connect: Box<ConnectArgs>,
+    },
+    /// Declare that this cluster needs no backups, so that data without one is no failure
+    Decline {
+        /// Require backups again
+        #[arg(long)]
+        undo: bool,
         #[command(flatten)]
         connect: Box<ConnectArgs>,
     },
@@ -233,6 +241,10 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::DismissSuccessor { connect } => {
             synod_operations::rebuild::dismiss_successors(&host::context(&connect))
         }
+        BackupCommand::Decline { undo: false, connect } => {
+            decline::decline(&host::context(&connect))
+        }
+        BackupCommand::Decline { undo: true, connect } => decline::undo(&host::context(&connect)),
         BackupCommand::RecoveryFile { file, check: true, output } => {
             recovery_file::check(&file, output)
         }
@@ -330,8 +342,19 @@ fn prune(
         for id in &report.removed {
             println!("{verb} backup {id}");
         }
-        let freed = format_bytes(report.freed_bytes);
-        println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
+        let kept = report.retained.len();
+        if report.lifecycle.is_some() {
+            let verb = if dry_run { "would hide" } else { "hid" };
+            let hidden = format_bytes(report.hidden_bytes);
+            println!(
+                "{verb} {hidden} of data, which stays as earlier versions; backups kept: {kept}"
+            );
+        } else {
+            println!("{verb} {} of data; backups kept: {kept}", format_bytes(report.freed_bytes));
+        }
+    }
+    if let Some(lifecycle) = &report.lifecycle {
+        note(&lifecycle.describe_versions());
     }
     if report.deferred {
         note(

@@ -14,7 +14,7 @@ use synod_jobs_records::{Job, JobSnapshot, VolumeKey, volume_label};
 use synod_kv_coordination::KEYRING;
 use synod_operations::rebuild::missing_releases;
 use synod_operations::saved::Saved;
-use synod_operations::summary::UNREADABLE_SHOWN;
+use synod_operations::summary::{UNREADABLE_SHOWN, describe_host_dump};
 use synod_operations::{Backups, Context, read_history};
 use synod_server::settings::Settings;
 use synod_setup::StaleVolume;
@@ -77,9 +77,11 @@ fn gaps(history: &History, backup: &Manifest, saved: &JobSnapshot) -> BTreeSet<S
             None => format!("volume {label} is in no backup"),
         });
     }
-    let paths =
-        backup.volumes.iter().flat_map(|one| &one.names).filter(|name| name.starts_with('/'));
-    gaps.extend(paths.map(|path| format!("the host path {path} is in no backup")));
+    let paths = backup.volumes.iter().filter(|one| one.is_of_host()).flat_map(|one| &one.names);
+    gaps.extend(paths.map(|path| match history.last_copy(path, 0, None) {
+        Some(_) => describe_host_dump(path),
+        None => format!("the host path {path} is in no backup"),
+    }));
     let objects = backup.unreadable.iter().take(UNREADABLE_SHOWN);
     gaps.extend(objects.map(|one| format!("the backup lacks the object {}", one.object)));
     if let more @ 1.. = backup.unreadable.len().saturating_sub(UNREADABLE_SHOWN) {

@@ -62,7 +62,7 @@ export function data_summary(scope) {
 /** Says what the last audit has found. @param {NonNullable<Protection["target"]>} target */
 function describe_target({ checked_ms, is_unreadable, is_lost, backups, oldest_ms, moments }) {
   const parts = [
-    backups && oldest_ms && !is_lost ? `${backups === 1 ? "1 backup" : `${backups} backups`} of the cluster since ${format_time(oldest_ms)}` : "",
+    backups && oldest_ms && !is_lost ? `${backups === 1 ? "1 backup" : `${backups} backups`} of this volume since ${format_time(oldest_ms)}` : "",
     moments ? `any moment from ${format_time(moments[0])} to at least ${format_time(moments[1])}` : "",
   ].filter(Boolean);
   return parts.length && !is_unreadable ? `Can be restored: ${parts.join(", and ")} (read from the target ${ago(checked_ms)})` : "";

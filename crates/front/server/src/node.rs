@@ -389,7 +389,8 @@ async fn start_apis(
     zookeeper::route(&mut router, keyspace);
     let consul_listeners = settings.listen_consul()?;
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
-    let load = JobScanner::watch(handle.clone(), crate::schemas::all());
+    let load =
+        JobScanner::watch(handle.clone(), crate::schemas::all(), crate::backup::policy(settings));
     synod_api_jobs::list::route(&mut router, handle.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context));
     synod_join::routes::route(

@@ -166,7 +166,7 @@ impl fmt::Display for Advice<'_> {
         self.write_keys(f)?;
         f.write_str(match self.has_backups {
             true => "Backups run every night, and `synod backup create` makes one at once.\n",
-            false => "To schedule backups, run this command again with --backup-to.\n",
+            false => "To schedule backups, run this command again with --backup-to. Until then, or until `synod backup decline`, `synod doctor` fails if there are volumes.\n",
         })?;
         f.write_str(
             "`synod notify list` shows who gets alerts, and `synod notify add` adds a receiver.\n",

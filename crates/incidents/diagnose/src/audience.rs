@@ -224,6 +224,7 @@ impl Audience {
         incidents.iter_mut().for_each(Incident::summarize);
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
+        warnings.extend(jobs::backup_warnings(&leader));
         warnings.extend(suffering::warning(&findings));
         let summary = match (incidents.first(), has_cluster_fault) {
             (Some(worst), false) => format!("{}.", worst.summary),
@@ -234,7 +235,8 @@ impl Audience {
                 let caveat = harmed
                     .map(|job| format!("{job} is affected by an incident"))
                     .or(caveat)
-                    .or_else(|| sites::caveat(&leader));
+                    .or_else(|| sites::caveat(&leader))
+                    .or_else(|| jobs::backup_caveat(&leader));
                 match caveat.as_deref().or(blind_spot) {
                     Some(caveat) => format!("No fault is known, but {caveat}."),
                     None => "All is well with your services.".into(),
@@ -270,6 +272,9 @@ impl Audience {
         all.lost_volumes.retain(|volume| are_own(&volume.services));
         all.full_volumes.retain(|volume| are_own(&volume.services));
         all.damaged_standbys.retain(|copy| !copy.services.is_empty() && are_own(&copy.services));
+        all.unbacked.retain(|data| {
+            data.writer.as_ref().is_some_and(|(job, _)| self.own_jobs.contains(job))
+        });
         all.crowded.retain(|service| self.own_jobs.contains(&service.job));
         all.failed_schedules.retain(|job| self.own_jobs.contains(job));
         all.retried.retain(|job| self.own_jobs.contains(job));
@@ -295,6 +300,7 @@ impl Audience {
             full_volumes: all.full_volumes,
             damaged_standbys: all.damaged_standbys,
             crowded: all.crowded,
+            unbacked: all.unbacked,
             failed_schedules: all.failed_schedules,
             retried: all.retried,
             absent_nodes: all.absent_nodes,

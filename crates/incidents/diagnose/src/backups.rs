@@ -76,7 +76,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         BackupProblem::Missing => Warning {
             summary: "The cluster has no backup".into(),
             remedy: "run `synod backup create`, or schedule backups with the backup-to setting; \
-                     to turn this warning off, set backup-max-age-s = 0"
+                     if the cluster needs none, run `synod backup decline`"
                 .into(), services: Vec::new() },
         BackupProblem::Rehearsal => Warning {
             summary:

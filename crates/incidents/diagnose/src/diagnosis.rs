@@ -307,6 +307,7 @@ pub fn analyze_with(
     warnings.extend(zookeeper::warnings(&nodes));
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));
+    warnings.extend(jobs::backup_warnings(&nodes));
     warnings.extend(crate::proxies::warnings(&nodes));
     warnings.extend(crate::certificates::warnings(&nodes));
     warnings.extend(suffering::warning(findings));
@@ -377,7 +378,7 @@ fn caveat(nodes: &[Node], findings: &MonitorFindings) -> Option<String> {
     let lacks_certificate = reporting(nodes).any(|(_, one)| !one.certificate_problems.is_empty());
     let certificate = lacks_certificate.then(|| "an HTTPS certificate cannot be obtained".into());
     let own = suffering::health_caveat(findings).or_else(|| jobs::caveat(nodes)).or(certificate);
-    own.or_else(|| sites::caveat(nodes))
+    own.or_else(|| sites::caveat(nodes)).or_else(|| jobs::backup_caveat(nodes))
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {

@@ -220,6 +220,17 @@ pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
     })
 }
 
+/// Names data that is in no backup. It can last for a day, so any other caveat comes first.
+pub(crate) fn backup_caveat(nodes: &[Node]) -> Option<String> {
+    leader_jobs(nodes)?.unbacked.first().map(crate::UnbackedData::caveat)
+}
+
+/// Warns about data that is in no backup.
+pub(crate) fn backup_warnings(nodes: &[Node]) -> impl Iterator<Item = Warning> {
+    let all = leader_jobs(nodes).into_iter();
+    all.flat_map(|jobs| crate::unbacked::warnings(&jobs.unbacked).into_values())
+}
+
 /// Warns about volumes that are out of reach or nearly full, and about whatever else is running out.
 pub(crate) fn volume_warnings(nodes: &[Node]) -> Vec<Warning> {
     let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };

@@ -56,6 +56,7 @@ mod snapshots;
 mod suffering;
 mod timeline;
 mod traffic;
+mod unbacked;
 mod verdict;
 mod volumes;
 mod workers;
@@ -96,6 +97,7 @@ pub use sites::{
 pub use suffering::{MonitorFindings, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline, service_state};
 pub use traffic::{Facet, TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
+pub use unbacked::{BackupGap, BackupPolicy, UnbackedData};
 pub use verdict::{RUNNERS_UP_MAX, ServiceVerdict, Signature, TOP_FACTS};
 pub use volumes::{DamagedStandby, FullVolume, VolumeDisk, WaitingVolume};
 pub use workers::FaultyWorkers;

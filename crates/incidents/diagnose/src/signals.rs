@@ -317,6 +317,9 @@ pub struct JobSignals {
     /// The volumes that are near or over their limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_volumes: Vec<crate::FullVolume>,
+    /// The volumes and host paths that are in no backup, the most urgent first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unbacked: Vec<crate::UnbackedData>,
     /// The standbys that wait for a repair.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub damaged_standbys: Vec<crate::DamagedStandby>,

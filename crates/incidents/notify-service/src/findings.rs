@@ -1,5 +1,6 @@
 //! Turns jobs, certificates and alerts into symptoms. It does no I/O.
 
+mod backups;
 mod failovers;
 mod releases;
 mod remedies;
@@ -230,6 +231,7 @@ impl Observation {
             }
         }
         symptoms.extend(self.full_volumes().into_iter().map(|one| symptom(one, JOB_DELAY_MS)));
+        symptoms.extend(self.missing_backups());
         symptoms.extend(self.release_verdicts());
         symptoms.extend(self.precautions());
         symptoms.extend(self.past_failovers());
@@ -283,6 +285,7 @@ impl Observation {
             Some(("certificate", host)) => {
                 self.unreadable_certificates.iter().any(|other| other == host)
             }
+            Some(("unbacked", _)) => self.backup_gaps().is_none(),
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
                 kind == "alert" || kind == Cause::DiskNearlyFull.as_str()

@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::trials::{TRIALS_KEY, Trials};
+use synod_jobs::model::volumes::coverage::last_backup_ms;
 use synod_jobs::{
     JobError, JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, VolumeProtection,
     VolumeRecord, now_ms, volume_label,
@@ -24,16 +25,12 @@ fn read<T: DeserializeOwned + Default>(replica: &Replica, key: &str) -> Option<T
 }
 
 impl Backups {
-    fn describe(&self, key: &VolumeKey, record: &VolumeRecord) -> Value {
-        // The records go by name, and a backup of a deleted namesake protects nothing.
-        let has_past = record.moved_from_ms.is_some() || !record.loaded_from.is_empty();
+    fn describe(&self, view: &JobSnapshot, key: &VolumeKey, record: &VolumeRecord) -> Value {
         let label = volume_label(key);
-        let since_ms = if has_past { 0 } else { record.created_ms };
-        let backup_ms = self.copies.as_ref().and_then(|copies| copies.get(&label));
-        let backup_ms = backup_ms.filter(|ms| **ms >= since_ms);
+        let backup_ms = self.copies.as_ref().and_then(|copies| last_backup_ms(view, copies, key));
         let trials = self.trials.iter().flat_map(|trials| &trials.volumes);
         let own = trials.filter(|one| one.volume == label || one.volume == key.0);
-        let last = own.map(|one| &one.last).filter(|trial| trial.began_ms >= since_ms);
+        let last = own.map(|one| &one.last).filter(|trial| record.is_in_backup_of(trial.began_ms));
         let worst = last.max_by_key(|trial| trial.outcome);
         let trial = worst.map(|trial| json!({ "outcome": trial.outcome, "at_ms": trial.began_ms }));
         let unknown =
@@ -44,15 +41,22 @@ impl Backups {
 }
 
 /// Says what the last audit has found in the target for a volume of these services.
-fn describe_target(audit: &Audit, services: &[String]) -> Value {
+fn describe_target(
+    audit: &Audit,
+    label: &str,
+    record: &VolumeRecord,
+    services: &[String],
+) -> Value {
+    let copies = audit.stock.as_ref().and_then(|stock| stock.volumes.get(label));
+    let copies = copies.filter(|copies| record.is_in_backup_of(copies.newest_ms));
     let archive = services.iter().find_map(|service| audit.archives.get(service));
     json!({
         "checked_ms": audit.checked_ms,
         "is_unreadable": audit.is_unreadable,
         "is_lost": audit.backup.open_loss().is_some(),
         "is_archive_lost": archive.is_some_and(|archive| archive.open_loss().is_some()),
-        "backups": audit.stock.as_ref().map(|stock| stock.count),
-        "oldest_ms": audit.stock.as_ref().map(|stock| stock.oldest_ms),
+        "backups": copies.map(|copies| copies.count),
+        "oldest_ms": copies.map(|copies| copies.oldest_ms),
         "moments": archive.and_then(|archive| archive.span),
     })
 }
@@ -76,13 +80,13 @@ pub(super) fn report(
     Ok(Value::from_iter(own.map(|(key, stored)| {
         let method = methods.iter().find(|one| one.volume == key.0).cloned();
         let (method, warnings) = method.map(|one| (one.backup, one.warnings)).unwrap_or_default();
-        let mut volume = backups.describe(key, &stored.record);
+        let mut volume = backups.describe(view, key, &stored.record);
         volume["method"] = method.into();
         volume["warnings"] = warnings.into();
         let users = jobs.iter().filter(|job| job.volumes.iter().any(|mount| mount.name == key.0));
         let users = Vec::from_iter(users.map(|job| job.name.clone()));
         if audit != Audit::default() {
-            volume["target"] = describe_target(&audit, &users);
+            volume["target"] = describe_target(&audit, &volume_label(key), &stored.record, &users);
         }
         volume["jobs"] = users.into();
         volume["standby"] = json!(standbys.get(key));
@@ -93,18 +97,23 @@ pub(super) fn report(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use synod_jobs::Stored;
 
     #[test]
     fn unreadable_record_is_unknown_and_a_namesakes_backup_is_none() {
         let backups = Backups { copies: Some([("data/0".to_owned(), 50)].into()), trials: None };
-        let describe = |created_ms, moved_from_ms| {
-            let record = VolumeRecord { created_ms, moved_from_ms, ..VolumeRecord::default() };
-            backups.describe(&("data".to_owned(), 0), &record)
+        let describe = |created_ms, origin_ms| {
+            let key = ("data".to_owned(), 0);
+            let record = VolumeRecord { created_ms, origin_ms, ..VolumeRecord::default() };
+            let mut view = JobSnapshot::default();
+            view.volumes
+                .insert(key.clone(), Stored { record, created: 1, modified: 1, session: 0 });
+            backups.describe(&view, &key, &view.volumes[&key].record)
         };
         let expected =
             json!({ "name": "data/0", "backup_ms": 50, "trial": null, "unknown": ["trial"] });
-        assert_eq!(describe(10, None), expected);
-        assert_eq!(describe(90, Some(10)), expected);
-        assert!(describe(90, None)["backup_ms"].is_null());
+        assert_eq!(describe(10, 0), expected);
+        assert_eq!(describe(90, 10), expected);
+        assert!(describe(90, 0)["backup_ms"].is_null());
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::state::keys::{Key, parse};
 use crate::state::snapshot::VolumeTable;
+use crate::volumes::coverage::{HostData, HostStanding, host_data};
 use crate::volumes::load::running_instance;
 use crate::volumes::orphans::{check_volume_readable, orphaned_volumes};
 use crate::volumes::placement::{lacks_volume_data, volume_user};
@@ -17,8 +18,8 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
 
-/// The variable in a job's environment that lists the volumes whose files are not backed up, by name
-/// or by mount path.
+/// The variable in a job's environment that lists the volumes and host paths that need no backup, by
+/// their source or their mount path.
 const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
 /// The variable with the seconds for which a copy of its volumes may pause a job.
 const PAUSE_VARIABLE: &str = "SYNOD_BACKUP_PAUSE_S";
@@ -35,7 +36,7 @@ pub struct DumpTarget {
     pub service: String,
     /// The instance's number.
     pub instance: u32,
-    /// The volumes' names, each with its [`VolumeRecord::data_id`].
+    /// The volumes' names, each with its [`VolumeRecord::data_id`]. A host path has 0.
     pub volumes: BTreeMap<String, u64>,
     /// How they are treated.
     pub action: DumpAction,
@@ -76,13 +77,11 @@ impl Job {
         self.primary_check().is_none().then(|| Duration::from_secs(seconds.min(PAUSE_SECONDS_MAX)))
     }
 
-    pub(crate) fn excludes_from_backups(&self, volume: &str) -> bool {
-        let listed = self.env.get(EXCLUDE_VARIABLE).map_or("", String::as_str);
-        let mut listed = listed.split(',').map(|entry| entry.trim().trim_end_matches('/'));
-        let mounts = self.volumes.iter().filter(|mount| mount.name == volume);
-        let names: Vec<&str> =
-            mounts.flat_map(|m| [&m.name, m.path.trim_end_matches('/')]).collect();
-        listed.any(|entry| !entry.is_empty() && names.contains(&entry))
+    /// Returns whether the job declines backups of a volume, or of a host path.
+    pub fn excludes_from_backups(&self, source: &str) -> bool {
+        let volumes = self.volumes.iter().map(|mount| (mount.name.as_str(), mount.path.as_str()));
+        let mut mounts = volumes.chain(self.host_data()).filter(|(own, _)| *own == source);
+        mounts.any(|(_, path)| self.lists_mount(EXCLUDE_VARIABLE, source, path))
     }
 }
 
@@ -93,8 +92,8 @@ pub fn job_excluding<'a>(view: &'a JobSnapshot, key: &VolumeKey) -> Option<&'a J
     jobs.map(|stored| &stored.record.job).find(|job| job.excludes_from_backups(&key.0))
 }
 
-/// Decides how a backup treats the volumes that an instance owns. Returns `None` if they are
-/// copied as files.
+/// Decides how a backup treats the volumes that an instance owns. Returns `None` if all are copied as
+/// files. A command stands only for its job's [`Job::dump_scope`].
 pub fn dump_action(view: &JobSnapshot, service: &str, instance: u32) -> Option<DumpAction> {
     let job = &view.jobs.get(service)?.record.job;
     if let Err(reason) =
@@ -164,13 +163,6 @@ fn obstacle_to_copy(view: &JobSnapshot, key: &VolumeKey) -> Option<DumpAction> {
     if let Some(job) = job_excluding(view, key) {
         return skip(format!("{EXCLUDE_VARIABLE} of {} lists it", job.name));
     }
-    let jobs = view.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
-    let owners = jobs.filter(|stored| stored.record.job.owns(&key.0));
-    let last_owner = owners.max_by_key(|stored| stored.modified).map(|s| &s.record.job);
-    // Its last dump would make way for a copy of a kind that the user has not chosen.
-    if let Some(job) = last_owner.filter(|j| is_unused && j.command_in(DUMP_VARIABLE).is_some()) {
-        return skip(format!("no service uses it, and {} had a dump command", job.name));
-    }
     let Some(VolumeRecord { node, initialized, .. }) =
         record.filter(|_| !view.pending_loads.contains_key(key))
     else {
@@ -226,10 +218,23 @@ pub fn dump_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
     }
     let mut targets = Vec::new();
     let mut copied = BTreeSet::new();
-    for ((service, instance), keys) in instances {
-        if let Some(action) = dump_action(view, service, instance) {
-            targets.push(target(view, &keys, action));
-            continue;
+    let mut supplements = Vec::new();
+    for ((service, instance), mut keys) in instances {
+        match dump_action(view, service, instance) {
+            Some(action @ DumpAction::Run(_)) => {
+                let scope = view.jobs[service].record.job.dump_scope();
+                let mut dumped = keys.clone();
+                dumped.retain(|key| scope.volumes.contains(key.0.as_str()));
+                keys.retain(|key| !scope.replaces_files_of(&key.0));
+
+                let list = if scope.is_guess { &mut supplements } else { &mut targets };
+                list.extend((!dumped.is_empty()).then(|| target(view, &dumped, action)));
+            }
+            Some(action) => {
+                targets.push(target(view, &keys, action));
+                continue;
+            }
+            None => {}
         }
         for key in keys {
             match obstacle_to_copy(view, &key) {
@@ -245,6 +250,8 @@ pub fn dump_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
         let action = DumpAction::CopyFiles(view.volumes[&first].record.node.clone(), ids.collect());
         targets.push(target(view, &group, action));
     }
+    // A restore takes a volume's first copy, and only the files are known to be whole.
+    targets.extend(supplements);
     targets.extend(orphaned_volumes(view).map(|(node, orphan)| DumpTarget {
         application: DEFAULT_APPLICATION.into(),
         service: String::new(),
@@ -252,7 +259,7 @@ pub fn dump_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
         volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
         action: DumpAction::Skip(describe_skipped_orphan(&view.volumes, node, orphan)),
     }));
-    targets.extend(host_path_targets(view));
+    add_host_paths(view, &mut targets);
     targets
 }
 
@@ -269,21 +276,35 @@ fn describe_skipped_orphan(volumes: &VolumeTable, node: &str, orphan: &VolumeId)
     }
 }
 
-/// Lists the machines' own directories that jobs write to, so that a backup says that it lacks them.
-fn host_path_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
-    let mut targets = BTreeMap::new();
-    let records = view.jobs.values().map(|stored| &stored.record);
-    for job in records.filter(|record| !view.has_ended(record)).map(|record| &record.job) {
-        let node = job.named_node().unwrap_or("each node");
-        for path in job.written_host_paths() {
-            targets.entry((node, path)).or_insert_with(|| DumpTarget {
+/// Adds the machines' own directories that jobs write to. A backup says that it lacks those that no dump
+/// command stands for.
+fn add_host_paths(view: &JobSnapshot, targets: &mut Vec<DumpTarget>) {
+    for HostData { node, path, job, standing, .. } in host_data(view) {
+        let reason = match standing {
+            HostStanding::Dumped => None,
+            HostStanding::Stopped => Some(format!("its service {} is stopped", job.name)),
+            HostStanding::Excluded => Some(format!("{EXCLUDE_VARIABLE} of {} lists it", job.name)),
+            HostStanding::Undumped => {
+                Some(format!("it is a host path on {node}, and in no backup"))
+            }
+        };
+        let action = reason.map(DumpAction::Skip).or_else(|| dump_action(view, &job.name, 0));
+        let Some(action) = action else { continue };
+
+        // The command runs once for all that it stands for.
+        let is_same_run = |target: &&mut DumpTarget| {
+            matches!(action, DumpAction::Run(_))
+                && (&target.service, target.instance, &target.action) == (&job.name, 0, &action)
+        };
+        match targets.iter_mut().find(is_same_run) {
+            Some(target) => drop(target.volumes.insert(path.to_owned(), 0)),
+            None => targets.push(DumpTarget {
                 application: job.application_name().to_owned(),
                 service: job.name.clone(),
                 instance: 0,
                 volumes: [(path.to_owned(), 0)].into(),
-                action: DumpAction::Skip(format!("it is a host path on {node}, and in no backup")),
-            });
+                action,
+            }),
         }
     }
-    targets.into_values().collect()
 }

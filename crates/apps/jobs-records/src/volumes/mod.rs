@@ -1,7 +1,9 @@
 //! Volumes: their nodes, their backups and loads, their moves and their orphans.
 
 pub mod backup;
+pub mod coverage;
 pub mod databases;
+pub mod dump_scope;
 pub mod flush;
 pub mod load;
 pub mod operations;

@@ -1,5 +1,6 @@
 //! Says how each volume's data is protected, for the plan of a deployment.
 
+use crate::volumes::dump_scope::DUMP_SCOPE_VARIABLE;
 use crate::{DUMP_VARIABLE, Database, Job, RESTORE_VARIABLE, VolumeMount};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -41,7 +42,8 @@ impl Job {
         let name = &self.name;
         let mut warnings = Vec::new();
         let database = self.database_in(mount).map(|found| (found, self.obstacle_to_dump(found)));
-        let has_command = !mount.shared && self.command_in(DUMP_VARIABLE).is_some();
+        let scope = self.dump_scope();
+        let has_command = scope.replaces_files_of(&mount.name);
         let backup = match database {
             _ if has_command => {
                 if self.is_replicated_database() {
@@ -52,6 +54,10 @@ impl Job {
                 format!("backups run the dump command of {name}")
             }
             _ if is_excluded => return ("excluded from backups".into(), warnings),
+            _ if scope.volumes.contains(mount.name.as_str()) => format!(
+                "backups copy its files, and run the dump command of {name}; if the dump has this volume's data, \
+                 list the volume in {DUMP_SCOPE_VARIABLE}"
+            ),
             _ if self.is_replicated_database() => {
                 format!("{} replicas; backups copy their files, and a restore takes the primary's", self.count)
             }

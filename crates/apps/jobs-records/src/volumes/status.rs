@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 /// The key that holds [`VolumeCopies`]. Each backup updates it, even one in which a copy has failed.
 pub const VOLUME_COPIES_KEY: &str = "synod/backup/volumes";
 
-/// The start of the last backup that has a copy of each volume, in Unix ms, by `NAME/NUMBER`.
+/// The start of the last backup that has a copy of each volume, in Unix ms, by `NAME/NUMBER`. A host
+/// path is its own key.
 pub type VolumeCopies = BTreeMap<String, u64>;
 
 /// The disk space that a volume takes, as its node reports it.

@@ -5,6 +5,7 @@
 //! **Invariant**: a chunk counts as intact only up to the time of a write that an audit has authenticated.
 
 use super::Audit;
+use super::copies::{self, Contents, VolumeStock};
 use crate::first_look::FirstLooks;
 use crate::prune::{needed_chunks, pruned_ids};
 use crate::repository::{MANIFESTS, is_manifest};
@@ -26,6 +27,8 @@ pub struct Stock {
     pub count: usize,
     pub oldest_ms: u64,
     pub newest_ms: u64,
+    /// The copies of the volumes that the newest of them, or a later backup, has; by `NAME/NUMBER`.
+    pub volumes: BTreeMap<String, VolumeStock>,
     /// The other backups that have lost files, each with one of those.
     pub broken: BTreeMap<String, String>,
     /// Whether the audits have yet to reach some chunks of the latest backup.
@@ -65,6 +68,8 @@ struct Chunk {
 pub struct Inventory {
     /// By the ID and the time of its file. Those of other clusters have no value.
     manifests: BTreeMap<(String, u64), Option<Listed>>,
+    /// Of all the cluster's backups, including its applications', by their IDs.
+    contents: BTreeMap<String, Contents>,
     /// The backups whose chunks are known, each with its bit.
     bits: BTreeMap<String, u128>,
     chunks: BTreeMap<String, Chunk>,
@@ -88,6 +93,10 @@ impl Inventory {
                 Some(known) => *known,
                 None => match repository.manifest(id) {
                     Ok(backup) => {
+                        if backup.cluster_id() == cluster {
+                            self.contents.insert(id.to_owned(), Contents::of(&backup));
+                        }
+
                         let is_extra = backup.is_extra();
                         let is_own = backup.cluster == cluster && (backup.is_good() || is_extra);
                         is_own.then(|| Listed {
@@ -105,6 +114,8 @@ impl Inventory {
             manifests.insert(file, listed);
         }
 
+        let ids = BTreeSet::from_iter(manifests.keys().map(|(id, _)| id));
+        self.contents.retain(|id, _| ids.contains(id));
         self.manifests = manifests;
         Ok(own)
     }
@@ -352,12 +363,17 @@ impl Audit {
 
         let whole = good.iter().filter(|(id, _)| !stock.broken.contains_key(*id));
         let times = Vec::from_iter(whole.map(|(_, began_ms)| *began_ms));
+        let newest_ms = times.iter().copied().max().unwrap_or(0);
+        let intact = inventory.contents.iter().filter(|(id, _)| !stock.broken.contains_key(*id));
+        let volumes = copies::count(intact.rev().map(|(_, contents)| contents), newest_ms);
+
         self.backup = holding;
         self.stock = Some(Stock {
+            volumes,
             count: times.len(),
             is_unproven: latest.is_some_and(|id| stock.intact_ms < own[id].written_ms),
             oldest_ms: times.iter().copied().min().unwrap_or(0),
-            newest_ms: times.iter().copied().max().unwrap_or(0),
+            newest_ms,
             ids: good.keys().rev().take(REMEMBERED_MAX).cloned().collect(),
             ..stock
         });

@@ -17,8 +17,7 @@ use synod_jobs_records::volumes::load::{next_load_step, volume_condition};
 use synod_jobs_records::volumes::orphans::describe_namesake_orphans;
 use synod_jobs_records::volumes::postgres_major::check_postgres_copy;
 use synod_jobs_records::{
-    DUMP_VARIABLE, Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey,
-    volume_label,
+    Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey, volume_label,
 };
 
 /// How long to wait for a volume's node to come back before planning to abandon the volume.
@@ -259,9 +258,17 @@ impl<'a> Plan<'a> {
     fn add(&mut self, job: &Job, instance: u32) -> OpResult {
         let copy = self.find_copy(job, instance);
         let mut covered = job.clone();
-        // The other volumes of a database, such as that of its init scripts, are restored as files.
-        if let Some(copy) = copy.filter(|copy| copy.volumes.database.is_some()) {
-            covered.volumes.retain(|mount| copy.volumes.has(&mount.name));
+        // The volumes that the dump lacks, such as uploads, are restored as files. One that is lost and
+        // has no copy would keep the instance from running its own restore command.
+        if let Some(copy) = copy {
+            let is_in_the_way = |key: VolumeKey| {
+                copy.volumes.database.is_none()
+                    && files::last_copy(self, &key).is_none()
+                    && volume_condition(&self.view, &job.name, &key).needs_load()
+            };
+            covered.volumes.retain(|mount| {
+                copy.volumes.has(&mount.name) || is_in_the_way(mount.key(instance))
+            });
         }
         let job = &covered;
         let condition = |key: VolumeKey| (volume_condition(&self.view, &job.name, &key), key);
@@ -342,7 +349,8 @@ impl<'a> Plan<'a> {
         job: &Job,
         conditions: &[(VolumeCondition, VolumeKey)],
     ) -> OpResult {
-        let has_command = job.command_in(DUMP_VARIABLE).is_some();
+        let scope = job.dump_scope();
+        let has_command = conditions.iter().any(|(_, key)| scope.volumes.contains(key.0.as_str()));
         let advise = |(condition, key): &(VolumeCondition, VolumeKey)| {
             let label = volume_label(key);
             Some(match condition {

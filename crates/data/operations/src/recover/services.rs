@@ -6,6 +6,7 @@ use super::{Counts, Recovery, files};
 use crate::OpResult;
 use crate::load::Loader;
 use crate::saved::Saved;
+use crate::summary::describe_host_dump;
 use synod_api_records::routes::RouteTarget;
 use synod_base::printable;
 use synod_client::{Change, Condition};
@@ -27,6 +28,11 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
     let mut plan = Plan::new(recovery, &loader, &services, &saved.jobs)?;
     let mut undeployed = 0;
     for (volumes, _) in recovery.manifest.dumps() {
+        if volumes.is_of_host() {
+            let notes = volumes.names.iter().map(|path| printable(&describe_host_dump(path)));
+            notes.for_each(|text| recovery.context.warn(&text));
+            continue;
+        }
         let is_mounted = |job: &&Job| job.volumes.iter().any(|v| volumes.names.contains(&v.name));
         // Backups of version 0.4 have the volumes of temporary services.
         let is_temporary = saved.temporary.contains(&volumes.service);

@@ -210,9 +210,9 @@ impl<'a> Subject<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Plans a trial of each copy that a restore could take. Standbys are left out.
+    /// Plans a trial of each copy that a restore could take. Standbys and host paths are left out.
     pub fn all(backup: &'a Manifest, saved: &'a JobSnapshot, id: u64) -> Vec<Plan<'a>> {
-        let mut copies = Vec::from_iter(backup.dumps());
+        let mut copies = Vec::from_iter(backup.dumps().filter(|(copy, _)| !copy.is_of_host()));
         copies.sort_by_key(|(volumes, _)| !volumes.is_primary);
         let mut plans = BTreeMap::new();
         for ((volumes, dump), id) in copies.into_iter().zip((id..).step_by(2)) {

@@ -195,6 +195,11 @@ fn record_flushes(files: &mut InstanceVolumes, outcomes: Vec<(String, FlushOutco
                     "its files may lack writes, because the request for a Redis snapshot in service {service} failed: {reason}"
                 );
                 add_remark(files, &remark);
+
+                // Unlike a remark, this reaches `synod doctor` and the receivers.
+                if let VolumeData::Dump(Dump { packed: Some(packed), .. }) = &mut files.data {
+                    packed.add_warning(&format!("the Redis of {service} has written no snapshot"));
+                }
             }
             FlushOutcome::Failed(_) | FlushOutcome::Skipped => {}
         }
@@ -256,8 +261,9 @@ fn with_automatic_dumps(
         match (dump.omission_reason(), files.omission_reason()) {
             (Some(reason), _) => {
                 let remark = format!(
-                    "the automatic dump of service {} failed ({AUTOMATIC_DUMP_VARIABLE}=off turns it off): {reason}",
-                    dump.service
+                    "the automatic dump of service {} failed ({} shows its log, and {AUTOMATIC_DUMP_VARIABLE}=off turns the dump off): {reason}",
+                    dump.service,
+                    synod_advice::job_logs(&dump.service)
                 );
                 add_remark(&mut files, &remark);
             }

@@ -378,7 +378,9 @@ fn print_plan(
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let used = Vec::from_iter(job.host_resources());
         let node = job.named_node().unwrap_or("each node");
-        let written = Vec::from_iter(job.written_host_paths()).join(", ");
+        let dumped = job.dump_scope().host_paths;
+        let written = job.host_data().map(|(source, _)| source);
+        let written = Vec::from_iter(written.filter(|path| !dumped.contains(path))).join(", ");
         let warning =
             if written.is_empty() { written } else { format!("; in no backup: {written}") };
         line!("{}: uses {} of {node}{warning}", job.name, used.join(", "));

@@ -149,9 +149,10 @@ fn interrupted_load_commits_nothing() {
 }
 
 #[test]
-fn last_dump_of_a_stopped_service_survives_pruning_and_needs_no_cluster() {
+fn last_dump_of_an_excluded_volume_survives_pruning_and_needs_no_cluster() {
     let (target, cluster, at) = start();
     deploy(&at, &target, "db");
+    succeeds(&at, "deploy db --env SYNOD_BACKUP_EXCLUDE=db", &[]);
     let [first, second] = ["first", "second"].map(|rows| {
         write(&at, "db", rows);
         create(&target, &at)

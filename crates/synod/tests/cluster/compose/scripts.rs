@@ -539,6 +539,31 @@ fn databases_in_other_setups_get_dumps_that_load() {
 }
 
 #[test]
+fn data_without_a_backup_is_a_failure_unless_it_is_declined() {
+    run("data.coverage", &["deb/busybox-static"], &["declines".into()]);
+}
+
+#[test]
+fn console_and_what_if_know_the_backups_of_each_volume() {
+    run("data.coverage", &["deb/busybox-static"], &["views".into()]);
+}
+
+#[test]
+fn mounts_beside_a_dump_command_survive_their_machine() {
+    run("data.coverage", &["deb/busybox-static"], &["beside_dump".into()]);
+}
+
+#[test]
+fn valkey_with_expiring_fields_gets_a_dump_that_restores() {
+    run("data.coverage", &["deb/busybox-static", "valkey-env"], &["valkey".into()]);
+}
+
+#[test]
+fn pruning_reports_no_space_that_a_versioned_bucket_keeps() {
+    run("data.coverage", &["deb/busybox-static", "minio-env"], &["versions".into()]);
+}
+
+#[test]
 fn acls_and_attributes_survive_a_move_a_restore_and_an_export() {
     run("data.attributes", &["deb/busybox-static"], &[]);
 }

@@ -113,6 +113,9 @@ class Machine:
         urls = [f"--listen-{api}-urls=http://{self.address}:{port}" for api, port in ports.items()]
         settings = [f"--name={self.name}", f"--initial-cluster={members}", "--listen-http-urls="]
         timing = ["--heartbeat-ms=100", "--election-ms=1000"]
+        # A scenario that is not about backups gets no warnings and no messages about their absence.
+        if not any(option.startswith("--backup-") for option in options):
+            settings.append("--backup-max-age-s=0")
         self.server = [*self.enter, str(program), "server", *urls, *settings, *timing, *options]
         self.boot()
 

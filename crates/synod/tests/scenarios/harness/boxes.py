@@ -16,8 +16,10 @@ Service = dict[str, Any]
 IDLE = "trap 'exit 0' TERM; sleep 900 & wait"
 
 
-def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None, volume: str = "") -> None:
-    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program.
+def push_box(
+    address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None, volume: str = "", client: Path | None = None
+) -> None:
+    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program and its client.
 
     With `volume`, the image declares `VOLUME /NAME`, and its tag is that name.
     """
@@ -25,9 +27,9 @@ def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1"
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
         tar.add(busybox, "bin/busybox")
-        if program:
-            tar.add(program, f"bin/{program.name}")
-            for words in map(str.split, run("ldd", program).splitlines()):
+        for file in filter(None, (program, client)):
+            tar.add(file, f"bin/{file.name}")
+            for words in map(str.split, run("ldd", file).splitlines()):
                 if words[1:2] == ["=>"]:
                     tar.add(words[2], f"lib/{words[0]}")
                 elif words[0].startswith("/"):

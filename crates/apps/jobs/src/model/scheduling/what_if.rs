@@ -6,6 +6,7 @@ pub use synod_jobs_records::scheduling::what_if::{
 
 use crate::model::scheduling::projection::reschedule;
 use crate::model::state::keys;
+use crate::model::volumes::coverage::last_backup_ms;
 use crate::model::volumes::placement::{volume_user, volumes_of};
 use crate::model::volumes::standby::failover::plan_failover;
 use crate::model::volumes::standby::failover::status::failover_status;
@@ -171,11 +172,7 @@ fn volume_loss(
         job.primary_check().is_some() && serving_elsewhere(view, job, lost) > 0
     });
     let standby = standby_copy(view, key).filter(|copy| !lost.contains(&copy.node));
-
-    // Backups go by name, and that of a deleted namesake protects nothing.
-    let has_past = record.moved_from_ms.is_some() || !record.loaded_from.is_empty();
-    let backup_ms = around.backups.and_then(|backups| backups.get(&label)).copied();
-    let backup_ms = backup_ms.filter(|ms| has_past || *ms >= record.created_ms);
+    let backup_ms = around.backups.and_then(|copies| last_backup_ms(view, copies, key));
 
     let (copy, copied_ms) = match (standby.as_ref(), backup_ms) {
         _ if has_replica => (DataCopy::Replica, None),

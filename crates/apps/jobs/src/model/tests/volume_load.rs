@@ -249,6 +249,9 @@ impl Site {
                     })
                 }
                 (DumpAction::Skip(reason), _) => VolumeData::Skipped(reason),
+                (DumpAction::CopyFiles(..), _) => {
+                    VolumeData::Skipped("files are not modelled".into())
+                }
                 _ => VolumeData::Failed("the dump failed".into()),
             };
             let names = target.volumes.keys().cloned().collect();
