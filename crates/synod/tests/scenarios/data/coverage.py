@@ -8,7 +8,7 @@ from typing import Any
 
 from scenarios.data.volumes import BACKUP, cluster, deploy, refused, shell, volumes
 from scenarios.harness.base import PEERS, Machine, get, key_pair, main, start_cluster, synod, wait_for
-from scenarios.harness.boxes import IDLE, Service, box, push_box
+from scenarios.harness.boxes import IDLE, Service, box, check, push_box
 from scenarios.harness.cases import attempt
 from scenarios.harness.minio import Minio
 from scenarios.incidents.site import Chat
@@ -113,8 +113,7 @@ def views() -> None:
     assert volume["target"]["oldest_ms"] == volume["backup_ms"], volume
     assert len(synod("volume", "backups", "shop_data", "--output=json").splitlines()) == 1
 
-    migration = {"x-synod": {"release_command": ["touch", "/data/migrated"]}}
-    deploy({"web": box(f"true; {IDLE}", "data:/data") | migration}, data={})
+    deploy({"web": box(f"touch /data/migrated; {IDLE}", "data:/data")}, data={})
     before = volumes()["shop_data/0"]["created_ms"]
     synod("rollback", "--with-data", "--yes")
     assert volumes()["shop_data/0"]["created_ms"] != before
@@ -167,9 +166,8 @@ def valkey() -> None:
 
     for name, save in (("saves", "3600 1"), ("volatile", "")):
         server = ["valkey-server", "--dir", "/data", "--save", save, "--repl-diskless-sync-delay", "0"]
-        deploy({name: {"command": server, "volumes": [f"{name}:/data"]}}, **{name: {}})
-        script = "valkey-cli HSET user name ann token x >/dev/null; valkey-cli HEXPIRE user 9000 FIELDS 1 token"
-        wait_for("the server", lambda: shell(name, script) == "1")  # noqa: B023
+        deploy({name: {"command": server, "volumes": [f"{name}:/data"], "healthcheck": check("valkey-cli PING")}}, **{name: {}})
+        assert shell(name, "valkey-cli HSET user name ann token x; valkey-cli HEXPIRE user 9000 FIELDS 1 token").split() == ["2", "1"]
 
         copies = [one for one in back_up() if one["service"] == f"shop-{name}"]
         assert [(one["kind"], one["remark"]) for one in copies] == [("dump", None), ("files", None)], copies

@@ -55,7 +55,7 @@ class Trial:
         cluster.laptop.boot()
         connect(cluster.laptop)
         a, b, c = cluster.members = [cluster.rent(options.file_system) for _ in range(3)]
-        cluster.must(f"{INIT} --yes --notify {WEBHOOK}")
+        cluster.must(f"{INIT} --yes --notify {WEBHOOK} && synod backup decline")
         self.sites = [WordPress(Blog(cluster), a, b), Gitea(Forge(cluster), c, b)]
         with ThreadPoolExecutor() as pool:
             started = []
