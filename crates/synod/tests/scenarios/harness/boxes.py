@@ -29,7 +29,7 @@ def push_box(
         tar.add(busybox, "bin/busybox")
         for file in filter(None, (program, client)):
             tar.add(file, f"bin/{file.name}")
-            for words in map(str.split, run("ldd", file).splitlines()):
+            for words in map(str.split, run("ldd", file, check=False).splitlines()):
                 if words[1:2] == ["=>"]:
                     tar.add(words[2], f"lib/{words[0]}")
                 elif words[0].startswith("/"):
