@@ -7,6 +7,7 @@ use synod_oci::seccomp::{self, ENOSYS, EPERM, Pattern, RESTRICTED, UNIMPLEMENTED
 
 const LOAD: u16 = 0x20;
 const AND: u16 = 0x54;
+const JUMP: u16 = 0x05;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_AT_LEAST: u16 = 0x35;
 const RETURN: u16 = 0x06;
@@ -117,7 +118,11 @@ fn program_for(architecture: Architecture) -> Vec<sock_filter> {
 fn combine(architectures: [Architecture; 2]) -> Vec<sock_filter> {
     let mut code = vec![statement(LOAD, ARCHITECTURE_AT)];
     for architecture in architectures {
-        code.extend(if_equal(architecture as u32, &program_for(architecture)));
+        // Only an unconditional jump reaches over so much code.
+        let program = program_for(architecture);
+        code.push(sock_filter { jt: 1, ..statement(JUMP_IF_EQUAL, architecture as u32) });
+        code.push(statement(JUMP, program.len() as u32));
+        code.extend(program);
     }
     code.push(statement(RETURN, KILL));
     code
@@ -149,6 +154,7 @@ mod tests {
                 (LOAD, NUMBER_AT) => word = number,
                 (LOAD, ARGUMENT_AT) => word = argument,
                 (AND, _) => word &= operand,
+                (JUMP, _) => next += operand as usize,
                 (JUMP_IF_EQUAL, _) => next += skip(word == operand),
                 (JUMP_IF_AT_LEAST, _) => next += skip(word >= operand),
                 (RETURN, _) => return operand,
