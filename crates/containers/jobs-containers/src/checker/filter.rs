@@ -34,8 +34,9 @@ impl Architecture {
         use syscalls::{aarch64, arm, x86, x86_64};
 
         let number = match (self, call) {
-            // The library has another name for the first, and lacks ARM's private calls.
+            // The library has other names for two calls, and lacks ARM's private calls.
             (Self::Aarch64, "newfstatat") => aarch64::Sysno::fstatat.id(),
+            (Self::Arm, "sync_file_range2") => arm::Sysno::arm_sync_file_range.id(),
             (Self::Arm, "breakpoint") => 0xf_0001,
             (Self::Arm, "cacheflush") => 0xf_0002,
             (Self::Arm, "set_tls") => 0xf_0005,
