@@ -207,7 +207,8 @@ impl Caretaker {
     }
 
     async fn copy_and_prune(&self, cluster: &str) -> Result<(), String> {
-        self.copy(cluster, &[]).await?;
+        // An old backup's damage is the audit's to report, and must not stop the pruning for good.
+        self.copy(cluster, &["--skip-damaged"]).await?;
 
         // The backups of a superseded cluster are its successor's past too.
         if crate::succession::successor(self.keyspace.handle()).is_some() {

@@ -42,6 +42,8 @@ struct Counts {
     skipped: u64,
     /// The reasons why the command fails, after it has recovered the rest.
     failures: Vec<String>,
+    /// Like `failures`, but they keep no other service from starting.
+    omissions: Vec<String>,
     /// For dumps: the copy that each instance got.
     details: Vec<serde_json::Value>,
 }
@@ -192,8 +194,8 @@ pub fn run(
         };
         context.report(json, vec![line]);
     }
-    let failures: Vec<String> =
-        counts.into_iter().flat_map(|(_, counts)| counts.failures).collect();
+    let failures = counts.into_iter().flat_map(|(_, counts)| [counts.failures, counts.omissions]);
+    let failures = Vec::from_iter(failures.flatten());
     if failures.is_empty() {
         return Ok(());
     }

@@ -141,6 +141,9 @@ enum BackupCommand {
         /// Copy only that cluster's WAL archives, which takes fewer requests
         #[arg(long, requires = "cluster")]
         archives_only: bool,
+        /// Succeed although earlier backups are damaged, and were not copied
+        #[arg(long)]
+        skip_damaged: bool,
     },
     /// Test what the bucket's access key may do, and say whether the backups would survive its theft
     TestKey(SourceArgs),
@@ -267,8 +270,8 @@ pub fn run(args: BackupArgs) -> CliResult {
                 code => terminal::exit(code),
             }
         }
-        BackupCommand::Copy { source, to, cluster, archives_only } => {
-            protect::copy(&source, &to, cluster.as_deref(), archives_only)
+        BackupCommand::Copy { source, to, cluster, archives_only, skip_damaged } => {
+            protect::copy(&source, &to, cluster.as_deref(), archives_only, skip_damaged)
         }
         BackupCommand::TestKey(source) => protect::test_key(&source),
         BackupCommand::ExtendLocks(source) => protect::extend_locks(&source),

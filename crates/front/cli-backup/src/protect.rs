@@ -57,6 +57,7 @@ pub(super) fn copy(
     to: &str,
     cluster: Option<&str>,
     archives_only: bool,
+    skip_damaged: bool,
 ) -> CliResult {
     let from = source.location.locate()?;
     let target = Target::parse(to, second_variable, note)?;
@@ -92,7 +93,11 @@ pub(super) fn copy(
         ));
     }
     print(source, &json!(report), &lines);
-    Ok(())
+
+    if report.skipped.is_empty() || skip_damaged {
+        return Ok(());
+    }
+    Err("not all backups were copied; to accept the loss of the damaged ones, pass --skip-damaged".into())
 }
 
 pub(super) fn repair(source: &SourceArgs, since_ms: Option<u64>) -> CliResult {

@@ -374,6 +374,9 @@ impl<'a> Plan<'a> {
             Some(advice) => {
                 self.has_lost_volume = true;
                 self.counts.skipped += 1;
+                if !conditions.iter().all(|(_, key)| job.excludes_from_backups(&key.0)) {
+                    self.counts.omissions.push(format!("{label}: no backup has it"));
+                }
                 self.recovery
                     .context
                     .warn(&printable(&format!("{label} is lost, and has no dump; {advice}")));
