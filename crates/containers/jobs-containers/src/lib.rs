@@ -11,7 +11,7 @@
 //! **Where to look**
 //! - `unpack.rs`: unpacks layers. `layer_store.rs` shares them between images.
 //! - `rootfs.rs`, `mounts.rs`: a task's writable layer, and its mounts. `project_files.rs` updates the volumes
-//!   of bind mounts.
+//!   of bind mounts. `file_mounts.rs` and `database_links.rs` show a single file of a volume.
 //! - `runtime.rs`: starts the container. `checker.rs` runs its health checks.
 //! - `network/`: gives a container its names, and records its calls
 //!   (`docs/internals/container-networking.md`). `network/fence.rs` fences it for a failover.
@@ -21,6 +21,7 @@
 //! **Must not know**: jobs, the scheduler.
 
 mod checker;
+mod database_links;
 mod exec_dir;
 mod file_mounts;
 mod health_command;

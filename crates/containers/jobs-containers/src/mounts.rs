@@ -6,7 +6,7 @@
 use crate::project_files::Volume;
 use crate::rootfs::OpenDir;
 use crate::unpack::{self, Target};
-use crate::{ContainerTask, file_mounts};
+use crate::{ContainerTask, database_links, file_mounts};
 use rustix::fs::{
     CWD, Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with, syncfs,
 };
@@ -55,6 +55,12 @@ pub(crate) fn prepare(
         if mount.read_only && mount.source != plain.source {
             create_mount_points(dir, path, task);
         }
+        let linked = database_links::prepare(image, task, user, (number, dir), mount);
+        if let Some(linked) = linked.map_err(failed)? {
+            mounts.push(linked);
+            continue;
+        }
+
         let source = match mount.volume_file() {
             Some(name) => {
                 file_mounts::prepare(&task.bundle_dir, number, &dir.join(name)).map_err(failed)?

@@ -78,11 +78,14 @@ pub fn compare_project_files(
     let volume = Volume::open(dir)?;
     let marker = volume.marker()?;
     let base = marker.as_ref().map_or(&files.seed, |marker| &marker.content).as_ref();
-    if !is_partial && has_same_files(base, files.content.as_ref()) {
+    let takes_local = !files.preferences.local.is_empty();
+    if !is_partial && !takes_local && has_same_files(base, files.content.as_ref()) {
         return Ok(Comparison { marker, merge: Merge::default() });
     }
 
     let base = read_base(Some(registry), base.filter(|_| !is_partial), files.file.as_deref())?;
+    let left_out = marker.as_ref().map(|marker| marker.left_out.clone()).unwrap_or_default();
+    let base = left_out.reopen(&base, tree, &files.preferences);
     let merge = merge(&base, tree, &volume.read(&base, tree)?, &files.preferences);
     if !is_partial && !volume.can_be_marked() {
         return Err(io::Error::other(
@@ -163,7 +166,7 @@ impl Volume<'_> {
     ) -> io::Result<()> {
         let marker = self.marker()?;
         let is_empty = fs::read_dir(self.path)?.next().is_none();
-        let next_marker = files.next_marker(marker.as_ref(), task.job_checksum);
+        let mut next_marker = files.next_marker(marker.as_ref(), task.job_checksum);
 
         let (base, preferences, is_strict) =
             match files.step(marker.as_ref(), task.job_checksum, is_empty) {
@@ -175,6 +178,10 @@ impl Volume<'_> {
         let file = files.file.as_deref();
         let base = read_base(task.registry.as_ref(), base.as_ref(), file)?;
         let local = read_tree(task.registry.as_ref(), files.content.as_ref(), file)?;
+
+        let left_out = next_marker.left_out.after(&base, &local, &preferences);
+        let base = next_marker.left_out.reopen(&base, &local, &preferences);
+        next_marker.left_out = left_out;
 
         // The download comes first, so that a running container has little time to write unnoticed.
         let staging = self.path.with_extension(STAGING);
@@ -290,7 +297,7 @@ impl Volume<'_> {
 }
 
 /// Returns a path to the file of a handle.
-fn reopened(handle: &File) -> PathBuf {
+pub(crate) fn reopened(handle: &File) -> PathBuf {
     format!("/proc/self/fd/{}", handle.as_raw_fd()).into()
 }
 

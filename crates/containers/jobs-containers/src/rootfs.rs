@@ -138,7 +138,8 @@ pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, 
     if let Err(e) = prepared {
         return (NOT_RUNNABLE, format!("cannot mount the image's files: {e}"));
     }
-    if let Err(e) = crate::file_mounts::attach(bundle) {
+    let attached = crate::file_mounts::attach(bundle);
+    if let Err(e) = attached.and_then(|()| crate::database_links::attach(bundle, &root)) {
         return (NOT_RUNNABLE, format!("cannot mount a file of a volume: {e}"));
     }
     // Many programs look for this file to learn that they run in a container.

@@ -3,11 +3,9 @@
 //! A container has changed a file if its contents differ from the base. Owners and modes do not count,
 //! because many entrypoints set them.
 
+use super::database;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The files that SQLite keeps beside a database. Mixing two versions of them corrupts it.
-const DATABASE_SUFFIXES: [&str; 4] = ["", "-wal", "-shm", "-journal"];
 
 /// The entries of a directory, by their relative paths.
 pub type Tree = BTreeMap<String, Entry>;
@@ -43,11 +41,20 @@ pub struct Preferences {
     /// The project's changes are left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume: Vec<String>,
+    /// The paths that differ from a volume without a base, although the user has not changed them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unedited: Vec<String>,
 }
 
 impl Preferences {
     pub fn is_empty(&self) -> bool {
-        self.local.is_empty() && self.volume.is_empty()
+        self.local.is_empty() && self.volume.is_empty() && self.unedited.is_empty()
+    }
+
+    /// Returns whether the volume keeps what it has at a path.
+    pub fn leaves_out(&self, path: &str) -> bool {
+        let is_kept = |file: &String| covers(self.volume.iter().chain(&self.unedited), file);
+        database::files(path).iter().any(is_kept)
     }
 }
 
@@ -81,9 +88,11 @@ fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(at, _)| &path[..at])
 }
 
-fn covers(prefixes: &[String], path: &str) -> bool {
-    let mut covering = ["", path].into_iter().chain(ancestors(path));
-    covering.any(|above| prefixes.iter().any(|prefix| prefix == above))
+pub(super) fn covers<'a>(prefixes: impl IntoIterator<Item = &'a String>, path: &str) -> bool {
+    prefixes.into_iter().any(|prefix| {
+        let rest = path.strip_prefix(prefix.as_str());
+        rest.is_some_and(|rest| prefix.is_empty() || rest.is_empty() || rest.starts_with('/'))
+    })
 }
 
 fn descendants<'a>(tree: &'a Tree, path: &str) -> impl Iterator<Item = &'a String> + use<'a> {
@@ -92,14 +101,7 @@ fn descendants<'a>(tree: &'a Tree, path: &str) -> impl Iterator<Item = &'a Strin
     following.take_while(move |below| below.starts_with(&prefix))
 }
 
-/// Returns the paths that would belong to the same SQLite database, including `path`.
-fn database_files(path: &str) -> [String; 4] {
-    let main = DATABASE_SUFFIXES[1..].iter().find_map(|suffix| path.strip_suffix(suffix));
-    let main = main.filter(|main| !main.is_empty() && !main.ends_with('/')).unwrap_or(path);
-    DATABASE_SUFFIXES.map(|suffix| format!("{main}{suffix}"))
-}
-
-fn changed_paths<'a>(base: &'a Tree, local: &'a Tree) -> BTreeSet<&'a String> {
+pub(super) fn changed_paths<'a>(base: &'a Tree, local: &'a Tree) -> BTreeSet<&'a String> {
     base.keys().chain(local.keys()).filter(|path| base.get(*path) != local.get(*path)).collect()
 }
 
@@ -109,7 +111,7 @@ pub fn paths_to_read(base: &Tree, local: &Tree) -> BTreeSet<String> {
     let mut paths = BTreeSet::new();
     for path in changed_paths(base, local) {
         paths.extend(ancestors(path).map(str::to_owned));
-        paths.extend(database_files(path));
+        paths.extend(database::files(path));
     }
     paths
 }
@@ -120,7 +122,7 @@ pub fn merge(base: &Tree, local: &Tree, volume: &Tree, preferences: &Preferences
 
     // A directory's fate depends on that of its entries, which therefore come first.
     for path in changed_paths(base, local).into_iter().rev() {
-        if !database_files(path).iter().any(|file| covers(&preferences.volume, file)) {
+        if !preferences.leaves_out(path) {
             merger.merge_path(path);
         }
     }
@@ -148,7 +150,7 @@ impl Merger<'_> {
             return self.merge_mode(path);
         }
 
-        let files = database_files(path);
+        let files = database::files(path);
         let is_preferred = files.iter().any(|file| covers(&self.preferences.local, file));
         let keeps_entries = descendants(self.volume, path)
             .any(|below| self.merge.changes.get(below) != Some(&Change::Remove));
@@ -184,7 +186,7 @@ impl Merger<'_> {
     /// Returns whether a container has put a file or a link where the project needs a directory.
     fn blocks(&self, path: &str) -> bool {
         self.is_other_than_directory(path)
-            && (self.is_written(path) || covers(&self.preferences.volume, path))
+            && (self.is_written(path) || self.preferences.leaves_out(path))
     }
 
     fn is_under_kept_file(&self, path: &str) -> bool {

@@ -9,10 +9,13 @@
 //! - A release's files are merged once. A restart changes nothing, even while the services that share the
 //!   volume have different releases.
 
+pub mod database;
+mod left_out;
 mod merge;
 #[cfg(test)]
 mod tests;
 
+pub use left_out::LeftOut;
 pub use merge::{Change, Entry, EntryKind, Merge, Preferences, Tree, merge, paths_to_read};
 
 use crate::Content;
@@ -53,6 +56,8 @@ pub struct Marker {
     pub revision: u64,
     /// The checksums of the names of the jobs that have started with `content`.
     pub users: BTreeSet<u32>,
+    #[serde(default, skip_serializing_if = "LeftOut::is_empty")]
+    pub left_out: LeftOut,
 }
 
 /// What a node does to a volume before it starts a container.
@@ -125,7 +130,8 @@ impl ProjectFiles {
             };
         };
 
-        if has_same_files(marker.content.as_ref(), self.content.as_ref()) {
+        let takes_local = !self.preferences.local.is_empty() && self.is_next_for(Some(marker));
+        if has_same_files(marker.content.as_ref(), self.content.as_ref()) && !takes_local {
             let is_current = self.next_marker(Some(marker), user) == *marker;
             return if is_current { Step::Leave } else { Step::Mark };
         }
@@ -147,6 +153,7 @@ impl ProjectFiles {
         }
 
         let revision = marker.map_or(0, |marker| marker.revision).max(self.revision);
-        Marker { content: self.content.clone(), revision, users }
+        let left_out = marker.map(|marker| marker.left_out.clone()).unwrap_or_default();
+        Marker { content: self.content.clone(), revision, users, left_out }
     }
 }

@@ -99,7 +99,7 @@ fn files(tree: &Tree) -> impl Iterator<Item = (&String, &Entry)> {
 
 fn prefer(local: &[&str], volume: &[&str]) -> Preferences {
     let owned = |paths: &[&str]| paths.iter().map(|path| (*path).to_owned()).collect();
-    Preferences { local: owned(local), volume: owned(volume) }
+    Preferences { local: owned(local), volume: owned(volume), unedited: Vec::new() }
 }
 
 #[test]
@@ -167,6 +167,41 @@ fn only_a_file_that_both_have_changed_is_a_conflict() {
 
     let kept = plan(&base, &local, &volume, &prefer(&[], &["notes"]));
     assert_eq!(kept, Merge { conflicts: BTreeSet::new(), ..result });
+}
+
+#[test]
+fn edits_that_were_left_out_return_when_the_user_asks_for_them() {
+    let first = tree(&[("page", 1), ("old/page", 1), ("seed", 1), ("kept", 1)]);
+    let local = tree(&[("page", 2), ("new/page", 2), ("seed", 1), ("kept", 1)]);
+    let mut volume = first.clone();
+    write(&mut volume, "seed", file(3));
+    let left_out = LeftOut::default().after(&first, &local, &prefer(&[], &[""]));
+
+    let mut take = |left_out: &LeftOut, path: &str| {
+        let preferences = prefer(&[path], &[]);
+        let base = left_out.reopen(&local, &local, &preferences);
+        let result = plan(&base, &local, &volume, &preferences);
+        assert_eq!(result.conflicts, BTreeSet::new());
+        apply(&mut volume, &local, &result);
+        (left_out.after(&local, &local, &preferences), volume.clone())
+    };
+
+    // A directory covers only the user's edits, so that the container's database stays.
+    let (rest, seen) = take(&left_out, "");
+    assert_eq!(seen, tree(&[("page", 2), ("new/page", 2), ("seed", 3), ("kept", 1)]));
+    assert!(rest.is_empty());
+    assert_eq!(take(&rest, "seed").1, local);
+}
+
+#[test]
+fn many_edits_that_were_left_out_fit_the_marker() {
+    let names = Vec::from_iter((0..500).map(|number| format!("assets/{number}.css")));
+    let mut local = tree(&Vec::from_iter(names.iter().map(|name| (name.as_str(), 2))));
+    let left_out = LeftOut::default().after(&Tree::new(), &local, &prefer(&[], &["assets"]));
+    assert_eq!(serde_json::json!(left_out), serde_json::json!(["assets"]));
+
+    write(&mut local, "seed", file(1));
+    assert_eq!(left_out.reopen(&local, &local, &prefer(&[""], &[])), tree(&[("seed", 1)]));
 }
 
 #[test]
