@@ -1,13 +1,15 @@
 //! Matches Docker's containers with the services of the Compose file.
 //!
-//! **Invariant**: each place in which a container keeps data is copied, refused, or named in a warning.
+//! **Invariant**: each place in which a container keeps data is copied, refused, or left behind at the
+//! user's request.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use synod_compose::{Project, Service};
-use synod_jobs_records::{Job, VolumeMount};
-use synod_oci::MountSource;
+use synod_jobs_records::Job;
+use synod_oci::{Digest, MountSource};
 
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MountKind {
@@ -15,7 +17,7 @@ pub enum MountKind {
     /// A volume with a driver or options, whose directory is empty while no container runs.
     RemoteVolume,
     Directory,
-    /// A file, a socket, or a path that does not exist.
+    /// A file, or a path that does not exist.
     File,
 }
 
@@ -29,15 +31,35 @@ pub struct Mount {
     pub is_writable: bool,
 }
 
+/// The image from which a container was created.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Image {
+    /// The name that it had then.
+    pub name: String,
+    /// The digest of its configuration or, in containerd's store, of its index.
+    pub id: String,
+    /// In containerd's store, the digest of its manifest. Each build makes another index for the same
+    /// manifest, and deletes the one before.
+    pub manifest: Option<Digest>,
+}
+
+impl Image {
+    pub fn is_same(&self, other: &Image) -> bool {
+        match (&self.manifest, &other.manifest) {
+            (Some(own), Some(other)) => own == other,
+            _ => self.id == other.id,
+        }
+    }
+}
+
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Container {
     pub id: String,
     pub name: String,
     /// `None` if it belongs to no service of the project.
     pub service: Option<String>,
-    /// The name with which it was created.
-    pub image: String,
-    pub image_id: String,
+    pub image: Image,
+    pub hostname: String,
     /// The paths that its image declares with `VOLUME`, and those of its other anonymous volumes.
     pub declared_volumes: Vec<String>,
     pub is_running: bool,
@@ -46,6 +68,55 @@ pub struct Container {
     pub mounts: Vec<Mount>,
     /// The TCP ports on which it listens, if it runs and they could be read.
     pub listening: Option<BTreeSet<u16>>,
+    /// Its addresses on Docker's networks.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The far ends of the connections that it has opened.
+    pub calls: BTreeSet<SocketAddr>,
+}
+
+/// What Docker's machine has.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Engine {
+    /// The machine's name, without its domain.
+    pub machine: String,
+    /// Those of the project, and all others that run.
+    pub containers: Vec<Container>,
+    /// The names of all volumes.
+    pub volumes: BTreeSet<String>,
+}
+
+impl Engine {
+    /// Returns each service that has opened a connection to something outside the project, with its far end.
+    pub fn outside_calls(&self) -> BTreeMap<String, SocketAddr> {
+        let services = || self.containers.iter().filter(|it| it.service.is_some());
+        let inside = BTreeSet::from_iter(services().flat_map(|container| &container.addresses));
+        let is_outside = |to: &&SocketAddr| !to.ip().is_loopback() && !inside.contains(&to.ip());
+
+        let first =
+            |it: &Container| it.service.clone().zip(it.calls.iter().find(is_outside).copied());
+        services().filter_map(first).collect()
+    }
+}
+
+/// What the user has agreed to do without.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Waivers<'a> {
+    /// Paths on Docker's machine, and services.
+    pub left_behind: &'a [String],
+    /// Whether a volume that no container mounts may start empty.
+    pub starts_empty: bool,
+}
+
+/// Where Docker has a volume's data.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Source {
+    /// A directory or a file on Docker's machine.
+    pub path: String,
+    /// If it is a single file: its name in the volume.
+    pub file: Option<String>,
+    /// The ID of each container that can write to that file, with its path there. A database's logs lie
+    /// beside it, in the container's own layer.
+    pub writers: BTreeSet<(String, String)>,
 }
 
 /// Containers that stop together. Each has its restart policy, by its ID.
@@ -74,10 +145,12 @@ pub fn dormant(containers: &[Container]) -> Tier {
 /// What moves, and what does not.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Inventory {
-    /// The directory on Docker's machine, by the name of the volume that gets its files.
-    pub volumes: BTreeMap<String, String>,
-    /// The ID of Docker's image, by its name in the file.
-    pub images: BTreeMap<String, String>,
+    /// By the name of the volume that gets the data.
+    pub volumes: BTreeMap<String, Source>,
+    /// Docker's image, by its name in the file.
+    pub images: BTreeMap<String, Image>,
+    /// The host name of each service's container.
+    pub hostnames: BTreeMap<String, String>,
     pub warnings: Vec<String>,
     /// The project may be adopted only if this is empty.
     pub refusals: Vec<String>,
@@ -93,14 +166,14 @@ fn is_within(inner: &str, outer: &str) -> bool {
     Path::new(inner).starts_with(outer)
 }
 
-/// Returns the volumes that Docker's directories fill. That of a single file gets the project's file.
-fn copied_volumes(job: &Job) -> impl Iterator<Item = &VolumeMount> {
-    let is_file = |path: &str| job.mount_at(path).is_some_and(|it| it.volume_file().is_some());
-    job.volumes.iter().filter(move |volume| !is_file(&volume.path))
+/// Returns whether a job's host paths are those of Docker's machine, or it has no machine yet.
+fn may_run_on(job: &Job, machine: &str) -> bool {
+    !job.every_node && job.named_node().is_none_or(|node| node == machine)
 }
 
 impl Inventory {
-    pub fn new(project: &Project, containers: &[Container]) -> Inventory {
+    pub fn new(project: &Project, engine: &Engine, waivers: Waivers<'_>) -> Inventory {
+        let containers = &engine.containers;
         let mut inventory = Inventory::default();
         if containers.iter().all(|container| container.service.is_none()) {
             inventory.refusals.push(format!(
@@ -124,20 +197,37 @@ impl Inventory {
             if let Some(container) = adopted.remove(service.name.as_str()) {
                 inventory.add_image(&project.name, service, container);
                 inventory.add_volumes(&project.name, service, container);
-                inventory.check_other_mounts(service, container);
+                inventory.hostnames.insert(service.name.clone(), container.hostname.clone());
+                inventory.check_other_mounts(service, container, &engine.machine, waivers);
                 inventory.check_http_port(&project.name, service, container);
             }
         }
-        inventory.check_missing_volumes(project);
-        for name in adopted.keys() {
-            inventory.warnings.push(format!(
-                "{name} does not run on Synod, because the file lacks it or it needs its --profile. It is stopped, and its own data is not copied"
-            ));
+        inventory.add_writers(containers);
+        inventory.check_missing_volumes(project, engine, waivers);
+        for (name, container) in adopted {
+            let problem = format!(
+                "{name} does not run on Synod, because the file lacks it or it needs its --profile, and its own data is not copied"
+            );
+            match container.is_running {
+                true => inventory.leave_behind(name, problem, waivers),
+                false => inventory.warnings.push(problem),
+            }
         }
 
         let others = containers.iter().filter(|other| other.service.is_none() && other.is_running);
         others.for_each(|other| inventory.check_other_writer(other));
         inventory
+    }
+
+    /// Refuses what would not move, unless the user has named it.
+    fn leave_behind(&mut self, subject: &str, problem: String, waivers: Waivers<'_>) {
+        if waivers.left_behind.iter().any(|named| Path::new(named) == Path::new(subject)) {
+            return self.warnings.push(problem);
+        }
+
+        let subject = synod_advice::quote_path(Path::new(subject));
+        self.refusals
+            .push(format!("{problem}. To go on regardless, pass --leave-behind {subject}"));
     }
 
     fn add_image(&mut self, project: &str, service: &Service, container: &Container) {
@@ -149,17 +239,17 @@ impl Inventory {
         }
 
         // Docker and Synod give different names to an image that the file only builds.
-        if service.build.is_none() && image.name != container.image {
+        if service.build.is_none() && image.name != container.image.name {
             self.warnings.push(format!(
                 "{} runs {} under Docker, and will run {} on Synod",
-                service.name, container.image, image.name
+                service.name, container.image.name, image.name
             ));
             return;
         }
 
-        let id =
-            self.images.entry(image.name.clone()).or_insert_with(|| container.image_id.clone());
-        if *id != container.image_id {
+        let known =
+            self.images.entry(image.name.clone()).or_insert_with(|| container.image.clone());
+        if !known.is_same(&container.image) {
             self.refusals.push(format!(
                 "the services run two versions of {}: run {} first",
                 image.name,
@@ -170,64 +260,101 @@ impl Inventory {
 
     fn add_volumes(&mut self, project: &str, service: &Service, container: &Container) {
         let Service { name, job, .. } = service;
-        for volume in copied_volumes(job) {
+        for volume in &job.volumes {
             // The directory of one service may lie inside that of another.
             let around = container.mounts.iter().filter(|it| is_within(&volume.path, &it.target));
             let Some(mount) = around.max_by_key(|mount| mount.target.len()) else { continue };
             let source = mount.source.clone() + &volume.path[mount.target.len()..];
-            let known = self.volumes.entry(volume.name.clone()).or_insert_with(|| source.clone());
+            let file = job.mount_at(&volume.path).and_then(|mount| mount.volume_file());
+            let known = self.volumes.entry(volume.name.clone()).or_insert_with(|| Source {
+                path: source.clone(),
+                file: file.map(str::to_owned),
+                writers: BTreeSet::new(),
+            });
 
             let problem = match mount.kind {
                 MountKind::RemoteVolume => "has a driver or options, so it cannot be read while its containers are stopped. List it under `x-synod.host_paths`".to_owned(),
-                MountKind::File => format!("is the file {source} under Docker: copy it into this directory first"),
+                MountKind::File if file.is_none() => format!("is the file {source} under Docker: copy it into this directory first"),
+                MountKind::Volume | MountKind::Directory if file.is_some() && source == mount.source => format!("is a file here, but the directory {source} under Docker: run {} first", compose_up(project)),
                 _ if job.count > 1 && !volume.shared => "is a separate volume in each replica: adopt the service with one replica".to_owned(),
-                _ if *known != source => format!("is {source} under Docker, but another service has {known} for volume {}: run {} first", volume.name, compose_up(project)),
+                _ if known.path != source => format!("is {source} under Docker, but another service has {} for volume {}: run {} first", known.path, volume.name, compose_up(project)),
                 _ => continue,
             };
             self.refusals.push(format!("{name}: {} {problem}", volume.path));
         }
     }
 
+    fn add_writers(&mut self, containers: &[Container]) {
+        for source in self.volumes.values_mut().filter(|source| source.file.is_some()) {
+            for container in containers.iter().filter(|container| container.service.is_some()) {
+                let mounts = container.mounts.iter();
+                let mounts =
+                    mounts.filter(|mount| mount.is_writable && mount.source == source.path);
+                source.writers.extend(mounts.map(|it| (container.id.clone(), it.target.clone())));
+            }
+        }
+    }
+
     /// Reports the volumes that no container has, although Docker may have data under their names.
-    fn check_missing_volumes(&mut self, project: &Project) {
+    fn check_missing_volumes(&mut self, project: &Project, engine: &Engine, waivers: Waivers<'_>) {
         for Service { name, job, .. } in &project.services {
-            for volume in
-                copied_volumes(job).filter(|volume| !self.volumes.contains_key(&volume.name))
-            {
-                self.warnings.push(format!(
+            for volume in job.volumes.iter().filter(|it| !self.volumes.contains_key(&it.name)) {
+                let problem = format!(
                     "{name}: volume {} gets nothing from Docker, because no container of the service mounts {}",
                     volume.name, volume.path
-                ));
+                );
+
+                if engine.volumes.contains(&volume.name) && !waivers.starts_empty {
+                    self.refusals.push(format!(
+                        "{problem}. To move Docker's volume of that name, run {} first; to go on without it, pass --start-empty",
+                        compose_up(&project.name)
+                    ));
+                } else {
+                    self.warnings.push(problem);
+                }
             }
         }
     }
 
     /// Reports the mounts whose data no volume gets.
-    fn check_other_mounts(&mut self, Service { name, job, .. }: &Service, container: &Container) {
+    fn check_other_mounts(
+        &mut self,
+        Service { name, job, .. }: &Service,
+        container: &Container,
+        machine: &str,
+        waivers: Waivers<'_>,
+    ) {
         for Mount { kind, source, target, .. } in
             container.mounts.iter().filter(|it| it.is_writable)
         {
-            if copied_volumes(job).any(|volume| volume.path == *target) {
+            if job.volumes.iter().any(|volume| volume.path == *target) {
                 continue;
             }
 
-            let mut mounts = job.isolation.iter().flat_map(|own| &own.container.mounts);
-            let replacement = mounts.find(|mount| mount.path == *target).map(|mount| &mount.source);
+            let replacement = job.mount_at(target).map(|mount| &mount.source);
             let is_hidden = job.volumes.iter().any(|volume| is_within(target, &volume.path));
             match (replacement, kind) {
                 (Some(MountSource::Tmpfs(_)), _) => {}
-                (Some(MountSource::Host(path)), _) => self.warnings.push(format!(
-                    "{name}: {source} is not copied. On Synod, {target} is the node's {path}"
-                )),
+                (Some(MountSource::Host(path)), _) if path == source && may_run_on(job, machine) => {}
+                (Some(MountSource::Host(path)), _) => {
+                    let node = job.named_node().unwrap_or("each node");
+                    let problem = format!(
+                        "{name}: {source} is not copied, and on Synod, {target} is {path} on {node}. Put the data there yourself, or mount a directory of the project"
+                    );
+                    self.leave_behind(source, problem, waivers);
+                }
                 (Some(_), _) => self.warnings.push(format!(
-                    "{name}: {target} is uploaded from this directory now, so what the container writes to {source} is not copied"
+                    "{name}: {target} is read-only on Synod, and has this directory's files instead of {source}"
                 )),
                 (None, MountKind::Volume) if is_hidden => self.refusals.push(format!(
                     "{name}: Docker keeps {target} in a volume of its own, which would stay behind: add `{target}` to the service's `volumes`"
                 )),
-                (None, _) => self.warnings.push(format!(
-                    "{name}: {source} is not copied, because the file keeps nothing at {target}"
-                )),
+                (None, _) => {
+                    let problem = format!(
+                        "{name}: {source} is not copied, because the file keeps nothing at {target}"
+                    );
+                    self.leave_behind(source, problem, waivers);
+                }
             }
         }
     }
@@ -261,7 +388,7 @@ impl Inventory {
 
     fn check_other_writer(&mut self, other: &Container) {
         for mount in other.mounts.iter().filter(|mount| mount.is_writable) {
-            if self.volumes.values().any(|source| is_within(&mount.source, source)) {
+            if self.volumes.values().any(|source| is_within(&mount.source, &source.path)) {
                 self.refusals.push(format!(
                     "container {0} is no service of the project, and can write to {1}: stop it first, with `docker stop {0}`",
                     other.name, mount.source
@@ -272,133 +399,4 @@ impl Inventory {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use synod_compose::{Input, PathKind};
-
-    const FILE: &str = "
-name: blog
-services:
-  web:
-    image: web
-    volumes: ['./site:/site']
-    depends_on: [db]
-    x-synod: { hosts: [blog.test], port: 80 }
-  cron: { build: ., volumes: ['./site/uploads:/uploads'], depends_on: [db] }
-  db: { image: 'db:2', volumes: ['data:/var/db'] }
-volumes: { data: }
-";
-
-    fn project() -> Project {
-        synod_compose::read(&Input {
-            files: &[("compose.yaml".into(), FILE.into())],
-            directory: "/laptop/blog",
-            project_name: None,
-            profiles: &[],
-            environment: &Default::default(),
-            env_files: &[],
-            read_file: &|_| Ok(None),
-            path_kind: &|_| PathKind::Empty,
-        })
-    }
-
-    fn mount(kind: MountKind, source: &str, target: &str) -> Mount {
-        Mount { kind, source: source.into(), target: target.into(), is_writable: true }
-    }
-
-    fn container(service: &str, image: &str, mount: Mount) -> Container {
-        Container {
-            id: service.into(),
-            name: format!("blog-{service}-1"),
-            service: Some(service.into()),
-            image: image.into(),
-            image_id: format!("id-{service}"),
-            declared_volumes: Vec::new(),
-            is_running: true,
-            restart: "always".into(),
-            mounts: vec![mount],
-            listening: Some(BTreeSet::from([80])),
-        }
-    }
-
-    fn containers() -> Vec<Container> {
-        vec![
-            container("db", "db:2", mount(MountKind::Volume, "/docker/data", "/var/db")),
-            container("web", "web", mount(MountKind::Directory, "/srv/site", "/site")),
-            container(
-                "cron",
-                "blog-cron",
-                mount(MountKind::Directory, "/srv/site/uploads", "/uploads"),
-            ),
-        ]
-    }
-
-    #[test]
-    fn volumes_and_images_are_those_that_the_containers_use() {
-        let mut containers = containers();
-        let stale = container("db", "db:2", mount(MountKind::Volume, "/docker/old", "/var/db"));
-        containers.insert(0, Container { id: "old".into(), is_running: false, ..stale });
-
-        let inventory = Inventory::new(&project(), &containers);
-        let sources = Vec::from_iter(inventory.volumes.values());
-        assert_eq!(sources, ["/docker/data", "/srv/site", "/srv/site/uploads"]);
-        assert_eq!(inventory.images.len(), 3);
-        assert_eq!(inventory.images["db:2"], "id-db");
-        assert!(inventory.refusals.is_empty() && inventory.warnings.is_empty(), "{inventory:?}");
-
-        let tiers = stop_order(&project(), &containers);
-        let ids = Vec::from_iter(tiers.iter().map(|tier| Vec::from_iter(tier.keys())));
-        assert_eq!(ids, [vec!["cron", "web"], vec!["db"]]);
-        assert_eq!(dormant(&containers), Tier::from([("old".into(), "always".into())]));
-    }
-
-    #[test]
-    fn route_to_a_port_without_a_listener_is_refused() {
-        let mut containers = containers();
-        containers[1].listening = Some(BTreeSet::from([443, 8080]));
-        let refusals = Inventory::new(&project(), &containers).refusals.concat();
-        assert!(
-            refusals.contains("port 80, but under Docker it listens on 443, 8080"),
-            "{refusals}"
-        );
-
-        containers[1].listening = None;
-        let Inventory { refusals, warnings, .. } = Inventory::new(&project(), &containers);
-        assert!(refusals.is_empty(), "{refusals:?}");
-        assert!(
-            warnings.concat().contains("its ports under Docker cannot be read"),
-            "{warnings:?}"
-        );
-    }
-
-    #[test]
-    fn data_that_would_stay_behind_is_refused_or_named() {
-        let after = |change: &dyn Fn(&mut Vec<Container>)| {
-            let mut containers = containers();
-            change(&mut containers);
-            let Inventory { refusals, warnings, .. } = Inventory::new(&project(), &containers);
-            (refusals.concat(), warnings.concat())
-        };
-
-        let inner = mount(MountKind::Volume, "/docker/inner", "/var/db/data");
-        assert!(after(&|all| all[0].mounts.push(inner.clone())).0.contains("would stay behind"));
-        assert!(after(&|all| all[0].mounts[0].kind = MountKind::RemoteVolume).0.contains("driver"));
-        assert!(after(&|all| all[1].mounts[0].kind = MountKind::File).0.contains("is the file"));
-        assert!(
-            after(&|all| all[2].mounts[0].source = "/other".into()).0.contains("another service")
-        );
-
-        let writer = Container { service: None, ..containers().remove(0) };
-        assert!(after(&|all| all.push(writer.clone())).0.contains("stop it first"));
-
-        let extra = mount(MountKind::Directory, "/srv/logs", "/logs");
-        assert!(
-            after(&|all| all[1].mounts.push(extra.clone())).1.contains("/srv/logs is not copied")
-        );
-        assert!(after(&|all| drop(all.remove(0))).1.contains("blog_data gets nothing"));
-        assert!(after(&|all| all[0].image = "db:1".into()).1.contains("will run db:2"));
-        assert!(
-            after(&|all| all[2].service = Some("proxy".into())).1.contains("proxy does not run")
-        );
-    }
-}
+mod tests;

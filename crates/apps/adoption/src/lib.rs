@@ -4,7 +4,7 @@
 //!
 //! **Where to look**
 //! - `steps.rs`: the next step, from the journal and from what Docker and the cluster show.
-//! - `inventory.rs`: which of Docker's directories and images become the cluster's.
+//! - `inventory.rs`: which of Docker's files, images and host names become the cluster's.
 //! - `unpacking.rs`: the jobs that prepare the nodes. `ending.rs`: what the command reports and advises.
 //! - `crates/front/cli/src/job/compose/adopt.rs` takes the steps.
 //!
@@ -19,6 +19,7 @@ pub mod unpacking;
 
 pub use ending::{Ending, UNCHANGED};
 pub use inventory::{
-    Container, Inventory, Mount, MountKind, Tier, compose_up, dormant, stop_order,
+    Container, Engine, Image, Inventory, Mount, MountKind, Source, Tier, Waivers, compose_up,
+    dormant, stop_order,
 };
 pub use steps::{Cluster, Journal, Observation, Phase, Progress, Step, VolumeCopy, next};

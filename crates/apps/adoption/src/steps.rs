@@ -5,8 +5,11 @@
 //!   the cluster had Docker's data.
 //! - The journal says [`Phase::Starting`] before the cluster can run anything. From then on, nothing is
 //!   copied unless the cluster's services have been stopped as failed, and Docker has taken over again.
+//! - The journal says [`Phase::Switching`] before a volume has Docker's data, so that Docker never resumes
+//!   behind the back of someone who deploys that data.
 //! - The services start closed to visitors, and the cluster opens them once all of them have stayed
-//!   healthy. That commits the adoption. Docker takes over only from a copy that was never open.
+//!   healthy. That commits the adoption. Docker takes over only from a copy that was never open, and
+//!   whose services are not known to fetch work from outside.
 //! - A copy replaces only volumes that the journal lists, and that no service has used since.
 //! - A run switches only to its own copy, which it has completed after it saw Docker stop.
 
@@ -25,6 +28,8 @@ pub enum Phase {
     Paused,
     /// Docker runs again.
     Resumed,
+    /// The cluster's volumes may have Docker's last data, which someone else could deploy.
+    Switching,
     /// The cluster may have run the services, and so may have newer data.
     Starting,
     /// The services have been healthy in the cluster.
@@ -45,6 +50,12 @@ pub struct Journal {
     pub revision: i64,
     /// [`Cluster::healthy_release`] at that time.
     pub healthy_release: u64,
+    /// See [`Observation::calls_outside`].
+    #[serde(default)]
+    pub calls_outside: bool,
+    /// Whether the copy may have acknowledged a write. The cluster forgets that with the application.
+    #[serde(default)]
+    pub is_visited: bool,
 }
 
 impl Journal {
@@ -134,13 +145,17 @@ pub struct Observation {
     pub running: Vec<Tier>,
     /// See [`crate::dormant`].
     pub dormant: Tier,
+    /// Whether a container has had a connection that leaves the project. A tunnel or a queue's consumer takes
+    /// writes that way, even while its application is closed.
+    pub calls_outside: bool,
     pub cluster: Cluster,
 }
 
 impl Observation {
     /// Returns whether neither side takes over unless a run goes on.
     pub fn is_starting(&self) -> bool {
-        self.journal.as_ref().is_some_and(|journal| journal.phase == Phase::Starting)
+        let phase = self.journal.as_ref().map(|journal| journal.phase);
+        matches!(phase, Some(Phase::Switching | Phase::Starting))
     }
 }
 
@@ -151,6 +166,8 @@ pub enum Progress {
     /// It has open copies of the volumes, and the user's consent.
     Copied(BTreeSet<VolumeCopy>),
     DockerStopped,
+    /// The copies have Docker's last data.
+    Staged,
     /// The volumes have Docker's last data.
     Switched,
     Healthy,
@@ -171,7 +188,9 @@ pub enum Step {
     StopDocker(Vec<Tier>),
     /// Like [`Step::StopDocker`], for containers that were started after the adoption. Ask first.
     StopStrays(Vec<Tier>),
-    /// Copy the last changes, and give the copies to the volumes. Leads to [`Progress::Switched`].
+    /// Copy the last changes. Leads to [`Progress::Staged`].
+    CopyRest,
+    /// Give the copies to the volumes. Leads to [`Progress::Switched`].
     Switch,
     /// Deploy the file. Leads to [`Progress::Healthy`] or [`Progress::Unhealthy`].
     Release {
@@ -196,6 +215,7 @@ pub fn next(progress: &Progress, seen: &Observation) -> Step {
     match journal.phase {
         Phase::Resumed => begin(progress, seen, Some(journal)),
         Phase::Paused => hand_over(progress, seen, journal),
+        Phase::Switching => switch(progress, seen, journal),
         Phase::Adopted if is_back && is_new_run => begin(progress, seen, None),
         Phase::Starting => start(progress, seen, journal),
         Phase::Adopted => confirm(progress, seen, journal),
@@ -219,6 +239,8 @@ fn pause(
         copies,
         revision: seen.cluster.revision,
         healthy_release: seen.cluster.healthy_release,
+        calls_outside: seen.calls_outside,
+        is_visited: false,
     })
 }
 
@@ -243,17 +265,34 @@ fn hand_over(progress: &Progress, seen: &Observation, journal: &Journal) -> Step
     let is_untouched = seen.cluster.is_untouched(journal);
 
     match progress {
-        // The run that was killed may have switched, so the services may have the newer data.
+        // The services may have run on the copy of an earlier attempt, and have newer data.
         Progress::Begun if !is_untouched => Step::End(Ending::Occupied),
         Progress::Copied(_) if is_untouched => {
             let dormant = Some(&journal.dormant).filter(|tier| !tier.is_empty());
             Step::StopDocker(journal.stopped.iter().chain(dormant).cloned().collect())
         }
-        Progress::DockerStopped if is_untouched && seen.running.is_empty() => Step::Switch,
-        // If someone else has deployed meanwhile, the services have Docker's last data, and perhaps newer.
-        Progress::Switched if seen.running.is_empty() => enter(Phase::Starting, journal),
+        Progress::DockerStopped if is_untouched && seen.running.is_empty() => Step::CopyRest,
+        Progress::Staged if is_untouched && seen.running.is_empty() => {
+            enter(Phase::Switching, journal)
+        }
         // A new run has to copy everything again, so the site comes back first.
         _ => Step::ResumeDocker,
+    }
+}
+
+/// Decides while the volumes get Docker's last data.
+fn switch(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
+    let Observation { cluster, running, .. } = seen;
+    let is_untouched = cluster.is_untouched(journal);
+
+    match progress {
+        Progress::Staged if is_untouched && running.is_empty() => Step::Switch,
+        // If someone else has deployed meanwhile, the services have Docker's last data, and perhaps newer.
+        Progress::Switched if running.is_empty() => enter(Phase::Starting, journal),
+        _ if !is_untouched && !cluster.volumes.is_disjoint(&journal.copies) => {
+            Step::End(Ending::Occupied)
+        }
+        _ => enter(Phase::Paused, journal),
     }
 }
 
@@ -266,7 +305,13 @@ fn start(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
         return enter(Phase::Adopted, journal);
     }
 
-    let is_unvisited = cluster.is_closed || cluster.is_untouched(journal);
+    let is_cut_off = cluster.is_untouched(journal) || cluster.is_closed && !journal.calls_outside;
+    if !is_cut_off && !journal.is_visited {
+        return Step::Record(Journal { is_visited: true, ..journal.clone() });
+    }
+
+    let is_unvisited = !journal.is_visited;
+    let has_nothing_newer = is_unvisited || cluster.volumes.is_empty();
     let give_back = || pause(seen, (&journal.stopped, &journal.dormant), cluster.volumes.clone());
     match progress {
         Progress::ClusterStopped if is_unvisited && !cluster.is_active() => give_back(),
@@ -279,13 +324,15 @@ fn start(progress: &Progress, seen: &Observation, journal: &Journal) -> Step {
         }
 
         // The user has gone back to Docker by hand.
-        _ if !running.is_empty() && cluster.is_untouched(journal) => give_back(),
+        _ if !running.is_empty() && cluster.is_untouched(journal) && has_nothing_newer => {
+            give_back()
+        }
         _ if !running.is_empty() && is_unvisited => Step::StopCluster,
         _ if !running.is_empty() && cluster.is_active() => Step::End(Ending::Undecided),
         _ if !running.is_empty() => Step::End(Ending::Occupied),
 
         _ if !cluster.has_volumes_of(journal) => Step::End(Ending::Elsewhere),
-        _ => Step::Release { starts_closed: is_unvisited },
+        _ => Step::Release { starts_closed: is_unvisited || cluster.is_closed },
     }
 }
 

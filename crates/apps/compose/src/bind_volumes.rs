@@ -6,8 +6,8 @@
 use crate::release::stored_mount;
 use crate::{PathKind, Project};
 use std::collections::BTreeMap;
-use synod_jobs_records::JobSnapshot;
-use synod_oci::project_files::{Marker, ProjectFiles, has_same_files};
+use synod_jobs_records::{JobSnapshot, VolumeRecord};
+use synod_oci::project_files::{Marker, Merge, ProjectFiles, has_same_files};
 use synod_oci::{Mount, MountSource, VolumeSeed};
 
 /// The volume of a local file or directory.
@@ -31,6 +31,41 @@ impl BindVolume {
             false => first.content.clone(),
         });
         Some(ProjectFiles { seed, ..self.files.clone()? })
+    }
+
+    /// Returns whether it is a directory that was streamed, imported or adopted, and whose files no release
+    /// knows.
+    pub(crate) fn lacks_base(&self) -> bool {
+        self.deployed.is_empty() && self.files.as_ref().is_none_or(|files| files.file.is_none())
+    }
+
+    /// Returns whether it is a single file that has had no edit since it came from Docker.
+    pub(crate) fn is_adopted_file(&self) -> bool {
+        let is_adopted = |files: &ProjectFiles| files.file.is_some() && files.revision == 0;
+        !self.deployed.is_empty() && self.deployed.iter().all(is_adopted)
+    }
+
+    /// Returns whether only their times tell which of the local files the user has edited.
+    pub fn needs_times(&self) -> bool {
+        self.files.is_none() || self.lacks_base() || self.is_adopted_file()
+    }
+
+    /// Returns a time at which the local files were those of the volume. A copy from Docker ends after the
+    /// volume's creation, and before the first version of its services.
+    pub fn filled_ms(&self, volume: &VolumeRecord, view: &JobSnapshot) -> u64 {
+        let created_ms = if volume.origin_ms > 0 { volume.origin_ms } else { volume.created_ms };
+
+        let mut times = Vec::new();
+        for record in view.jobs.values().map(|stored| &stored.record) {
+            if record.job.volumes.iter().any(|mount| mount.name == self.name) {
+                let past = record.rollout.past.iter().flat_map(|version| &version.origin);
+                times.extend(past.chain(&record.rollout.origin).map(|origin| origin.at_ms));
+                times.push(record.submitted_ms);
+            }
+        }
+
+        // Earlier versions belong to an attempt that has failed.
+        times.into_iter().filter(|at_ms| *at_ms >= created_ms).min().unwrap_or(created_ms)
     }
 
     /// Returns the files that were deployed for the volume as it is now, and that no container has merged.
@@ -94,30 +129,34 @@ impl Project {
         }
     }
 
-    /// Deploys no files to a directory's volume.
-    pub fn keep_files(&mut self, volume: &BindVolume, view: &JobSnapshot) {
+    /// Deploys no files to a volume.
+    pub(crate) fn keep_files(&mut self, volume: &BindVolume, view: &JobSnapshot) {
+        let file = volume.deployed.first().filter(|files| files.file.is_some());
+        let seed = file.map_or(VolumeSeed::Empty, |it| VolumeSeed::Project(Box::new(it.clone())));
+
         self.change_mounts(&volume.name, view, |mount, deployed| {
-            let empty = MountSource::Volume(VolumeSeed::Empty);
-            mount.source = deployed.map_or(empty, |deployed| deployed.source.clone());
+            let new = MountSource::Volume(seed.clone());
+            mount.source = deployed.map_or(new, |deployed| deployed.source.clone());
         });
     }
 
     /// Deploys the project's files to a volume. `compared` has the seed and the preferences with which they
-    /// were compared with the volume, and its marker. It is `None` if nothing is known about the volume.
+    /// were compared with the volume, its marker, and the result. It is `None` if nothing is known about the
+    /// volume.
     pub fn deploy_files(
         &mut self,
         volume: &BindVolume,
-        compared: Option<(&ProjectFiles, Option<&Marker>)>,
+        compared: Option<(&ProjectFiles, Option<&Marker>, &Merge)>,
         view: &JobSnapshot,
     ) {
-        let marker = compared.and_then(|(_, marker)| marker);
+        let marker = compared.and_then(|(_, marker, _)| marker);
         let revisions = volume.deployed.iter().map(|files| files.revision);
         let highest = revisions.chain(marker.map(|marker| marker.revision)).max().unwrap_or(0);
 
         let is_enough = |deployed: &ProjectFiles| {
-            let Some((proposal, marker)) = compared else { return true };
+            let Some((proposal, marker, merge)) = compared else { return true };
             let base = marker.map_or(&proposal.seed, |marker| &marker.content);
-            has_same_files(base.as_ref(), deployed.content.as_ref())
+            has_same_files(base.as_ref(), deployed.content.as_ref()) && merge.changes.is_empty()
                 || deployed.is_next_for(marker) && deployed.preferences == proposal.preferences
         };
 
@@ -134,7 +173,7 @@ impl Project {
 
             // A directory that has never had files needs no marker.
             files.revision = highest + u64::from(highest > 0 || files.content.is_some());
-            if let Some((proposal, marker)) = compared {
+            if let Some((proposal, marker, _)) = compared {
                 files.revision = files.revision.max(u64::from(proposal.seed.is_some()));
                 files.follows = Some(marker.map_or(0, |marker| marker.revision));
                 files.seed = proposal.seed.clone().filter(|_| marker.is_none());

@@ -21,18 +21,26 @@ impl Service {
         mount.shared || self.job.count == 1
     }
 
-    /// Uploads no files for a volume.
+    /// Deploys no files to a volume. A single file is still uploaded, as the base of later edits.
     fn drop_seed(&mut self, volume: &str) {
         let mounts = self.job.volumes.iter().filter(|mount| mount.name == volume);
         let mounts = mounts.filter(|mount| self.has_one_copy(mount));
-        let paths = Vec::from_iter(mounts.map(|mount| mount.path.clone()));
+        let mut paths = Vec::from_iter(mounts.map(|mount| mount.path.clone()));
 
-        self.uploads.retain(|upload| !paths.contains(&upload.path));
         for mount in &mut self.isolation().container.mounts {
-            if paths.contains(&mount.path) && mount.content().is_some() {
-                mount.source = MountSource::Volume(VolumeSeed::Empty);
+            if !paths.contains(&mount.path) || mount.content().is_none() {
+                continue;
+            }
+
+            match &mut mount.source {
+                MountSource::Volume(VolumeSeed::Project(files)) if files.file.is_some() => {
+                    files.revision = 0;
+                    paths.retain(|path| *path != mount.path);
+                }
+                source => *source = MountSource::Volume(VolumeSeed::Empty),
             }
         }
+        self.uploads.retain(|upload| !paths.contains(&upload.path));
     }
 }
 

@@ -13,7 +13,7 @@
 //! - `service.rs`: translates one service into a job, with `container.rs`, `networks.rs` and
 //!   `volumes.rs`. `extension.rs` reads its `x-synod`.
 //! - `bind_mounts.rs`, `writable_files.rs`, `directories.rs`: turn writable bind mounts into volumes.
-//!   `bind_volumes.rs` gives those the project's changed files.
+//!   `edits.rs` decides which of the project's changed files those get, and `bind_volumes.rs` adds them.
 //! - `sharing.rs`: groups the services that share volumes.
 //! - `routing.rs`: turns published ports into routes.
 //! - `release.rs`, `plan.rs`: complete the jobs, and build the request for a release.
@@ -32,9 +32,11 @@ mod directories;
 mod dockerfile;
 mod document;
 mod dotenv;
+mod edits;
 mod extension;
 mod files;
 mod findings;
+mod from_docker;
 mod host;
 mod images;
 mod interpolate;
@@ -67,7 +69,9 @@ pub use directories::Directory;
 pub use dockerfile::Dockerfile;
 pub use document::FILE_BYTES_MAX;
 pub use dotenv::{read_env_file, read_secrets, uses_unset_variable};
+pub use edits::{Answer, Edits};
 pub use findings::{Finding, Findings};
+pub use from_docker::DockerData;
 pub use interpolate::Variables;
 pub use path_patterns::PathPatterns;
 pub use plan::{active_jobs, conflicts, orphans};

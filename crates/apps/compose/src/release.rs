@@ -52,8 +52,8 @@ impl Service {
 
 impl Project {
     /// Copies from the cluster the values that a deployment must not change: the instance count of
-    /// an autoscaled service, the names of existing volumes, and the node that has the
-    /// host paths.
+    /// an autoscaled service, the names of existing volumes, an adopted host name, and the node
+    /// that has the host paths.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
         self.name_nodes(view);
         self.keep_file_volumes(view);
@@ -64,6 +64,7 @@ impl Project {
         for service in &mut self.services {
             service.keep_default_restart(view);
             service.keep_earlier_defaults(view);
+            service.keep_adopted_hostname(view);
             if let Some(stored) =
                 view.jobs.get(&service.job.name).filter(|_| service.job.every_node)
             {

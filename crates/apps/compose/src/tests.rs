@@ -2,8 +2,10 @@
 
 mod defaults;
 mod directories;
+mod from_docker;
 mod images;
 mod lifecycle;
+mod mounts;
 mod remedies;
 mod routing;
 mod siblings;

@@ -293,15 +293,13 @@ fn add_image_volume(service: &mut Service, mount: VolumeMount, findings: &mut Fi
     let yaml_path = service.path();
     let subject = format!("the image's VOLUME {path}");
     let job = &mut service.job;
-    if !job.is_service {
-        findings.ignore(
-            &yaml_path,
-            format!("{subject} is not persisted, because the service runs as a one-off job"),
-        );
-        return;
-    }
+
+    // A one-off job owns no volume, and each of its runs finds what the last has left.
+    let mount = VolumeMount { shared: !job.is_service, ..mount };
+    let has_replicas = job.is_service && job.count > 1 && !job.is_replicated();
+
     // Each replica with a volume needs its own machine, so the user must ask for that explicitly.
-    if job.count > 1 && !job.is_replicated() && job.volumes.iter().all(|mount| !mount.shared) {
+    if has_replicas && job.volumes.iter().all(|mount| !mount.shared) {
         let message = format!(
             "{subject} would be lost at each update; add `{path}` to the service's \
              `volumes` (each replica then needs its own machine), or run one replica"
@@ -322,7 +320,7 @@ fn add_image_volume(service: &mut Service, mount: VolumeMount, findings: &mut Fi
     }
     let message = format!("{subject} is kept on one node, in volume {name}");
     findings.ignore(&yaml_path, message);
-    if !job.stop_first {
+    if job.is_service && !job.stop_first {
         job.stop_first = true;
         findings.ignore(&format!("{yaml_path}.deploy.update_config.order"), STOPS_FIRST);
     }

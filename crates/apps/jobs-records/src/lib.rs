@@ -78,7 +78,7 @@ pub use status::report::{
 };
 pub use status::status_json::explanation_json;
 pub use synod_call_parser::{AttemptKind, Attempts, Hold, HoldKind, StatementCalls};
-pub use synod_jobs_images::{Archive, PinnedImage, Registry};
+pub use synod_jobs_images::{Archive, PinnedImage, Registry, SavedImage};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };

@@ -3,6 +3,8 @@
 mod copies;
 mod push;
 
+pub use push::SavedImage;
+
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};

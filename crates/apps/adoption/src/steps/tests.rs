@@ -3,7 +3,7 @@
 use super::*;
 
 /// More than any run has.
-const MOMENTS_MAX: usize = 40;
+const MOMENTS_MAX: usize = 46;
 
 #[derive(Clone, Debug, Default)]
 struct World {
@@ -16,6 +16,8 @@ struct World {
     is_sound: bool,
     /// Whether it has a way in that the cluster cannot close.
     has_side_door: bool,
+    /// Whether a service fetches writes from outside, which it also does while it is closed.
+    calls_outside: bool,
     acknowledged: Vec<u32>,
     now_ms: u64,
     /// The number of moments after which the command is killed.
@@ -38,7 +40,7 @@ impl World {
         if self.is_docker_running {
             self.docker_data.push(write);
             self.acknowledged.push(write);
-        } else if self.cluster.has_jobs && !self.cluster.is_closed {
+        } else if self.cluster.has_jobs && (!self.cluster.is_closed || self.calls_outside) {
             self.cluster_data.push(write);
             self.acknowledged.push(write);
         }
@@ -53,6 +55,7 @@ impl World {
             journal: self.journal.clone(),
             running: Vec::from_iter(self.is_docker_running.then_some(tier)),
             dormant: Tier::new(),
+            calls_outside: self.calls_outside && self.is_docker_running,
             cluster: self.cluster.clone(),
         }
     }
@@ -75,7 +78,7 @@ impl World {
             let step = next(&progress, &self.observe());
             self.moment()?;
 
-            let may_fail = matches!(step, Step::StopDocker(_) | Step::Switch);
+            let may_fail = matches!(step, Step::StopDocker(_) | Step::CopyRest | Step::Switch);
             if may_fail && self.failing_step == Some(number) {
                 progress = Progress::Failed;
                 continue;
@@ -90,6 +93,7 @@ impl World {
                     self.is_docker_running = false;
                     progress = Progress::DockerStopped;
                 }
+                Step::CopyRest => progress = Progress::Staged,
                 Step::Switch => {
                     self.cluster_data = self.docker_data.clone();
                     self.cluster.volumes = copies.clone();
@@ -185,7 +189,7 @@ fn unhealthy_copy_returns_to_docker_and_a_repaired_one_gets_the_newer_data() {
 
 #[test]
 fn failure_while_docker_is_stopped_starts_it_again() {
-    for failing_step in [2, 3] {
+    for failing_step in [2, 3, 5] {
         let mut world = World { failing_step: Some(failing_step), ..World::new(true) };
         assert_eq!(world.complete(), Ending::Returned);
         world.assert_returned();
@@ -232,6 +236,7 @@ fn killed_while_starting(is_sound: bool) -> World {
 #[test]
 fn copy_that_visitors_may_have_reached_is_not_abandoned() {
     let with_side_door = World { has_side_door: true, ..World::new(false) };
+    let with_tunnel = World { calls_outside: true, ..World::new(false) };
 
     // Someone has deployed the file without `--adopt`, and perhaps stopped it again.
     let mut opened = killed_while_starting(false);
@@ -239,11 +244,27 @@ fn copy_that_visitors_may_have_reached_is_not_abandoned() {
     let mut stopped = opened.clone();
     stopped.cluster.has_jobs = false;
 
-    for mut world in [with_side_door, opened, stopped] {
+    for mut world in [with_side_door, with_tunnel, opened, stopped] {
         for _ in 0..2 {
             assert_eq!(world.complete(), Ending::Undecided);
             world.assert_adopted();
         }
+
+        // `synod application remove` keeps the volumes, and nothing else.
+        world.cluster = Cluster { volumes: world.cluster.volumes, ..Cluster::default() };
+        assert_eq!(world.complete(), Ending::Undecided);
+        world.assert_adopted();
+    }
+}
+
+#[test]
+fn agent_does_not_resume_once_a_volume_has_dockers_data() {
+    for lifetime in 0..MOMENTS_MAX {
+        let mut world = World::new(true);
+        world.run(lifetime);
+
+        let may_resume = world.journal.as_ref().is_some_and(Journal::may_resume);
+        assert!(!may_resume || world.cluster.volumes.is_empty(), "{world:?}");
     }
 }
 
@@ -278,7 +299,7 @@ fn cluster_without_the_volumes_starts_nothing() {
 #[test]
 fn deployment_by_someone_else_counts_only_if_the_cluster_has_dockers_data() {
     let mut seen = killed_while_starting(true).observe();
-    seen.journal.as_mut().unwrap().phase = Phase::Paused;
+    seen.journal.as_mut().unwrap().phase = Phase::Switching;
     seen.cluster.is_closed = false;
 
     let Step::Record(journal) = next(&Progress::Switched, &seen) else {
@@ -287,7 +308,10 @@ fn deployment_by_someone_else_counts_only_if_the_cluster_has_dockers_data() {
     assert!(!journal.may_resume());
     assert_eq!(next(&Progress::Begun, &seen), Step::End(Ending::Occupied));
 
+    assert_eq!(next(&Progress::Failed, &seen), Step::End(Ending::Occupied));
+
     // Before the switch, the site comes back with its data, and the user learns that it runs twice.
+    seen.journal.as_mut().unwrap().phase = Phase::Paused;
     assert_eq!(next(&Progress::DockerStopped, &seen), Step::ResumeDocker);
     seen.journal.as_mut().unwrap().phase = Phase::Resumed;
     seen.running = vec![Tier::new()];
@@ -302,5 +326,11 @@ fn container_that_restarts_during_the_switch_cancels_it() {
     seen.running = vec![Tier::new()];
 
     assert_eq!(next(&Progress::DockerStopped, &seen), Step::ResumeDocker);
-    assert_eq!(next(&Progress::Switched, &seen), Step::ResumeDocker);
+    assert_eq!(next(&Progress::Staged, &seen), Step::ResumeDocker);
+
+    seen.journal.as_mut().unwrap().phase = Phase::Switching;
+    let Step::Record(journal) = next(&Progress::Switched, &seen) else {
+        panic!("the way back is not recorded");
+    };
+    assert!(journal.may_resume());
 }

@@ -4,13 +4,13 @@ use super::{mounts, only_refusal, paths, read};
 use crate::{Project, add_image_volumes};
 use std::collections::BTreeMap;
 use synod_jobs_records::{JobRecord, JobSnapshot, Stored, VolumeRecord};
-use synod_oci::project_files::{Marker, ProjectFiles};
+use synod_oci::project_files::{Marker, Merge, ProjectFiles};
 use synod_oci::{Content, MountSource, VolumeSeed};
 
 const SERVICES: &str = "services: { web: { image: web, volumes: ['./src:/app'] } }\n";
 const FAILOVER: &str = "{ x-synod: { size: 1k, standby: { failover: { max_loss: 5m } } } }";
 
-fn stored<T>(record: T) -> Stored<T> {
+pub(super) fn stored<T>(record: T) -> Stored<T> {
     Stored { record, created: 1, modified: 1, session: 0 }
 }
 
@@ -90,7 +90,8 @@ fn redeploy(view: &JobSnapshot, fingerprint: &str, marker: Option<&Marker>) -> P
     project.services[0].set_content("/app", &content(fingerprint), view);
 
     let volume = project.bind_volumes(view).remove(0);
-    project.deploy_files(&volume, Some((&volume.proposal().unwrap(), marker)), view);
+    let compared = (&volume.proposal().unwrap(), marker, &Merge::default());
+    project.deploy_files(&volume, Some(compared), view);
     project
 }
 

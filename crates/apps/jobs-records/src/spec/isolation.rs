@@ -283,7 +283,18 @@ impl Isolation {
 
     /// Returns the host name of one of the job's tasks.
     pub fn hostname_of(&self, job: &str, task: &str) -> String {
-        self.hostname.clone().unwrap_or_else(|| instance_host(job, task))
+        let is_shared = task == "0" || self.adopted_hostname().is_none();
+        self.hostname.clone().filter(|_| is_shared).unwrap_or_else(|| instance_host(job, task))
+    }
+
+    /// Returns the host name if it is one that Docker has generated. It belongs to the first instance only.
+    pub fn adopted_hostname(&self) -> Option<&str> {
+        self.hostname.as_deref().filter(|name| Isolation::is_docker_hostname(name))
+    }
+
+    /// Returns whether a name looks like the start of a container's ID, which is Docker's default host name.
+    pub fn is_docker_hostname(name: &str) -> bool {
+        name.len() == 12 && name.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     }
 
     /// Validates these settings as part of `job`.

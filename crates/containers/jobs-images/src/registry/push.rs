@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use synod_oci::{Digest, MEDIA_TYPES};
 use synod_s3_client::Repository;
 use synod_s3_client::inventory::Provenance;
@@ -22,9 +22,61 @@ const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 /// An entry of the `manifest.json` that `docker save` and `podman save` write.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct SavedImage {
-    config: String,
-    layers: Vec<String>,
+struct Listed {
+    config: PathBuf,
+    layers: Vec<PathBuf>,
+}
+
+/// An image in the unpacked output of `docker save`.
+pub struct SavedImage {
+    config: PathBuf,
+    layers: Vec<PathBuf>,
+}
+
+fn unreadable(error: impl std::fmt::Display) -> String {
+    format!("cannot read the saved image: {error}")
+}
+
+impl SavedImage {
+    /// Unpacks an archive into the empty directory `scratch`, and returns its default image.
+    pub fn unpack(saved: impl Read, scratch: &Path) -> Result<SavedImage, String> {
+        tar::Archive::new(saved).unpack(scratch).map_err(unreadable)?;
+        let listing = fs::read(scratch.join("manifest.json")).map_err(unreadable)?;
+        let images: Vec<Listed> = serde_json::from_slice(&listing).map_err(unreadable)?;
+
+        let image = images.first().ok_or("the output of `docker save` contains no image")?;
+        let layers = image.layers.iter().map(|layer| scratch.join(layer)).collect();
+        Ok(SavedImage { config: scratch.join(&image.config), layers })
+    }
+
+    /// Returns the image with this manifest, if the archive in `scratch` has it. The default image may be
+    /// that of another platform.
+    pub fn find(scratch: &Path, manifest: &Digest) -> Result<Option<SavedImage>, String> {
+        #[derive(Deserialize)]
+        struct Blob {
+            digest: Digest,
+        }
+        #[derive(Deserialize)]
+        struct Blobs {
+            config: Blob,
+            layers: Vec<Blob>,
+        }
+
+        let path = |digest: &Digest| scratch.join("blobs/sha256").join(digest.hex());
+        let text = match fs::read(path(manifest)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            text => text.map_err(unreadable)?,
+        };
+
+        let Blobs { config, layers } = serde_json::from_slice(&text).map_err(unreadable)?;
+        let layers = layers.iter().map(|layer| path(&layer.digest)).collect();
+        Ok(Some(SavedImage { config: path(&config.digest), layers }))
+    }
+
+    /// Returns its configuration, which is the same in each store and under each compression.
+    pub fn config(&self) -> Result<Vec<u8>, String> {
+        fs::read(&self.config).map_err(unreadable)
+    }
 }
 
 /// Returns a file's digest and size, and the suffix of a layer's media type for its compression.
@@ -96,19 +148,23 @@ impl Registry {
         scratch: &Path,
         on_blob: &dyn Fn(u64),
     ) -> Result<Digest, String> {
-        let failed = |e: io::Error| format!("cannot read the saved image: {e}");
-        tar::Archive::new(saved).unpack(scratch).map_err(failed)?;
-        let listing = fs::read(scratch.join("manifest.json")).map_err(failed)?;
-        let images: Vec<SavedImage> =
-            serde_json::from_slice(&listing).map_err(|e| failed(e.into()))?;
-        let image = images.first().ok_or("the output of `docker save` contains no image")?;
+        self.push_unpacked(name, provenance, &SavedImage::unpack(saved, scratch)?, on_blob).await
+    }
+
+    /// Like [`Registry::push_saved`], for an archive that has been unpacked.
+    pub async fn push_unpacked(
+        &self,
+        name: &str,
+        provenance: &Provenance,
+        image: &SavedImage,
+        on_blob: &dyn Fn(u64),
+    ) -> Result<Digest, String> {
         let (name, tag) = copy_name(&self.parse_reference(name)?);
         let repository = Repository::new(self.s3.account(), &name)?;
-        let config =
-            upload_file(&repository, &scratch.join(&image.config), CONFIG_TYPE, on_blob).await?;
+        let config = upload_file(&repository, &image.config, CONFIG_TYPE, on_blob).await?;
         let mut layers = Vec::new();
         for layer in &image.layers {
-            layers.push(upload_file(&repository, &scratch.join(layer), LAYER_TYPE, on_blob).await?);
+            layers.push(upload_file(&repository, layer, LAYER_TYPE, on_blob).await?);
         }
         let media_type = MEDIA_TYPES[1];
         let manifest = json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });

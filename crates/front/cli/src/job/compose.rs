@@ -7,6 +7,7 @@ mod builder;
 mod context_digest;
 mod directories;
 pub(super) mod discover;
+mod docker_data;
 mod edits;
 mod images;
 mod inputs;
@@ -82,7 +83,9 @@ async fn prepare(
         job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
     balancers::route(application, project, &view, deploy.anyway).await?;
-    project.local_machine = local_machine();
+    if args.adopt.is_none() {
+        project.local_machine = local_machine();
+    }
     let uploads = uploads::Uploads::read(&view, project);
     project.findings.refused.extend(synod_compose::conflicts(project, &view));
     if !deploy.take_over {
@@ -100,13 +103,13 @@ async fn prepare(
     if args.adopt.is_none() {
         edits::check(application, project, &view, (args, &uploads.trees)).await;
         check_findings(connect, project)?;
-        directories::warn_about_docker(project, &view).await;
     }
     if !connect.is_json() && !project.findings.ignored.is_empty() {
         note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
     let missing = images::pin(deploy, jobs, &view, project).await?;
+    docker_data::check(project, &view, args).await;
     check_findings(connect, project)?;
     let unreported = &project.findings.ignored[reported..];
     if !connect.is_json() && !unreported.is_empty() {

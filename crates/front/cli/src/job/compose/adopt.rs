@@ -3,9 +3,12 @@
 pub(in crate::job) mod agent;
 mod copies;
 mod docker;
+mod files;
 mod images;
 mod protocol;
 mod unpacking;
+
+pub(super) use docker::{PROJECT_LABEL, SERVICE_LABEL};
 
 use super::{load, scope};
 use crate::job::follow::Application;
@@ -13,13 +16,14 @@ use crate::job::{DeployArgs, ready};
 use crate::{CliResult, host};
 use copies::Copies;
 use protocol::{Agent, Report, Request};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 use synod_adoption::{
-    Cluster, Container, Ending, Inventory, Observation, Progress, Step, Tier, UNCHANGED, dormant,
-    next, stop_order,
+    Cluster, Ending, Engine, Inventory, Observation, Progress, Step, Tier, UNCHANGED, Waivers,
+    dormant, next, stop_order,
 };
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
@@ -53,8 +57,10 @@ struct Adoption<'a> {
     file: &'a Path,
     outside_files: &'a BTreeSet<String>,
     project: Project,
-    /// Docker's containers at the last observation.
-    containers: Vec<Container>,
+    /// Docker at the last observation.
+    engine: Engine,
+    /// The calls that any observation has seen leave the project, by service.
+    outside_calls: BTreeMap<String, SocketAddr>,
     inventory: Inventory,
     /// The release, once it has been checked and its files are uploaded.
     intent: Option<Intent>,
@@ -98,7 +104,8 @@ pub(in crate::job) fn run(
             file,
             outside_files: &outside_files,
             project: project.clone(),
-            containers: Vec::new(),
+            engine: Engine::default(),
+            outside_calls: BTreeMap::new(),
             inventory: Inventory::default(),
             intent: None,
             copies: None,
@@ -120,16 +127,20 @@ impl Adoption<'_> {
     }
 
     fn observe(&mut self) -> CliResult<Observation> {
-        let Report { journal, containers } = self.agent.call(&Request::Inspect)?;
-        self.containers = containers;
+        let Report { journal, engine } = self.agent.call(&Request::Inspect)?;
+        self.outside_calls.extend(engine.outside_calls());
+        // The host paths are there.
+        self.project.local_machine.clone_from(&engine.machine);
+        self.engine = engine;
 
         let view = self.view()?;
         let mounts = self.project.services.iter().flat_map(|service| &service.job.volumes);
         let targets = mounts.map(|mount| &mount.name).collect();
         Ok(Observation {
             journal,
-            running: stop_order(&self.project, &self.containers),
-            dormant: dormant(&self.containers),
+            running: stop_order(&self.project, &self.engine.containers),
+            dormant: dormant(&self.engine.containers),
+            calls_outside: !self.outside_calls.is_empty(),
             cluster: Cluster::new(&view, &self.project.name, &targets),
         })
     }
@@ -191,6 +202,10 @@ impl Adoption<'_> {
                 self.confirm("Stop Docker's containers?")?;
                 self.stop_docker(tiers)?
             }
+            Step::CopyRest => {
+                let staged = self.copy_rest();
+                self.or_else(staged, Progress::Failed)
+            }
             Step::Switch => {
                 let switched = self.switch();
                 self.or_else(switched, Progress::Failed)
@@ -217,13 +232,25 @@ impl Adoption<'_> {
         Confirmation::of(self.deploy.compose.yes).require(question, UNCHANGED)
     }
 
-    /// Makes the services use the images that Docker runs, instead of building or pulling others.
-    fn keep_images(&mut self) {
-        self.inventory = Inventory::new(&self.project, &self.containers);
-        for (name, id) in &self.inventory.images {
-            let users = self.containers.iter().filter(|container| container.image_id == *id);
+    fn read_inventory(&self) -> Inventory {
+        let args = &self.deploy.compose;
+        let waivers = Waivers { left_behind: &args.leave_behind, starts_empty: args.start_empty };
+        Inventory::new(&self.project, &self.engine, waivers)
+    }
+
+    /// Gives the services their containers' host names, and their images instead of new builds or pulls.
+    fn keep_identities(&mut self) {
+        self.inventory = self.read_inventory();
+        for (name, image) in &self.inventory.images {
+            let users = self.engine.containers.iter().filter(|it| it.image.is_same(image));
             let paths = users.map(|user| &user.declared_volumes).min_by_key(|paths| paths.len());
             self.project.supplied_images.insert(name.clone(), paths.cloned().unwrap_or_default());
+        }
+
+        for service in &mut self.project.services {
+            if let Some(hostname) = self.inventory.hostnames.get(&service.name) {
+                service.keep_hostname(hostname);
+            }
         }
     }
 
@@ -238,7 +265,7 @@ impl Adoption<'_> {
 
     /// Finds out what moves, and fails if data would be lost.
     fn take_inventory(&mut self) -> CliResult {
-        self.inventory = Inventory::new(&self.project, &self.containers);
+        self.inventory = self.read_inventory();
         match self.inventory.refusals.is_empty() {
             true => Ok(()),
             false => Err(format!("{UNCHANGED}:\n  {}", self.inventory.refusals.join("\n  "))),
@@ -247,7 +274,7 @@ impl Adoption<'_> {
 
     /// Copies the images, checks the deployment, and chooses the volumes' nodes.
     fn plan(&mut self) -> CliResult<(JobSnapshot, Vec<VolumeSwitch>)> {
-        self.keep_images();
+        self.keep_identities();
         self.take_inventory()?;
         self.inventory.volumes.keys().for_each(|volume| self.project.expect_volume(volume));
         self.copy_images()?;
@@ -261,11 +288,16 @@ impl Adoption<'_> {
         let switches = switches.map_err(|reason| format!("{UNCHANGED}: {reason}"))?;
         for switch in &switches {
             for id in switch.copies() {
-                let source = &self.inventory.volumes[&id.name];
+                let source = &self.inventory.volumes[&id.name].path;
                 note(&format!("volume {} on {} gets Docker's {source}", id.name, switch.node));
             }
         }
         self.inventory.warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
+        for (service, address) in &self.outside_calls {
+            note(&format!(
+                "{service} has a connection to {address}, through which it may take writes before all services are healthy. If one fails, Docker does not take over by itself"
+            ));
+        }
         Ok((view, switches))
     }
 
@@ -306,24 +338,29 @@ impl Adoption<'_> {
         Ok(Progress::DockerStopped)
     }
 
-    fn switch(&mut self) -> CliResult<Progress> {
-        // A container that was recreated during the copy may have other volumes.
-        let copied = self.inventory.volumes.clone();
+    fn copy_rest(&mut self) -> CliResult<Progress> {
+        // A container that was recreated during the copy has another host name, and may have other volumes.
+        let Inventory { volumes, hostnames, .. } = self.inventory.clone();
         self.take_inventory()?;
-        if self.inventory.volumes != copied {
-            return Err("the containers' volumes have changed during the copy".into());
+        if self.inventory.volumes != volumes || self.inventory.hostnames != hostnames {
+            return Err("Docker's containers have been recreated during the copy".into());
         }
 
-        let copies = self.copies.take().ok_or("nothing has been copied")?;
-        let bytes = copies.switch(&mut self.agent, &self.volumes)?;
+        let copies = self.copies.as_mut().ok_or("nothing has been copied")?;
+        let bytes = copies.finish(&mut self.agent)?;
         note(&format!("copied the last {}", format_bytes(bytes)));
+        Ok(Progress::Staged)
+    }
+
+    fn switch(&mut self) -> CliResult<Progress> {
+        self.copies.take().ok_or("nothing has been copied")?.switch(&self.volumes)?;
         Ok(Progress::Switched)
     }
 
     fn release(&mut self, starts_closed: bool) -> CliResult<Progress> {
         if self.intent.is_none() {
             note("an earlier run has copied the volumes, so this one only starts the services");
-            self.keep_images();
+            self.keep_identities();
             self.inventory.volumes.keys().for_each(|volume| self.project.expect_volume(volume));
             self.prepare(starts_closed)?;
         }
@@ -361,6 +398,11 @@ impl Adoption<'_> {
     }
 
     fn describe(&self, ending: Ending, seen: &Observation) -> CliResult<String> {
-        ending.describe(self.application.name, seen, &self.containers, self.failure.as_deref())
+        ending.describe(
+            self.application.name,
+            seen,
+            &self.engine.containers,
+            self.failure.as_deref(),
+        )
     }
 }

@@ -1,12 +1,10 @@
-//! Local data that a deployment's volumes get, or do not get: writable directories, and Docker's volumes.
+//! The writable directories that are too large for an upload.
 
 use crate::job::follow::Application;
 use crate::{CliResult, host};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
-use std::time::Duration;
 use synod_cli_base::{note, printable};
 use synod_compose::{Directory, Project};
 use synod_jobs_records::{JobSnapshot, VolumeKey};
@@ -16,32 +14,36 @@ use synod_operations::fill;
 const TAR_BLOCK_BYTES: u64 = 512;
 /// The longest path that fits a tar header, below [`synod_oci::CONTENT_ENTRY`].
 const SHORT_PATH_BYTES_MAX: usize = 90;
-/// An engine that hangs must not hold up a deployment.
-const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Calls `visit` with each entry below `root` and its relative path, until that returns true. Returns
-/// whether it did. As in an upload, `.git` is left out.
+/// whether it did. As in an upload, `.git` is left out. An unreadable directory is reported after the others
+/// have been visited.
 pub(super) fn any_entry(
     root: &Path,
     visit: &mut dyn FnMut(&Path, &std::fs::Metadata) -> bool,
 ) -> io::Result<bool> {
+    let list = |dir: &Path| -> io::Result<Vec<_>> {
+        let entries = std::fs::read_dir(root.join(dir))?;
+        entries.map(|entry| entry.and_then(|it| Ok((it.file_name(), it.metadata()?)))).collect()
+    };
+
+    let mut result = Ok(false);
     let mut waiting = vec![PathBuf::new()];
     while let Some(dir) = waiting.pop() {
-        for entry in std::fs::read_dir(root.join(&dir))? {
-            let entry = entry?;
-            if entry.file_name() == ".git" {
-                continue;
-            }
+        let entries = list(&dir).unwrap_or_else(|error| {
+            result = Err(error);
+            Vec::new()
+        });
 
-            let path = dir.join(entry.file_name());
-            let metadata = entry.metadata()?;
+        for (name, metadata) in entries.into_iter().filter(|(name, _)| name != ".git") {
+            let path = dir.join(name);
             if visit(&path, &metadata) {
                 return Ok(true);
             }
             waiting.extend(metadata.is_dir().then_some(path));
         }
     }
-    Ok(false)
+    result
 }
 
 /// Returns whether a directory is too large for an archive, or has a socket, a pipe or a device.
@@ -118,47 +120,6 @@ impl Streams {
             move || fill::from_directories(&context, &name, &sources, &Vec::from_iter(&jobs));
         let filled = synod_task::spawn_blocking(work).await.map_err(|e| e.to_string())?;
         filled.map_err(|reason| format!("nothing was deployed: {reason}"))
-    }
-}
-
-/// Returns the names of Docker's volumes, one in each line. A computer without Docker has none.
-async fn list_docker_volumes() -> CliResult<String> {
-    let mut command = tokio::process::Command::new("docker");
-    command.args(["volume", "ls", "--quiet"]).stdin(Stdio::null()).kill_on_drop(true);
-
-    let output = tokio::time::timeout(DOCKER_TIMEOUT, command.output()).await;
-    match output.map_err(|_| "does not answer")? {
-        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Ok(_) | Err(_) => Err("fails".into()),
-    }
-}
-
-/// Says which volumes start empty although this computer's Docker has data under their names.
-pub(super) async fn warn_about_docker(project: &mut Project, view: &JobSnapshot) {
-    let mounts = project.selected().flat_map(|service| &service.job.volumes);
-    let new = mounts.filter(|mount| !view.volumes.contains_key(&mount.key(0)));
-    let mut names = BTreeSet::from_iter(new.map(|mount| mount.name.as_str()));
-    if names.is_empty() {
-        return;
-    }
-
-    let listed = match list_docker_volumes().await {
-        Ok(listed) => listed,
-        Err(problem) => {
-            return note(&format!(
-                "new volumes start empty. `docker volume ls` {problem}, so it is unknown whether Docker has data for them, which --adopt would move in"
-            ));
-        }
-    };
-    names.retain(|name| listed.lines().any(|line| line == *name));
-    if !names.is_empty() {
-        let message = format!(
-            "warning: Docker on this computer has data in {}, but on Synod these volumes start empty. \
-             To move the project in with its data, run `synod deploy --adopt` instead",
-            Vec::from_iter(names).join(", ")
-        );
-        project.findings.ignore("volumes", message);
     }
 }
 

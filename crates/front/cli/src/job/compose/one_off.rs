@@ -1,7 +1,9 @@
 //! Prepares a service that is in the Compose file, but not deployed, for `synod run`.
 
 use super::uploads::Uploads;
-use super::{ComposeArgs, check_findings, discover, edits, images, load, local_machine};
+use super::{
+    ComposeArgs, check_findings, discover, docker_data, edits, images, load, local_machine,
+};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::follow::Application;
@@ -77,6 +79,7 @@ impl Undeployed {
         if let Some(advice) = images::pin(&deploy, &jobs, &view, &mut project).await?.advice {
             return Err(advice);
         }
+        docker_data::check(&mut project, &view, &deploy.compose).await;
         check_findings(connect, &project)?;
         uploads.store(application, &project).await?;
 

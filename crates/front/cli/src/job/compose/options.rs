@@ -37,14 +37,21 @@ pub(in crate::job) struct ComposeArgs {
     /// it fits the machine, or else the download of its version]
     #[arg(long, requires = "adopt", value_name = "DIR|URL", help_heading = "Compose files")]
     pub binaries: Option<String>,
+    /// With --adopt, go ahead although this path on Docker's machine, or this service, does not move;
+    /// repeatable
+    #[arg(long, requires = "adopt", value_name = "PATH|SERVICE", help_heading = "Compose files")]
+    pub leave_behind: Vec<String>,
+    /// Create new volumes empty, even if Docker on this computer has data for them
+    #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
+    pub start_empty: bool,
     /// With --adopt or --undo-database-upgrade, go ahead without asking
     #[arg(long, requires = "question", help_heading = "Compose files")]
     pub yes: bool,
     /// Do not copy the volumes before a release that may migrate their data
     #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub no_restore_point: bool,
-    /// Where both you and a container have changed a mounted file, replace the container's version with
-    /// yours. PATH is a local file or directory; repeatable
+    /// Replace the volume's version of this mounted file with yours, or of each file in this directory that
+    /// you have changed; repeatable
     #[arg(long, value_name = "PATH", conflicts_with_all = ["down", "print_config", "adopt"], help_heading = "Compose files")]
     pub prefer_local: Vec<PathBuf>,
     /// Leave out your changes to this mounted file or directory, and keep what its volume has; repeatable

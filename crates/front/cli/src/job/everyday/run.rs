@@ -56,14 +56,18 @@ pub struct RunArgs {
     /// Do not start the dependencies of a service that is not deployed
     #[arg(long)]
     no_deps: bool,
-    /// For a service that is not deployed: where both you and a container have changed a mounted file,
-    /// replace the container's version with yours; repeatable
+    /// For a service that is not deployed: replace the volume's version of this mounted file with yours, or
+    /// of each file in this directory that you have changed; repeatable
     #[arg(long, value_name = "PATH")]
     prefer_local: Vec<PathBuf>,
     /// For a service that is not deployed: leave out your changes to this mounted file or directory;
     /// repeatable
     #[arg(long, value_name = "PATH")]
     prefer_volume: Vec<PathBuf>,
+    /// For a service that is not deployed: create new volumes empty, even if Docker on this computer has
+    /// data for them
+    #[arg(long)]
+    start_empty: bool,
     #[command(flatten)]
     process: ProgramArgs,
     #[command(flatten)]
@@ -84,7 +88,14 @@ impl RunArgs {
             Some(mut undeployed) => {
                 undeployed.args.prefer_local.clone_from(&self.prefer_local);
                 undeployed.args.prefer_volume.clone_from(&self.prefer_volume);
+                undeployed.args.start_empty = self.start_empty;
                 Box::pin(undeployed.prepare(connect, !self.no_deps)).await?
+            }
+            None if !(self.prefer_local.is_empty() && self.prefer_volume.is_empty()) => {
+                return Err(format!(
+                    "{} is deployed, so the command gets the deployed files: pass --prefer-local or --prefer-volume to `synod deploy`",
+                    self.target
+                ));
             }
             None => self.deployed_spec(&finder).await?,
         };

@@ -5,8 +5,8 @@
 //! - One agent at a time serves a project, so no step of a killed command overlaps with the next run.
 //! - If its command vanishes or falls silent while Docker's data is the current one, it starts the containers again.
 
-use super::docker;
 use super::protocol::{ChunkWriter, GREETING, Report, Request};
+use super::{docker, files};
 use crate::CliResult;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
-use synod_adoption::{Journal, Phase};
+use synod_adoption::{Journal, Phase, Source};
 use synod_cli_base::note;
 use synod_process::OpenFiles;
 use synod_supervisor::signals::Signals;
@@ -123,14 +123,41 @@ impl Session {
         self.record(&Journal { phase: Phase::Resumed, ..journal })
     }
 
+    /// Returns the directory for each volume of a pass. Only the last pass has the single files.
+    fn directories(
+        &self,
+        sources: BTreeMap<String, Source>,
+        is_last: bool,
+    ) -> CliResult<Vec<(String, PathBuf)>> {
+        let mut directories = Vec::new();
+        for (volume, source) in sources {
+            let Some(name) = &source.file else {
+                directories.push((volume, source.path.into()));
+                continue;
+            };
+
+            let dir = self.staging_dir().join(&volume);
+            files::prepare(&source, &dir).map_err(|e| format!("{}: {e}", source.path))?;
+            if is_last {
+                files::stage(&source, &dir.join(name))?;
+            }
+            directories.push((volume, dir));
+        }
+        Ok(directories)
+    }
+
+    /// Returns the directory in which the volumes of single files are assembled.
+    fn staging_dir(&self) -> PathBuf {
+        Path::new(JOURNALS_DIR).join(format!("{}.files", self.project))
+    }
+
     fn pass(
         &mut self,
         stream: usize,
-        directories: BTreeMap<String, String>,
+        directories: Vec<(String, PathBuf)>,
         is_last: bool,
         out: &mut dyn Write,
     ) -> io::Result<()> {
-        let directories = directories.into_iter().map(|(name, path)| (name, path.into()));
         let mut exporter =
             self.exporters.remove(&stream).unwrap_or_else(|| Exporter::new(directories));
 
@@ -149,14 +176,15 @@ impl Session {
         match request {
             Request::Open(_) => return Err("the project is open already".into()),
             Request::Inspect => {
-                let containers = docker::containers(&self.project)?;
-                return Ok(json!(Report { journal: self.journal()?, containers }));
+                let engine = docker::engine(&self.project)?;
+                return Ok(json!(Report { journal: self.journal()?, engine }));
             }
             Request::Record(journal) => self.record(&journal)?,
             Request::Stop(tiers) => docker::stop(&tiers, &self.lock)?,
             Request::Resume => self.resume()?,
-            Request::SaveImage(id) => docker::save_image(&id, out)?,
-            Request::Pass { stream, directories, is_last } => {
+            Request::SaveImage(image) => docker::save_image(&image, out)?,
+            Request::Pass { stream, sources, is_last } => {
+                let directories = self.directories(sources, is_last)?;
                 self.pass(stream, directories, is_last, out).map_err(|e| e.to_string())?;
             }
         }
@@ -200,6 +228,9 @@ pub fn run() -> CliResult {
     let mut session = None;
     let served = serve(&mut session);
 
+    if let Some(session) = &session {
+        let _ = fs::remove_dir_all(session.staging_dir());
+    }
     if let Some(mut session) = session.filter(|session| session.has_paused) {
         session.resume()?;
         note(&format!("the adoption has ended early, so Docker runs {} again", session.project));

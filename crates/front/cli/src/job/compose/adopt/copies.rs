@@ -5,7 +5,7 @@ use crate::CliResult;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
 use std::time::{Duration, Instant};
-use synod_adoption::VolumeCopy;
+use synod_adoption::{Source, VolumeCopy};
 use synod_compose::Project;
 use synod_jobs_records::{JobSnapshot, VolumeSwitch, volume_label};
 use synod_operations::cluster::Jobs;
@@ -19,23 +19,25 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// The volumes that go to one node.
 struct Stream {
     switch: VolumeSwitch,
-    /// Docker's directories, by their names in the stream.
-    directories: BTreeMap<String, String>,
+    /// Docker's data, by the volumes' names in the stream.
+    sources: BTreeMap<String, Source>,
     upload: Upload,
 }
 
-/// Unfinished copies of all volumes. Dropping them deletes them.
+/// The copies of all volumes. Dropping them deletes the unfinished ones.
 pub(super) struct Copies {
     /// The snapshot in which they were planned.
     view: JobSnapshot,
     streams: Vec<Stream>,
+    /// The switches whose copies are complete.
+    finished: Vec<VolumeSwitch>,
 }
 
-/// Chooses the volumes' nodes. `sources` has Docker's directory for each volume.
+/// Chooses the volumes' nodes. `sources` has Docker's data for each volume.
 pub(super) fn plan(
     view: &JobSnapshot,
     project: &Project,
-    sources: &BTreeMap<String, String>,
+    sources: &BTreeMap<String, Source>,
 ) -> CliResult<Vec<VolumeSwitch>> {
     let keys = sources.keys().map(|name| (name.clone(), 0)).collect();
     let jobs = Vec::from_iter(project.services.iter().map(|service| &service.job));
@@ -47,17 +49,17 @@ impl Copies {
         jobs: &Jobs<'_>,
         view: JobSnapshot,
         switches: Vec<VolumeSwitch>,
-        sources: &BTreeMap<String, String>,
+        sources: &BTreeMap<String, Source>,
     ) -> CliResult<Copies> {
         let mut streams = Vec::new();
         for switch in switches {
             let ids = switch.copies().into_iter();
-            let directories =
+            let sources =
                 ids.map(|id| (volume_label(&id.key()), sources[&id.name].clone())).collect();
             let upload = Upload::start(jobs.context, &view, &switch)?;
-            streams.push(Stream { switch, directories, upload });
+            streams.push(Stream { switch, sources, upload });
         }
-        Ok(Copies { view, streams })
+        Ok(Copies { view, streams, finished: Vec::new() })
     }
 
     pub fn ids(&self) -> BTreeSet<VolumeCopy> {
@@ -73,9 +75,8 @@ impl Copies {
     /// Sends the changes, and returns their size.
     fn pass(&mut self, agent: &mut Agent, is_last: bool) -> CliResult<u64> {
         let before = self.bytes();
-        for (stream, Stream { switch, directories, upload }) in self.streams.iter_mut().enumerate()
-        {
-            let request = Request::Pass { stream, directories: directories.clone(), is_last };
+        for (stream, Stream { switch, sources, upload }) in self.streams.iter_mut().enumerate() {
+            let request = Request::Pass { stream, sources: sources.clone(), is_last };
             agent.receive(&request, |changes| {
                 let copied = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, changes), upload);
                 copied.map_err(|e| format!("cannot copy the volumes to {}: {e}", switch.node))
@@ -101,13 +102,18 @@ impl Copies {
         Ok(())
     }
 
-    /// Sends the last changes, makes the copies the volumes' data, and returns the size of those changes.
-    pub fn switch(mut self, agent: &mut Agent, jobs: &Jobs<'_>) -> CliResult<u64> {
+    /// Sends the last changes, waits until the copies are durable, and returns the size of those changes.
+    pub fn finish(&mut self, agent: &mut Agent) -> CliResult<u64> {
         let bytes = self.pass(agent, true)?;
-        for Stream { switch, upload, .. } in self.streams {
+        for Stream { switch, upload, .. } in self.streams.drain(..) {
             upload.finish()?;
-            fill::commit(jobs, &self.view, switch)?;
+            self.finished.push(switch);
         }
         Ok(bytes)
+    }
+
+    /// Makes the finished copies the volumes' data.
+    pub fn switch(self, jobs: &Jobs<'_>) -> CliResult {
+        self.finished.into_iter().try_for_each(|switch| fill::commit(jobs, &self.view, switch))
     }
 }

@@ -5,15 +5,15 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_adoption::{Container, Mount, MountKind, Tier};
+use synod_adoption::{Container, Engine, Image, Mount, MountKind, Tier};
 
-const PROJECT_LABEL: &str = "com.docker.compose.project";
-const SERVICE_LABEL: &str = "com.docker.compose.service";
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 /// Docker's own name server listens there, in each container.
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -100,6 +100,8 @@ fn parse_mount(mount: &Value, volumes: &[Value]) -> Option<Mount> {
         "volume" if volumes.iter().any(is_plain) => MountKind::Volume,
         "volume" => MountKind::RemoteVolume,
         "bind" if Path::new(&source).is_dir() => MountKind::Directory,
+        // A socket or a device holds no data.
+        "bind" if Path::new(&source).metadata().is_ok_and(|it| !it.is_file()) => return None,
         "bind" => MountKind::File,
         _ => return None,
     };
@@ -111,13 +113,29 @@ fn mounts_of(container: &Value) -> impl Iterator<Item = &Value> {
     container["Mounts"].as_array().into_iter().flatten()
 }
 
-fn listening_ports(container: &Value) -> Option<BTreeSet<u16>> {
-    let pid = container["State"]["Pid"].as_u64().filter(|pid| *pid > 0)?;
+/// Returns the far ends of the TCP connections that a container has opened.
+#[cfg(target_os = "linux")]
+fn calls(pid: u64) -> io::Result<BTreeSet<SocketAddr>> {
+    use synod_process::sockets::{Activity, list_in};
+
+    let sockets = list_in(Path::new(&format!("/proc/{pid}/ns/net")))?.into_iter();
+    let (listeners, connections): (Vec<_>, Vec<_>) =
+        sockets.partition(|socket| socket.activity == Activity::Listening);
+    let is_served = |port| listeners.iter().any(|listener| listener.local.port() == port);
+    Ok(connections.iter().filter(|it| !is_served(it.local.port())).map(|it| it.remote).collect())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn calls(_: u64) -> io::Result<BTreeSet<SocketAddr>> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+fn listening_ports(pid: u64) -> Option<BTreeSet<u16>> {
     let addresses = synod_process::listeners(pid).ok()?.into_iter();
     Some(addresses.filter(|address| address.ip() != DOCKER_DNS).map(|it| it.port()).collect())
 }
 
-fn parse_container(container: &Value, project: &str, volumes: &[Value]) -> Container {
+fn parse_container(container: &Value, project: &str, volumes: &[Value]) -> CliResult<Container> {
     let labels = &container["Config"]["Labels"];
     let is_service = labels[PROJECT_LABEL] == project && labels[ONE_OFF_LABEL] != "True";
 
@@ -128,18 +146,37 @@ fn parse_container(container: &Value, project: &str, volumes: &[Value]) -> Conta
         (name, _) => name,
     };
     let declared = container["Config"]["Volumes"].as_object().into_iter().flatten();
-    Container {
+    let networks = container["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+    let addresses = networks.flat_map(|(_, it)| [&it["IPAddress"], &it["GlobalIPv6Address"]]);
+
+    let name = text(&container["Name"]).trim_start_matches('/').to_owned();
+    let pid = container["State"]["Pid"].as_u64().filter(|pid| is_service && *pid > 0);
+    // The machine's own connections would count as those of a container on its network.
+    let is_apart = container["HostConfig"]["NetworkMode"] != "host";
+    let calls = match pid.filter(|_| is_apart).map(calls).transpose() {
+        // It has just exited.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+        calls => calls.map_err(|e| format!("cannot list the connections of {name}: {e}"))?,
+    };
+
+    Ok(Container {
         id: text(&container["Id"]),
-        name: text(&container["Name"]).trim_start_matches('/').to_owned(),
+        name,
         service: is_service.then(|| text(&labels[SERVICE_LABEL])),
-        image: text(&container["Config"]["Image"]),
-        image_id: text(&container["Image"]),
+        image: Image {
+            name: text(&container["Config"]["Image"]),
+            id: text(&container["Image"]),
+            manifest: text(&container["ImageManifestDescriptor"]["digest"]).try_into().ok(),
+        },
+        hostname: text(&container["Config"]["Hostname"]),
         declared_volumes: declared.map(|(path, _)| path.clone()).collect(),
         is_running: container["State"]["Running"] != false,
         restart,
         mounts: mounts_of(container).filter_map(|mount| parse_mount(mount, volumes)).collect(),
-        listening: is_service.then(|| listening_ports(container)).flatten(),
-    }
+        listening: pid.and_then(listening_ports),
+        addresses: addresses.filter_map(|address| address.as_str()?.parse().ok()).collect(),
+        calls: calls.unwrap_or_default(),
+    })
 }
 
 fn list_all() -> CliResult<String> {
@@ -147,16 +184,39 @@ fn list_all() -> CliResult<String> {
 }
 
 /// Returns the project's containers, and all others that run.
-pub(super) fn containers(project: &str) -> CliResult<Vec<Container>> {
+fn containers(project: &str) -> CliResult<Vec<Container>> {
     let read = || -> CliResult<Vec<Container>> {
         let all = inspect("container", &Vec::from_iter(list_all()?.lines()))?;
         let names = all.iter().flat_map(mounts_of).filter_map(|mount| mount["Name"].as_str());
         let volumes = inspect("volume", &Vec::from_iter(names))?;
 
         let parsed = all.iter().map(|container| parse_container(container, project, &volumes));
-        Ok(parsed.filter(|container| container.is_running || container.service.is_some()).collect())
+        let mut containers = parsed.collect::<CliResult<Vec<_>>>()?;
+        containers.retain(|container| container.is_running || container.service.is_some());
+        Ok(containers)
     };
     (1..LISTINGS_MAX).fold(read(), |result, _| result.or_else(|_| read()))
+}
+
+pub(super) fn engine(project: &str) -> CliResult<Engine> {
+    Ok(Engine {
+        machine: crate::job::compose::local_machine(),
+        containers: containers(project)?,
+        volumes: docker(&["volume", "ls", "--quiet"], [])?.lines().map(str::to_owned).collect(),
+    })
+}
+
+/// Returns the paths that a container has added to its own layer, or changed there.
+pub(super) fn written_paths(container: &str) -> CliResult<BTreeSet<String>> {
+    let changes = docker(&["diff"], [container])?;
+    let written =
+        changes.lines().filter_map(|line| line.strip_prefix("A ").or(line.strip_prefix("C ")));
+    Ok(written.map(str::to_owned).collect())
+}
+
+/// Copies a file out of a container, which may be stopped.
+pub(super) fn copy_out(container: &str, path: &str, to: &Path) -> CliResult {
+    docker(&["cp"], [format!("{container}:{path}").as_str(), &*to.to_string_lossy()]).map(drop)
 }
 
 /// Stops containers for good. If this process is killed, Docker's client keeps holding `lock`. The next
@@ -216,9 +276,20 @@ pub(super) fn start(tiers: &[Tier], dormant: &Tier) -> CliResult {
     result.and(restore_policies(&remaining(dormant)))
 }
 
-pub(super) fn save_image(id: &str, out: &mut dyn Write) -> CliResult {
+/// Returns the ID of an image that may have a container's manifest. In containerd's store, a build deletes
+/// the index that had the image's name, although containers still refer to it.
+fn current_id(image: &Image) -> CliResult<String> {
+    let found = inspect("image", &[&image.id]).or_else(|reason| match image.manifest {
+        Some(_) => inspect("image", &[&image.name]),
+        None => Err(reason),
+    })?;
+    Ok(found.first().map(|found| text(&found["Id"])).unwrap_or_default())
+}
+
+pub(super) fn save_image(image: &Image, out: &mut dyn Write) -> CliResult {
+    let id = current_id(image)?;
     let mut child =
-        client().args(["save", id]).stdout(Stdio::piped()).spawn().map_err(cannot_run)?;
+        client().args(["save", &id]).stdout(Stdio::piped()).spawn().map_err(cannot_run)?;
 
     let copied = child.stdout.take().map(|mut saved| io::copy(&mut saved, out));
     let status = child.wait().map_err(cannot_run)?;

@@ -1,25 +1,49 @@
 //! Copies the images that Docker's containers run to the cluster's registry.
 
 use super::Adoption;
-use super::protocol::Request;
+use super::protocol::{Agent, Request};
 use crate::CliResult;
 use crate::job::compose::{build, find_registry};
 use crate::job::follow::Application;
 use ring::digest::{SHA256, digest};
-use synod_adoption::{UNCHANGED, compose_up};
+use synod_adoption::{Image, UNCHANGED, compose_up};
 use synod_cli_base::note;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::{JobSnapshot, Registry};
+use synod_jobs_records::{JobSnapshot, Registry, SavedImage};
 use synod_oci::Digest;
 use synod_s3_client::inventory::Provenance;
+use tempfile::TempDir;
 
-/// Returns whether a stored image is the one with this ID. Depending on Docker's kind of store, that
-/// is the digest of the manifest or of the configuration.
-fn has_id(registry: &Registry, stored: &Digest, id: &str) -> bool {
+/// Returns whether its digests show that a stored image is Docker's. Depending on Docker's kind of store, an
+/// ID is the digest of an index, a manifest or a configuration.
+fn has_id(registry: &Registry, stored: &Digest, image: &Image) -> bool {
     let has_config = |(config, _): (Vec<u8>, _)| {
-        Digest::from_sha256(digest(&SHA256, &config).as_ref()).to_string() == id
+        Digest::from_sha256(digest(&SHA256, &config).as_ref()).to_string() == image.id
     };
-    stored.to_string() == id || registry.manifest(stored).is_ok_and(has_config)
+    stored.to_string() == image.id
+        || image.manifest.as_ref() == Some(stored)
+        || registry.manifest(stored).is_ok_and(has_config)
+}
+
+/// Fetches the image that containers run. Its files last as long as the directory.
+fn fetch(agent: &mut Agent, image: &Image, project: &str) -> CliResult<(SavedImage, TempDir)> {
+    let scratch = build::scratch()?;
+    let request = Request::SaveImage(image.clone());
+    let default = agent.receive(&request, |saved| SavedImage::unpack(saved, scratch.path()));
+
+    let saved = default.and_then(|default| match &image.manifest {
+        Some(manifest) => SavedImage::find(scratch.path(), manifest)?
+            .ok_or_else(|| "Docker has replaced it since the containers were created".to_owned()),
+        None => Ok(default),
+    });
+    let saved = saved.map_err(|reason| {
+        format!(
+            "{UNCHANGED}: cannot copy the image {}: {reason}. If it was rebuilt or removed, run {} first",
+            image.name,
+            compose_up(project)
+        )
+    })?;
+    Ok((saved, scratch))
 }
 
 /// Returns a job of another application whose next deployment would get a new image of this name.
@@ -46,38 +70,43 @@ impl Adoption<'_> {
         let view = self.view()?;
 
         let mut missing = Vec::new();
-        for (name, id) in &self.inventory.images {
+        for (name, image) in &self.inventory.images {
             let stored = registry.find_copy(name)?;
-            if stored.as_ref().is_some_and(|stored| has_id(&registry, stored, id)) {
+            if stored.as_ref().is_some_and(|stored| has_id(&registry, stored, image)) {
                 continue;
             }
 
             // Docker's image may be an older version of another application's database.
-            let user = stored.and_then(|_| other_user(&registry, &view, application, name));
-            if let Some(user) = user.filter(|_| !self.deploy.take_over) {
+            let user = other_user(&registry, &view, application, name);
+            if let Some((stored, user)) = stored.zip(user).filter(|_| !self.deploy.take_over) {
+                // A copy has a manifest of its own, and containerd's store does not tell the configuration.
+                if image.manifest.is_some() {
+                    let (saved, _scratch) = fetch(&mut self.agent, image, application)?;
+                    let config = saved.config()?;
+                    if registry.manifest(&stored).is_ok_and(|(own, _)| own == config) {
+                        continue;
+                    }
+                }
+
                 return Err(format!(
                     "{UNCHANGED}: the cluster has another image called {name}, which {user} uses. Give Docker's image a name of its own with `docker tag`, put that into the file, and run {}; or pass --take-over to replace the cluster's image",
                     compose_up(application)
                 ));
             }
-            missing.push((name, id));
+            missing.push((name, image));
         }
 
-        for (name, id) in missing {
+        for (name, image) in missing {
             if self.deploy.compose.dry_run {
                 note(&format!("image {name} would be copied from Docker"));
                 continue;
             }
 
             note(&format!("copying image {name} from Docker"));
-            let scratch = build::scratch()?;
+            let (saved, _scratch) = fetch(&mut self.agent, image, application)?;
             let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
-            self.agent.receive(&Request::SaveImage(id.clone()), |saved| {
-                let provenance = Provenance::Pushed;
-                let pushed =
-                    registry.push_saved(name, &provenance, saved, scratch.path(), &progress);
-                self.runtime.block_on(pushed)
-            })?;
+            let pushed = registry.push_unpacked(name, &Provenance::Pushed, &saved, &progress);
+            self.runtime.block_on(pushed)?;
         }
         Ok(())
     }

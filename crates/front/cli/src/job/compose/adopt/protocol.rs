@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout};
-use synod_adoption::{Container, Journal, Tier};
+use synod_adoption::{Engine, Image, Journal, Source, Tier};
 
 /// The agent's first line. A login script may print others before it.
-pub(super) const GREETING: &str = "synod docker agent 1";
+pub(super) const GREETING: &str = "synod docker agent 2";
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
@@ -24,13 +24,13 @@ pub(super) enum Request {
     Stop(Vec<Tier>),
     /// See [`synod_adoption::Step::ResumeDocker`].
     Resume,
-    /// Sends the image with this ID.
-    SaveImage(String),
-    /// Sends what has changed in some directories since the last pass of the same stream.
+    /// Sends an archive that should have this image.
+    SaveImage(Image),
+    /// Sends what has changed in some volumes since the last pass of the same stream.
     Pass {
         stream: usize,
-        /// The directories, by their names in the stream.
-        directories: BTreeMap<String, String>,
+        /// By the volumes' names in the stream.
+        sources: BTreeMap<String, Source>,
         is_last: bool,
     },
 }
@@ -38,8 +38,7 @@ pub(super) enum Request {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
     pub journal: Option<Journal>,
-    /// Those of the project, and all others that run.
-    pub containers: Vec<Container>,
+    pub engine: Engine,
 }
 
 /// Writes the chunks of an answer.
