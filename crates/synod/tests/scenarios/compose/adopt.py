@@ -16,6 +16,7 @@ import random
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -32,6 +33,7 @@ from scenarios.harness.base import (
     SCALE,
     STOP_AT_EXIT,
     SYNOD,
+    TESTS,
     Machine,
     build_image,
     get,
@@ -46,6 +48,7 @@ from scenarios.harness.base import (
 )
 from scenarios.harness.boxes import IDLE, Service, after, box, check
 from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.sqlite import HOLDER, SQLITE, query
 from scenarios.year import images
 
 PARSER = argparse.ArgumentParser()
@@ -291,9 +294,7 @@ def killed() -> None:
     site = start_shop("killed")
     with site.traffic():
         plan = synod("deploy", "--dry-run", cwd=site.directory, check=False)
-        unknown = synod("deploy", "--dry-run", cwd=site.directory, check=False, env=os.environ | {"DOCKER_HOST": "unix:///dev/null"})
-        assert "unknown whether Docker has data" in unknown, unknown
-        assert "data in killed_data, but on Synod" in plan and "--adopt" in plan, plan
+        assert "Docker has data for killed_data" in plan and "--adopt" in plan, plan
         plan = site.adopt("volume killed_data on n. gets Docker's /", "--adopt", "--dry-run")
         assert re.search("volume killed-web_cache on n. gets", plan) and "killed" not in synod("volume", "list")
 
@@ -518,7 +519,7 @@ def colleague() -> None:
         command = site.start_adoption()
         read_up_to(command, "stopping twice under Docker")
         command.send_signal(signal.SIGSTOP)
-        synod("deploy", "--detach", cwd=site.directory)
+        synod("deploy", "--detach", "--start-empty", cwd=site.directory)
         wait_for("the job", lambda: "twice-db" in synod("job", "list"))
         command.send_signal(signal.SIGCONT)
 
@@ -548,6 +549,87 @@ def side_door() -> None:
         site.adopt("runs on Synod")
         site.check_data(is_on_docker=False)
     site.remove()
+
+
+def tunnel() -> None:
+    """A service that holds a connection to the outside can take writes while the copy is closed."""
+    site = start_shop("tunnel")
+    add_failing_worker(site)
+    with socket.create_server(("198.18.0.100", 7844)) as outside:
+        outside.settimeout(30 * SCALE)
+        site.compose("exec", "--detach", "web", "sh", "-c", "sleep 900 | nc 198.18.0.100 7844")
+        with outside.accept()[0]:
+            site.adopt("(?s)web has a connection to 198.18.0.100:7844.*you have to choose", succeeds=False)
+    assert site.docker_states() == {(False, "no")}
+
+    # The cluster now has only the volumes, which may have newer data than Docker's.
+    synod("application", "remove", site.name, "--yes")
+    site.adopt("you have to choose", succeeds=False)
+    assert site.docker_states() == {(False, "no")}
+    site.remove()
+
+
+def single_files() -> None:
+    """The log of a database, a file that is written until the stop, and the host name all move."""
+    build_image("sqlite:1", {"bin/sqlite3": SQLITE})
+    script = f"mkdir -p /broker/$(hostname); (while usleep 100000; do echo tick >>/ticks.log; done) & {HOLDER}"
+    web = box(script, "./app.db:/app/app.db", "./ticks.log:/ticks.log", "./app.conf:/app.conf", "data:/broker", image="sqlite:1")
+    site = Site("single", {"services": {"web": web, "old": box(IDLE, image="box:1")}, "volumes": {"data": {}}}, "", "")
+    for name, text in {"app.db": "", "ticks.log": "", "app.conf": "1"}.items():
+        (site.directory / name).write_text(text)
+    site.compose("up", "--detach")
+    query(lambda script: site.compose("exec", "-T", "web", "sh", "-c", script), "INSERT INTO t VALUES (1)")
+    hostname = site.compose("exec", "-T", "web", "hostname").strip()
+
+    def inside(script: str) -> str:
+        return synod("job", "exec", "single-web", "--", "sh", "-c", script, input="")
+
+    del site.project["services"]["old"]
+    site.write_file()
+    site.adopt("pass --leave-behind old", succeeds=False)
+    site.adopt("runs on Synod", "--adopt", "--leave-behind=old", "--min-healthy-time=1s")
+    assert query(inside) == ["1"]
+    assert inside("cat /ticks.log").startswith((site.directory / "ticks.log").read_text())
+    assert "single-web: unchanged" in synod("deploy", cwd=site.directory)
+
+    (site.directory / "app.conf").write_text("2")
+    synod("deploy", "--min-healthy-time=1s", cwd=site.directory)
+    assert query(inside) == ["1"] and inside("cat /app.conf") == "2"
+    assert inside("hostname; ls /broker").split() == [hostname, hostname]
+    site.compose("down", "--remove-orphans", "--timeout=1")
+    site.remove()
+
+
+def containerd_store() -> None:
+    """A second build has deleted the image by whose ID the containers go."""
+    client = Path("stand-in/docker").resolve()
+    client.parent.mkdir()
+    client.write_text(f'#!/bin/sh\nexec {sys.executable} -I {TESTS}/scenarios/harness/containerd_store.py {shutil.which("docker")} "$@"\n')
+    client.chmod(0o755)
+
+    def start_site(name: str) -> Site:
+        site = Site(name, {"services": {"web": box(IDLE, "data:/data", image="built:1")}, "volumes": {"data": {}}}, "", "")
+        site.compose("up", "--detach")
+        return site
+
+    def adopt(site: Site, expected: str, succeeds: bool) -> str:
+        path = f"{client.parent}:{os.environ['PATH']}"
+        return site.adopt(expected, "--adopt", "--min-healthy-time=1s", succeeds=succeeds, PATH=path, STAND_IN_BUILD="2")
+
+    build_image("built:1", {}, "ENV RELEASE=1")
+    stale = start_site("stale")
+    build_image("built:1", {}, "ENV RELEASE=2")
+    assert "stopping" not in adopt(stale, "Docker has replaced it", succeeds=False)
+
+    stale.compose("up", "--detach")
+    adopt(stale, "runs on Synod", succeeds=True)
+    assert synod("job", "exec", "stale-web", "--", "printenv", "RELEASE", input="").strip() == "2"
+
+    # The cluster's copy has another digest, but is the same image.
+    second = start_site("second")
+    assert "copying image" not in adopt(second, "runs on Synod", succeeds=True)
+    stale.remove()
+    second.remove()
 
 
 def silent() -> None:
@@ -768,7 +850,7 @@ def test() -> None:
     start_docker("--storage-driver=overlay2", enter=MACHINES[-1].enter)
     build_image("box:1", {})
     build_image("web:1", {}, "VOLUME /cache")
-    cases = [directories, killed, asked, unhealthy, wrong_route, colleague, side_door, silent, over_ssh_and_out, few_rights, lost_machine]
+    cases = [directories, killed, asked, unhealthy, wrong_route, colleague, side_door, tunnel, single_files, containerd_store, silent, over_ssh_and_out, few_rights, lost_machine]
     run_cases(*cases, *([wordpress] if "wordpress" in sys.argv else []))
 
 

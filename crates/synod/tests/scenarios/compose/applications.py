@@ -94,7 +94,7 @@ def answers_under_docker() -> dict[str, object]:
         answers[name] = wait_for(name, partial(get, f"127.0.0.1:{port}", "/cgi-bin/answer"))
         if name == "settings":
             answers["udp"] = wait_for("a datagram", partial(resolve, "127.0.0.1"))
-        run(COMPOSE, "down", "--timeout=0", cwd=project)
+        run(COMPOSE, "down", "--volumes", "--timeout=0", cwd=project)
     return answers
 
 

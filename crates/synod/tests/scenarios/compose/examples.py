@@ -86,7 +86,7 @@ def compare(visit: Visit) -> None:
     for _ in visit(with_docker):
         with_docker("down")
         with_docker("up", "--wait")
-    with_docker("down")
+    with_docker("down", "--volumes")
     print("under Docker: passed")
 
     with local_cluster():

@@ -14,7 +14,7 @@ MIGRATION_SECONDS = int(os.environ.get("MIGRATION_SECONDS", "30"))
 SEEDER_SECONDS = int(os.environ.get("SEEDER_SECONDS", "30"))
 PATIENCE = max(MIGRATION_SECONDS, SEEDER_SECONDS) + 120
 READY = check("test -e /code", retries=3)
-ENGINES = {"docker": [str(COMPOSE), "up", "--detach"], "synod": [str(SYNOD), "deploy", "--min-healthy-time=2s"]}
+ENGINES = {"docker": [str(COMPOSE), "up", "--detach"], "synod": [str(SYNOD), "deploy", "--start-empty", "--min-healthy-time=2s"]}
 
 
 def applications(version: int) -> dict[str, dict[str, Service]]:

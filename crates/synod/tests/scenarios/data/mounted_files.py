@@ -3,11 +3,13 @@
 import json
 import os
 import tarfile
+from functools import partial
 from pathlib import Path
 
 from scenarios.harness.base import key_pair, main, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, after, box, check, push_box, serve
 from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.sqlite import HOLDER, SQLITE, query
 
 BOX = {"image": "box:1", "pull_policy": "never"}
 WORK = Path(os.environ.get("WORK", "."))
@@ -26,7 +28,7 @@ def write(files: dict[str, str]) -> None:
 
 
 def try_deploy(services: dict[str, Service], *options: str) -> tuple[bool, str]:
-    write({"compose.yaml": json.dumps({"services": {name: service | BOX for name, service in services.items()}})})
+    write({"compose.yaml": json.dumps({"services": {name: BOX | service for name, service in services.items()}})})
     return attempt("deploy", "--min-healthy-time=0s", *options)
 
 
@@ -96,6 +98,12 @@ def directory() -> None:
     assert files_in("web", "/www") == expected | {"index": "3"}
     assert "update" not in deploy(services)
 
+    # An edit that was left out returns on request, and the container's other files stay.
+    assert "updates notes in" in deploy(services, "--prefer-local", "html")
+    assert files_in("web", "/www") == expected | {"index": "3", "notes": "mine"}
+    inside("web", "echo theirs >/www/notes")
+    assert "update" not in deploy(services, "--prefer-local", "html")
+
     # The advice for several conflicts keeps the other edits.
     inside("web", "echo theirs >/www/index")
     write({"html/index": "mine", "html/notes": "mine too", "html/extra": "mine"})
@@ -140,6 +148,67 @@ def single_file() -> None:
     refused(services, "app.db", "--prefer-volume ./app.db")
     Path("app.db").unlink()
     assert "notes-app: unchanged" in deploy(services)
+
+
+def database() -> None:
+    """The commits in the log beside a singly mounted database move with it."""
+    enter("ledger", {"app.db": ""})
+    services = {"app": box(HOLDER, "./app.db:/app/app.db", image="box:data")}
+    deploy(services)
+    rows = partial(query, lambda script: synod("exec", "-T", "app", "sh", "-c", script))
+    rows("INSERT INTO t VALUES (1)")
+    assert inside("app", "grep -c 'CREATE TABLE' /app/app.db") == "0"
+    assert "busy" in inside("app", "rm /app/app.db 2>&1")
+
+    services["app"]["environment"] = {"RELEASE": "2"}
+    deploy(services)
+    rows("INSERT INTO t VALUES (2)")
+    [volume] = (name for name in volumes() if "app_db" in name)
+    synod("volume", "move", volume, "n2" if volumes()[volume] == "n1" else "n1")
+    assert rows("INSERT INTO t VALUES (3)") == ["1", "2", "3"]
+
+    backups = back_up()
+    rows("DELETE FROM t")
+    synod("volume", "restore", volume, "--from", *backups, "--replace")
+    assert rows() == ["1", "2", "3"]
+
+    # The log goes with the database that it belongs to.
+    deploy(services, "--prefer-local", "app.db")
+    assert rows() == []
+
+
+def large_directory() -> None:
+    enter("media", {"data/table": "first"})
+    with Path("data/video").open("wb") as video:
+        video.truncate(280 << 20)
+    services = {"web": box(IDLE, "./data:/data")}
+    deploy(services)
+    inside("web", "echo theirs >/data/table")
+    assert "media-web: unchanged" in deploy(services)
+
+    # A restart must not hide an edit that came before it.
+    write({"data/settings": "1"})
+    synod("restart", "web")
+    refused(services, "changes to settings cannot be merged", "exceeds 256 MiB", "--prefer-volume ./data")
+    deploy(services, "--prefer-volume", "./data")
+    synod("cp", "data/settings", "web:/data")
+    assert "media-web: unchanged" in deploy(services)
+    synod("application", "remove", "media", "--volumes", "--yes")
+
+
+def run_with_preferences() -> None:
+    enter("tools", {"work/notes": "1"})
+    deploy({"web": box(IDLE), "tool": box("cat /work/notes", "./work:/work", profiles=["tools"])})
+    synod("run", "-T", "tool", "sh", "-c", "echo theirs >/work/notes", input="")
+
+    write({"work/notes": "mine"})
+    succeeded, said = attempt("run", "-T", "tool")
+    assert not succeeded and "--prefer-local ./work/notes" in said, said
+    for flag, expected in (("--prefer-volume", "theirs"), ("--prefer-local", "mine")):
+        assert synod("run", "-T", flag, "work", "tool", input="").strip() == expected
+
+    succeeded, said = attempt("run", "-T", "--prefer-local", "work", "web", "true")
+    assert not succeeded and "web is deployed" in said, said
 
 
 def replicas() -> None:
@@ -217,8 +286,8 @@ def first_check() -> None:
 def test() -> None:
     machines = start_cluster(2, "--jobs")
     push_box(f"{machines[0].address}:9000", key_pair())
-    push_box(f"{machines[0].address}:9000", key_pair(), volume="data")
-    run_cases(directory, single_file, replicas, imported, one_off, image_volume, first_check)
+    push_box(f"{machines[0].address}:9000", key_pair(), program=SQLITE, volume="data")
+    run_cases(directory, single_file, database, large_directory, run_with_preferences, replicas, imported, one_off, image_volume, first_check)
 
 
 main(test)

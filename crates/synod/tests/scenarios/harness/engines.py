@@ -51,6 +51,9 @@ class Engine(ABC):
         """Returns `absent`, `exited`, `unhealthy`, or another word."""
 
     @abstractmethod
+    def restart(self, service: str) -> None: ...
+
+    @abstractmethod
     def down(self) -> None: ...
 
 
@@ -68,8 +71,12 @@ class Docker(Engine):
         row = json.loads(self.compose("ps", "--all", "--format=json", service).strip() or "{}")
         return str(row.get("Health") or row.get("State", "absent"))
 
+    def restart(self, service: str) -> None:
+        self.compose("restart", service)
+
     def down(self) -> None:
-        self.compose("down")
+        # Synod would refuse to start the same project without their data.
+        self.compose("down", "--volumes")
 
 
 class Synod(Engine):
@@ -84,6 +91,9 @@ class Synod(Engine):
         rows = map(json.loads, synod("ps", "--output=json", cwd=self.directory).splitlines())
         state = next((str(row["state"]) for row in rows if row["service"] == service), "absent")
         return "exited" if state in ("done", "failed") else state
+
+    def restart(self, service: str) -> None:
+        synod("restart", service, cwd=self.directory)
 
     def down(self) -> None:
         synod("deploy", "--down", cwd=self.directory)

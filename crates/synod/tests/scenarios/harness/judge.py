@@ -112,7 +112,8 @@ class Synod(Site):
         return synod("deploy", "compose.yaml", *args, cwd=self.directory, env=environment)
 
     def apply(self) -> None:
-        self.compose()
+        # Docker runs a project of the same name.
+        self.compose("--start-empty")
 
     def down(self) -> None:
         self.compose("--down")
