@@ -9,6 +9,7 @@ mod directories;
 pub(super) mod discover;
 mod docker_data;
 mod edits;
+mod https;
 mod images;
 mod inputs;
 mod load;
@@ -187,7 +188,7 @@ async fn release(
     if !connect.is_json() {
         urls::print(application, project, &plan).await;
     }
-    Ok(())
+    https::confirm(application, project).await
 }
 
 pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from scenarios.harness.base import ROOT, get, main, wait_for
+from scenarios.harness.base import get, main, wait_for
 from scenarios.harness.booted import DOWNLOAD, Booted, machines, phase
 from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble, wait_for_https
@@ -109,22 +109,11 @@ def check_refusals(a: Booted, d: Booted, token: str) -> None:
     assert d.run(FOOTPRINT) == before and a.members() == (["a"], 0)
 
 
-def install_package(machine: Booted) -> None:
-    """Installs the files of the Debian package."""
-    deploy = ROOT / "deploy"
-    for file in deploy.glob("*.service"):
-        machine.write(f"/usr/lib/systemd/system/{file.name}", file.read_text())
-    for name in ("synod.toml", "worker.env", "proxy.env"):
-        machine.write(f"/etc/synod/{name}", (deploy / name).read_text())
-    machine.write("/root/postinst", (deploy / "debian/postinst").read_text())
-    machine.run(f"cp {DOWNLOAD} /usr/bin/synod && sh postinst configure")
-
-
 def grow(a: Booted, b: Booted, c: Booted, d: Booted, token: str) -> None:
     def has_no_two_voters() -> None:
         assert len(a.members()[0]) != 2
 
-    install_package(b)
+    b.install_package()
     assert "gets its vote when a third" in b.run(f"synod join --yes {token}")
     b.run("synod put greeting hello && synod job nodes")
     assert b.members() == (["a"], 1)
@@ -225,7 +214,7 @@ def test() -> None:
         b.push_busybox("busybox", "1")
         deploy(b, "hello")
         point(SECURE_HOST, c.address)
-        c.run(f"synod route set {SECURE_HOST} shop-web --certificate auto")
+        c.run(f"synod route set {SECURE_HOST} shop-web --certificate auto --detach")
         for machine in (a, b, c, d):
             wait_for_page(machine, "hello")
             wait_for_https(context, machine, SECURE_HOST, "hello")
