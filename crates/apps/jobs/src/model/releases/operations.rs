@@ -37,6 +37,15 @@ impl Draft<'_> {
 
     /// Starts or restarts services and schedules, each after its dependencies.
     pub fn start(&mut self, kind: RunKind, jobs: &[String]) -> Result<(), JobError> {
+        // Its services would get no visitors, and Docker may be running the original again.
+        if self.target.is_closed {
+            let application = self.archive.application;
+            return Err(JobError::Invalid(format!(
+                "the adoption of {application} has not succeeded: deploy it with --adopt again, or open this copy to visitors with {}",
+                synod_advice::deploy_application(application)
+            )));
+        }
+
         let view = self.cluster.jobs;
         let mut steps = Steps::default();
         let services = self.latest.as_ref().map_or(&[][..], |latest| &latest.content.services);
@@ -65,12 +74,6 @@ impl Draft<'_> {
                 action,
                 changes: Vec::new(),
             });
-        }
-        if self.target.is_closed {
-            self.notice(format!(
-                "warning: {} gets no visitors until it is deployed, because its adoption has not succeeded",
-                self.archive.application
-            ));
         }
         self.operate(kind, steps.all);
         Ok(())

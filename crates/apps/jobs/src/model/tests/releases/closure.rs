@@ -43,8 +43,11 @@ fn broken_route_fails_the_release_after_it_has_opened() {
 }
 
 #[test]
-fn ordinary_deployment_opens_it_at_once() {
+fn only_a_deployment_starts_and_opens_it_after_a_failure() {
     let mut world = after_failure();
+    let refusal = world.plan(Intent::Start(vec!["shop-web".into()])).unwrap_err();
+    assert!(refusal.to_string().contains("has not succeeded"), "{refusal}");
+
     world.deploy(&file(3));
     assert!(!world.target().is_closed);
 }
