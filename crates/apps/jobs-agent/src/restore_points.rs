@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 use synod_disk::{CacheEntry, EvictableCache};
+use synod_jobs::JobSnapshot;
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::releases::{PointReport, Target};
 use synod_jobs::model::state::keys;
-use synod_jobs::JobSnapshot;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -164,7 +164,12 @@ pub(crate) fn check(mut pending: Vec<PathBuf>, mut known: Vec<String>) -> Sqlite
     let missing = known.iter().map(PathBuf::from).find(|path| !path.is_file());
     let mut report = SqliteReport { databases: known, ..SqliteReport::default() };
     while let Some(dir) = pending.pop() {
-        if let Err(e) = check_dir(&dir, &mut pending, &mut report) {
+        // A volume may be mounted as a single file.
+        let checked = match dir.is_file() {
+            true => check_file(&dir, &mut report),
+            false => check_dir(&dir, &mut pending, &mut report),
+        };
+        if let Err(e) = checked {
             keep_first(&mut report.unchecked, &dir, &e.to_string());
         }
     }
