@@ -818,10 +818,22 @@ fn new_routes_are_probed_and_services_without_instances_can_run() {
 }
 
 #[test]
+fn planted_secrets_reach_no_snapshot_other_worker_or_viewer() {
+    require_program("nft", "apt-get install nftables");
+    run("teams.planted", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn ci_builds_and_deploys_previews_without_root() {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
     run("teams.previews", &needs, &[]);
+}
+
+#[test]
+fn hooks_subpaths_logging_and_restarts_work_as_under_docker_compose() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.settings", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
