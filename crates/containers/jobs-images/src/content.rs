@@ -19,21 +19,22 @@ pub struct Archive {
     pub content: Content,
 }
 
-struct Packer {
+struct Packer<'a> {
     archive: Builder<Vec<u8>>,
     fingerprint: Context,
-    excluded: &'static [&'static str],
+    /// Decides about an entry by its path below the root.
+    is_included: &'a dyn Fn(&Path) -> bool,
 }
 
 impl Archive {
     /// Packs a file or directory with its owners, modes and times. Links in a directory stay links.
     pub fn from_path(path: &Path) -> io::Result<Archive> {
-        Archive::from_path_without(path, &[])
+        Archive::from_selection(path, &|_| true)
     }
 
-    /// Like [`Archive::from_path`], without the entries that have these names, at any depth.
-    pub fn from_path_without(path: &Path, excluded: &'static [&str]) -> io::Result<Archive> {
-        let mut packer = Packer { excluded, ..Packer::new() };
+    /// Like [`Archive::from_path`], with only the entries whose relative paths are included.
+    pub fn from_selection(path: &Path, is_included: &dyn Fn(&Path) -> bool) -> io::Result<Archive> {
+        let mut packer = Packer { is_included, ..Packer::new() };
         packer.add_path(&path.canonicalize()?, Path::new(CONTENT_ENTRY))?;
         packer.finish()
     }
@@ -55,12 +56,12 @@ impl Archive {
     }
 }
 
-impl Packer {
-    fn new() -> Packer {
+impl Packer<'_> {
+    fn new() -> Self {
         Packer {
             archive: Builder::new(Vec::new()),
             fingerprint: Context::new(&SHA256),
-            excluded: &[],
+            is_included: &|_| true,
         }
     }
 
@@ -104,7 +105,8 @@ impl Packer {
                 fs::read_dir(path).map_err(with_path)?.map(|entry| Ok(entry?.file_name()));
             let mut children = entries.collect::<io::Result<Vec<_>>>().map_err(with_path)?;
             children.sort();
-            children.retain(|child| !self.excluded.iter().any(|name| child == name));
+            let relative = name.strip_prefix(CONTENT_ENTRY).unwrap_or(name);
+            children.retain(|child| (self.is_included)(&relative.join(child)));
             let mut included = children.iter().filter(|child| *child != EXCLUDED_DIR);
             included.try_for_each(|child| self.add_path(&path.join(child), &name.join(child)))
         } else {
