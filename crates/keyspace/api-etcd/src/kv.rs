@@ -2,7 +2,7 @@
 
 use crate::access::permit_txn;
 use crate::handler::EtcdApi;
-use crate::{convert, error};
+use crate::{convert, error, znodes};
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
 use synod_http::ClientError;
@@ -10,10 +10,10 @@ use synod_kv_coordination::S3_ACCESS;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_runtime::memory::Reservation;
 use synod_kv_services::WriteCredentials;
-use synod_kv_services::access::{is_checked, shows_secrets};
+use synod_kv_services::access::{is_checked, permit_range, shows_secrets};
 use synod_kv_state::{
     Command, FIRST_CELL, KeyValue, Op, OpResult, Outcome, RangeLocation, RangeResult,
-    TXN_READ_BYTES_MAX, TxnRequest, check_put,
+    TXN_READ_BYTES_MAX, TxnRequest, TxnResult, check_put,
 };
 use tonic::Status;
 
@@ -68,7 +68,17 @@ impl EtcdApi {
             return Err(error::wrong_cell());
         }
         let unbounded_read = unbounded_read.map(|key| (key, Instant::now()));
-        let read = api.read_in_budget(published, request, encode).await?;
+        let read = if znodes::must_split(&published, &request.range)? {
+            permit_range(&self.users(), &request).map_err(error::to_status)?;
+            let [before, after] = znodes::split(&request);
+            // Boxed, so that this rare path does not enlarge the future of every read.
+            let first = api.read_in_budget(published.clone(), before, |found, _| found);
+            let first = Box::pin(first).await?;
+            let merge = move |second, meta| encode(znodes::merge(&request, [first, second]), meta);
+            Box::pin(api.read_in_budget(published, after, merge)).await?
+        } else {
+            api.read_in_budget(published, request, encode).await?
+        };
         let (encoded, bytes) = read.map_err(error::to_status)?;
         if let Some((key, started)) = unbounded_read.filter(|_| bytes >= LARGE_READ_BYTES) {
             self.record_misuse(ClientError::LargeRead, "KV/Range", &key, started.elapsed());
@@ -76,7 +86,7 @@ impl EtcdApi {
         Ok(encoded)
     }
 
-    fn has_lease(&self, id: i64) -> bool {
+    pub(crate) fn has_lease(&self, id: i64) -> bool {
         self.handle().published().lease_times(id).is_ok_and(|found| found.is_some())
     }
 
@@ -177,10 +187,23 @@ impl EtcdApi {
         encode: impl FnOnce(pb::TxnResponse) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let serializable = is_serializable(&r);
-        let txn = convert::txn_request(r, self.config().txn_ops_max)?;
+        let mut txn = convert::txn_request(r, self.config().txn_ops_max)?;
         let other = self.route_txn(&txn).await?;
         self.check_leases(other.as_ref(), &txn.leases())?;
         let api = other.as_ref().unwrap_or(self);
+
+        let mut original = None;
+        if api.txn_reads_znodes(&txn).await? {
+            let split = znodes::split_txn(&txn);
+            original = Some(std::mem::replace(&mut txn, split));
+        }
+        let encode = move |mut result: TxnResult, header: &pb::ResponseHeader| {
+            if let Some(original) = &original {
+                result = znodes::merge_txn(original, result);
+            }
+            encode(convert::txn_response(result, header))
+        };
+
         api.check_read_budget(api.handle(), &txn).await?;
         let _memory = api.reserve_for(&txn).await?;
         if credentials.fence.is_none() && txn.is_read_only() {
@@ -194,7 +217,7 @@ impl EtcdApi {
                     self.record_ineffective_call("KV/Txn", &key);
                 }
                 let size = results_size(&result.responses);
-                let build_response = move || encode(convert::txn_response(result, &header));
+                let build_response = move || encode(result, &header);
                 api.keyspace().run_sized(size, build_response).await.map_err(error::to_status)
             }
             other => Err(unexpected_outcome(&other)),
@@ -236,7 +259,7 @@ impl EtcdApi {
         &self,
         txn: TxnRequest,
         serializable: bool,
-        encode: impl FnOnce(pb::TxnResponse) -> T + Send + 'static,
+        encode: impl FnOnce(TxnResult, &pb::ResponseHeader) -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.read_barrier(serializable).await?;
         let cell = self.keyspace();
@@ -253,7 +276,7 @@ impl EtcdApi {
         // The ranges may be large.
         let read = cell.run_blocking(move || {
             let read = published.read_txn(&txn);
-            read.map(|result| result.map(|result| encode(convert::txn_response(result, &header))))
+            read.map(|result| result.map(|result| encode(result, &header)))
         });
         read.await.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)
     }

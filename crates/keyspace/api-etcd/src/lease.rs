@@ -1,7 +1,7 @@
 //! etcd's Lease service.
 
 use crate::handler::EtcdApi;
-use crate::{convert, error};
+use crate::{convert, error, znodes};
 use futures_util::{Stream, StreamExt};
 use std::pin::Pin;
 use synod_api_proto::etcdserverpb as pb;
@@ -35,6 +35,7 @@ impl Lease for EtcdApi {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let id = request.into_inner().id;
+        self.protect_zookeeper_session(id).await?;
         let meta = lease::revoke(self.keyspace(), id).await.map_err(error::to_status)?;
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(convert::header(meta)) }))
     }
@@ -83,7 +84,7 @@ impl Lease for EtcdApi {
             id: r.id,
             ttl: found.remaining_s,
             granted_ttl: found.ttl_s,
-            keys: found.keys,
+            keys: found.keys.into_iter().filter(|key| !znodes::is_hidden(key)).collect(),
         }))
     }
 

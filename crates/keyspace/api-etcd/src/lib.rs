@@ -52,6 +52,7 @@ mod snapshot_export;
 mod synod_v1;
 mod txn;
 mod watch;
+mod znodes;
 
 pub use access::required_permission;
 pub use convert::txn_request;

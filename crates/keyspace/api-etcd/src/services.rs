@@ -3,7 +3,7 @@
 use crate::cluster::CellClusterService;
 use crate::handler::EtcdApi;
 use crate::synod_v1::credentials_from;
-use crate::{convert, error};
+use crate::{convert, error, znodes};
 use std::pin::Pin;
 use std::sync::Arc;
 use synod_api_proto::DESCRIPTORS;
@@ -182,9 +182,8 @@ async fn stream_range(
         chunk.limit = CHUNK_PAIRS.min(max_pairs - sent).max(1);
         let view = published.clone();
         let query = chunk.clone();
-        let read = api.keyspace().run_blocking(move || view.range(&query)).await;
-        let result =
-            read.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)?;
+        let read = api.keyspace().run_blocking(move || znodes::read(&view, &query)).await;
+        let result = read.map_err(error::to_status)??;
         let total = *total.get_or_insert(result.count);
         sent += result.kvs.len() as i64;
         let is_last = request.count_only || !result.more || sent >= max_pairs;

@@ -40,6 +40,12 @@ impl Transaction for EtcdApi {
                 "synod: a transaction that spans cells cannot check a sequencer; nothing was done",
             ));
         }
+        if self.txn_reads_znodes(&txn).await? {
+            return Err(Status::invalid_argument(
+                "synod: a transaction that spans cells cannot read a range that holds znodes: use a \
+                 narrower range; nothing was done",
+            ));
+        }
         let mut memory = Reservation::default();
         for cell in self.handle().all_cells() {
             if let Some(part) = plan.parts.get(&cell.cell()) {

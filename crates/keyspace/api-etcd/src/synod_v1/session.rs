@@ -156,6 +156,7 @@ impl Session for EtcdApi {
         request: Request<v1::SessionCloseRequest>,
     ) -> Result<Response<v1::SessionCloseResponse>, Status> {
         let session = request.into_inner().session;
+        self.protect_zookeeper_session(session).await?;
         let meta = session::close(self.keyspace(), session).await.map_err(error::to_status)?;
         Ok(Response::new(v1::SessionCloseResponse { header: Some(convert::header(meta)) }))
     }

@@ -1,6 +1,6 @@
 //! Per-stream queues of watch events, and the sink through which the hub fills them.
 
-use crate::convert;
+use crate::{convert, znodes};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::VecDeque;
@@ -130,8 +130,10 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
             let cached = &mut self.events[i][usize::from(prev)];
             cached.get_or_insert_with(|| encode(&revision.events.event_at(i), prev)).clone()
         });
-        let events = encoded.collect();
-        to.queue.push(QueueItem::Events { watch, revision: revision.revision, events })
+        let mut events: Vec<Bytes> = encoded.collect();
+        events.retain(|event| !event.is_empty());
+        events.is_empty()
+            || to.queue.push(QueueItem::Events { watch, revision: revision.revision, events })
     }
 
     fn on_lagged(&mut self, watch: WatchKey, to: &Watcher, next: i64) {
@@ -139,6 +141,10 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
     }
 }
 
+/// Returns no bytes for an event that clients must not see.
 fn encode(event: &Event, with_prev_kv: bool) -> Bytes {
+    if znodes::is_hidden(&event.kv.key) {
+        return Bytes::new();
+    }
     convert::event(event, with_prev_kv).encode_to_vec().into()
 }

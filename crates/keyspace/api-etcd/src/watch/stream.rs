@@ -2,7 +2,7 @@
 
 use super::hub::{QueueItem, WatchQueue, Watcher};
 use crate::handler::EtcdApi;
-use crate::{convert, error};
+use crate::{convert, error, znodes};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -469,6 +469,7 @@ impl WatchStream {
             revision = r.revision;
             let matching =
                 r.events.iter().filter(|e| !(if e.deleted { no_delete } else { no_put }));
+            let matching = matching.filter(|e| !znodes::is_hidden(&e.kv.key));
             // Previous values at the compacted revision are gone.
             let prev = prev && r.revision > compacted;
             events.extend(matching.map(|e| Bytes::from(convert::event(e, prev).encode_to_vec())));
