@@ -43,14 +43,23 @@ pub fn may_read_bucket(call: &S3Request) -> bool {
     call.requester.check_role(&call.ctx, BUCKET, false).is_ok()
 }
 
+/// Returns whether a repository holds an application's uploads and mounted files, which the caller only
+/// views. They can contain secrets, such as the project's `.env`.
+fn is_withheld(call: &S3Request, name: &str) -> bool {
+    name.ends_with("/content")
+        && call.requester.check_role(&call.ctx, &format!("{BUCKET}/{name}"), true).is_err()
+}
+
 /// Returns whether the caller may use a blob through a repository. It may still be missing.
 pub async fn may_use(call: &S3Request, name: &str, role: Role, digest: &Digest) -> S3Result<bool> {
-    Ok(may_read_bucket(call) || has_blob(&call.ctx, name, role, digest).await?)
+    Ok(may_read_bucket(call)
+        || !is_withheld(call, name) && has_blob(&call.ctx, name, role, digest).await?)
 }
 
 /// Returns whether the caller may mount a blob from the repository `from`.
 pub async fn may_mount(call: &S3Request, from: &str, digest: &Digest) -> S3Result<bool> {
     let may_read = synod_oci::validate_name(from).is_ok()
+        && !is_withheld(call, from)
         && call.requester.check_role(&call.ctx, &format!("{BUCKET}/{from}"), false).is_ok();
     Ok(may_read_bucket(call) || may_read && has_blob(&call.ctx, from, Role::Blob, digest).await?)
 }

@@ -129,3 +129,19 @@ async fn images_without_links_belong_to_the_repositories_that_tag_them() {
     assert_eq!(status(&docker, "POST", &mount).await, 201);
     assert_eq!(status(&docker, "GET", &format!("shop/blobs/{}", base.layer)).await, 200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn viewer_of_an_application_cannot_download_its_uploads() {
+    let mut docker = Docker::start().await;
+    let administrator = docker.1.clone();
+    let upload = docker.push("shop/content", "PASSWORD=planted").await;
+
+    for (user, rights, read, mount) in [("viewer", READ, 404, 202), ("owner", WRITE, 200, 201)] {
+        docker.1 = administrator.clone();
+        docker.log_in(user, &[("shop/content", rights), (user, WRITE)]).await;
+        assert_eq!(status(&docker, "GET", &format!("shop/content/blobs/{upload}")).await, read);
+
+        let path = format!("{user}/blobs/uploads/?mount={upload}&from=shop/content");
+        assert_eq!(status(&docker, "POST", &path).await, mount, "{user}");
+    }
+}
