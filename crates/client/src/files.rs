@@ -282,8 +282,18 @@ impl Files {
         path: &str,
         contents: impl Into<Bytes>,
     ) -> Result<(i64, bool), Error> {
-        let contents = contents.into();
         let options = SetOptions { parents: true, ..SetOptions::default() };
+        self.set_secret_with(path, contents, options).await
+    }
+
+    /// Like [`Files::set_secret`], with options.
+    pub async fn set_secret_with(
+        &self,
+        path: &str,
+        contents: impl Into<Bytes>,
+        options: SetOptions,
+    ) -> Result<(i64, bool), Error> {
+        let contents = contents.into();
         match self.write(path, contents.clone(), options.clone(), true).await {
             Err(error) if error.kind() == ErrorKind::NotSealed => {
                 Ok((self.write(path, contents, options, false).await?, false))

@@ -25,6 +25,7 @@ pub mod cluster;
 mod exposure;
 mod images;
 pub mod inventory;
+mod loan;
 mod nodes;
 mod objects;
 pub mod outbound;
@@ -43,6 +44,7 @@ pub use exposure::count_sole_copies;
 pub use images::{
     DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
 };
+pub use loan::Loan;
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
 pub use transport::{S3Client, describe_response, is_transient};

@@ -1,6 +1,7 @@
 //! Runs a MapReduce job on the cluster. Attempts that can start together are submitted as one
 //! scheduler job (a round), with one task per attempt.
 
+use super::loan::TaskKey;
 use super::locality::StoreLayout;
 use super::progress::ProgressPoller;
 use super::screen::Screen;
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
+use synod_client::Client;
 use synod_jobs_client::{JobClient, explain_pending};
 use synod_jobs_records::{JobConstraint, JobSnapshot, RunEnd, Scope, TaskState};
 use synod_mapreduce::{
@@ -19,7 +21,6 @@ use synod_mapreduce::{
 use synod_mapreduce_runner::{
     AttemptBatch as Together, JobError, PreparedJob, ProgressObserver, SharedStore,
 };
-use synod_s3_client::ENV_VARIABLES;
 use tokio::task::JoinSet;
 
 /// Polling interval for task state.
@@ -50,8 +51,11 @@ struct Round {
 
 /// The state of a running MapReduce job.
 struct ClusterRun<'a> {
+    client: Client,
     jobs: JobClient,
     job: &'a PreparedJob,
+    /// The key pair of the tasks, from the first round on, if the job uses buckets.
+    key: Option<TaskKey>,
     store: StoreLayout,
     tasks: TaskTracker,
     rounds: Vec<Round>,
@@ -66,7 +70,8 @@ pub async fn run(
     job: &PreparedJob,
     screen: &Arc<Screen>,
 ) -> Result<JobOutcome, JobError> {
-    let jobs = JobClient::new(connect.client().await.map_err(JobError::Io)?);
+    let client = connect.client().await.map_err(JobError::Io)?;
+    let jobs = JobClient::new(client.clone());
     let plan = &job.plan;
     // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
@@ -77,8 +82,18 @@ pub async fn run(
     let tasks = TaskTracker::from_plan(plan);
     let progress = ProgressPoller::new(connect);
     let started = Instant::now();
-    let mut run =
-        ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
+    let mut run = ClusterRun {
+        client,
+        jobs,
+        job,
+        key: None,
+        store,
+        tasks,
+        rounds: Vec::new(),
+        screen,
+        progress,
+        started,
+    };
     let first = run.round_job(0, 1);
     run.jobs = run.jobs.scoped(Scope::Prefix(first.name.trim_end_matches('0').to_owned()));
     let view = loop {
@@ -101,6 +116,9 @@ pub async fn run(
     let outcome = run.run_to_completion().await;
     if !matches!(outcome, Ok(JobOutcome::Succeeded(..))) {
         run.stop().await;
+    }
+    if let Some(key) = run.key {
+        key.end().await;
     }
     outcome
 }
@@ -125,15 +143,14 @@ impl ClusterRun<'_> {
         let secret =
             secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
         let default = synod_jobs_records::Job::default();
-        // Tasks access buckets with the submitter's credentials.
-        let inherit = |name: &&str| Some((name.to_string(), std::env::var(name).ok()?));
-        let inherited = ENV_VARIABLES.iter().filter(|_| self.job.s3.is_some()).filter_map(inherit);
+        let s3 = self.key.as_ref().map(TaskKey::variables).unwrap_or_default();
         // The node's own binary, wherever it is installed.
         let command = ["/proc/self/exe", "mapreduce", "task"].map(str::to_owned);
         synod_jobs_records::Job {
             name: format!("{}-{run}.{round}", plan.job.name),
             command: command.into_iter().chain([place, round.to_string()]).collect(),
-            env: inherited.chain(secret).chain(self.store.env_var()).collect(),
+            env: s3.into_iter().chain(secret).chain(self.store.env_var()).collect(),
+            env_from: self.key.as_ref().map(TaskKey::files).unwrap_or_default(),
             count,
             // Run retries first, so that a job that always fails ends early.
             priority: default.priority + round.min(MAX_PRIORITY_BOOST) as u8,
@@ -233,6 +250,17 @@ impl ClusterRun<'_> {
         self.submit_round(vec![copy], anti_affinity.collect()).await
     }
 
+    /// Lends the tasks a key pair, if they need one and have none. An outage may have ended the last.
+    async fn ensure_key(&mut self) -> Result<(), JobError> {
+        let Some(buckets) = &self.job.s3 else { return Ok(()) };
+        if self.key.as_ref().is_some_and(|key| !key.has_ended()) {
+            return Ok(());
+        }
+
+        let key = TaskKey::lend(&self.client, &self.job.plan, buckets).await?;
+        self.key.insert(key).store().await
+    }
+
     /// Submits the attempts as a new round with the given placement constraints.
     async fn submit_round(
         &mut self,
@@ -242,6 +270,8 @@ impl ClusterRun<'_> {
         if attempts.is_empty() {
             return Ok(());
         }
+        self.ensure_key().await?;
+
         let round = self.rounds.len();
         let job = self.round_job(round, attempts.len() as u32);
         let locality = self.store.locality_hints(&self.job.plan, &attempts);

@@ -3,6 +3,7 @@
 mod cluster;
 mod explain_slow;
 mod job_file;
+mod loan;
 mod locality;
 mod progress;
 mod replay;
@@ -162,7 +163,9 @@ pub fn run_job(
     let outcome = match backend {
         Backend::Local => runtime.block_on(run_local(&job, &screen, tasks))?,
         Backend::Cluster => runtime.block_on(cluster::run(connect, &job, &screen))?,
-        Backend::Spark(master) => runtime.block_on(spark::run(master.as_deref(), &job, &screen))?,
+        Backend::Spark(master) => {
+            runtime.block_on(spark::run(connect, master.as_deref(), &job, &screen))?
+        }
     };
     match outcome {
         JobOutcome::Succeeded(totals, reports) => {

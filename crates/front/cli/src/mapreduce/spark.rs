@@ -1,13 +1,16 @@
 //! Runs a job on Spark. A Python driver executes the same plan with the same semantics.
 
+use super::loan::{TaskKey, any_url};
 use super::screen::Screen;
 use super::{JobOutcome, wait_for_interrupt};
+use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_mapreduce::{FailureCause, JobTotals, TaskFailure, TaskId, TaskReport};
 use synod_mapreduce_runner::{JobError, PreparedJob, SharedStore};
 
@@ -38,10 +41,47 @@ fn find_spark_submit() -> Result<PathBuf, JobError> {
     })
 }
 
+/// Returns a key pair that ends with the job, if the job's buckets are in Synod's object store.
+async fn lend_key(connect: &ConnectArgs, job: &PreparedJob) -> Option<TaskKey> {
+    let (buckets, url) = job.s3.as_ref().zip(any_url(&job.plan))?;
+    buckets.nodes(&url)?;
+
+    // Spark needs only the store, so its users may have no access to the store's cluster.
+    let lent = match connect.client().await {
+        Ok(client) => TaskKey::lend(&client, &job.plan, buckets).await,
+        Err(reason) => Err(JobError::Io(reason)),
+    };
+    let warn = |e: &JobError| {
+        note(&format!(
+            "Spark's workers get your own S3 key pair, because one that ends with the job needs \
+             a session in the store's cluster: {e}"
+        ));
+    };
+    lent.inspect_err(warn).ok()
+}
+
 /// Executes the plan.
 pub async fn run(
+    connect: &ConnectArgs,
     master: Option<&str>,
     job: &PreparedJob,
+    screen: &Arc<Screen>,
+) -> Result<JobOutcome, JobError> {
+    // A local run sends the key pair nowhere.
+    let is_local = master.is_some_and(|master| master.starts_with("local"));
+    let key = if is_local { None } else { lend_key(connect, job).await };
+
+    let outcome = run_driver(master, job, key.as_ref(), screen).await;
+    if let Some(key) = key {
+        key.end().await;
+    }
+    outcome
+}
+
+async fn run_driver(
+    master: Option<&str>,
+    job: &PreparedJob,
+    key: Option<&TaskKey>,
     screen: &Arc<Screen>,
 ) -> Result<JobOutcome, JobError> {
     let submit = find_spark_submit()?;
@@ -66,6 +106,9 @@ pub async fn run(
                 command.env("SPARK_LOCAL_IP", "127.0.0.1");
             }
         }
+    }
+    if let Some(key) = key {
+        command.envs(key.variables());
     }
     // Use the Python next to a PyPI install of PySpark; it may not be first in `PATH`.
     let python = submit.with_file_name("python3");

@@ -5,6 +5,7 @@ use crate::api::query::{Query, decode};
 use crate::api::xml::XmlWriter;
 use crate::api::{encryption, payload};
 use crate::auth::identity::Requester;
+use crate::auth::loan;
 use crate::auth::signing::Signing;
 use crate::auth::sigv4::{self, VerifiedSignature};
 use crate::context::StoreContext;
@@ -28,6 +29,7 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use std::sync::Arc;
 use synod_http::{Body, Caller, Request, Resource, is_read_only, record_use};
+use synod_s3_client::Loan;
 
 const KEY_BYTES_MAX: usize = 1_024;
 
@@ -384,10 +386,14 @@ async fn authenticate(
     if sigv2::is_presigned(&query) || sigv2::parse_header(&head).is_some() {
         query_headers::copy_to_headers(&query, &mut head.headers)?;
     }
+    let mut terms = None;
     let (requester, checked) = if sigv4::is_signed(&head, &query) {
         let access_key = sigv4::claimed_key(&head, &query);
         audit::record_access_key(&head, access_key.as_deref());
-        let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
+        let (access, requester) = match access_key.as_deref().and_then(Loan::parse) {
+            Some((loan, lender)) => ctx.resolve_borrower(terms.insert(loan), lender).await?,
+            None => ctx.resolve_signer(access_key.as_deref()).await?,
+        };
         let checked = sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?;
         let signing = Signing::from_request(&head, &query);
         head.extensions.insert(signing);
@@ -404,7 +410,12 @@ async fn authenticate(
         let message = format!("Invalid versionId {id}.");
         return Err(S3Error::bad_request("InvalidArgument", message));
     }
-    Ok((S3Request { ctx, head, query, bucket, key, requester }, checked))
+
+    let call = S3Request { ctx, head, query, bucket, key, requester };
+    if let Some(terms) = &terms {
+        loan::check_terms(terms, &call)?;
+    }
+    Ok((call, checked))
 }
 
 /// Splits a path into bucket and key, either of which may be empty.

@@ -25,6 +25,7 @@ use synod_kv_coordination::{
     AuthAction, Principal, RequiredAccess, S3_USERS, UserId, check_roles, prefix_range,
 };
 use synod_kv_state::{AuthStore, KeyPermission};
+use synod_s3_client::Loan;
 
 /// The prefix of a user's access key. The user name follows.
 const USER_KEY_PREFIX: &str = "user-";
@@ -66,8 +67,9 @@ pub struct RevisionPin {
     pub revision: i64,
 }
 
-/// Returns the user whom an access key names.
+/// Returns the user whom an access key names, as its holder or its lender.
 pub fn user_of_key(access_key: &str) -> Option<String> {
+    let access_key = Loan::parse(access_key).map_or(access_key, |(_, lender)| lender);
     parse_access_key(access_key).map(|(user, _)| user)
 }
 

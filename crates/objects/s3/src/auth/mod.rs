@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod binding;
 pub(crate) mod credentials;
 pub(crate) mod identity;
+pub(crate) mod loan;
 pub(crate) mod post_policy;
 pub(crate) mod query_headers;
 pub(crate) mod rebinding;
