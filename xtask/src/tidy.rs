@@ -116,7 +116,13 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     (
         "synod-join",
         4,
-        &["synod-client", "synod-jobs-client", "synod-jobs-records", "synod-cli-base"],
+        &[
+            "synod-api-records",
+            "synod-client",
+            "synod-jobs-client",
+            "synod-jobs-records",
+            "synod-cli-base",
+        ],
     ),
     (
         "synod-diagnose-services",

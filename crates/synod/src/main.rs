@@ -274,13 +274,16 @@ mod tests {
         let value = |name: &str| match name {
             "task" => "m-00000",
             "time" => "10m",
+            "certificate" => "auto",
             _ => "1",
         };
         let mut errors = Vec::new();
         for command in synod_advice::examples(value) {
             let bare = command.to_string();
             let scoped = scope.apply(&command.to_string());
-            let is_local = ["logout", "replay", "rules"].iter().any(|word| bare.contains(word));
+            let is_local = ["logout", "replay", "rules", "init", "backup key", "cluster-file"]
+                .iter()
+                .any(|word| bare.contains(word));
             assert!(scoped.contains("--endpoints") || is_local, "{scoped}");
             for line in [bare, scoped] {
                 let parsed = cli.try_get_matches_from_mut(line.trim_matches('`').split(' '));

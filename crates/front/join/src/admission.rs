@@ -189,6 +189,7 @@ impl JoinService {
                     joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
                     machine,
                     destination: None,
+                    origin: token.origin.clone(),
                 }
             }
         };

@@ -1,7 +1,8 @@
 //! Gives a node the certificate with which a container's relay reaches its application's keys.
 //!
 //! The certificate's user has a permission on one prefix, and nothing else. A joined worker gets it
-//! only while it has a task of a job that asks for it.
+//! only while it has a task of a job that asks for it. Each caller has a user of its own for that, so
+//! the certificates end when the caller's access does.
 
 use crate::scope::{granted_jobs, job_record};
 use crate::service::{JoinService, Refusal};
@@ -11,8 +12,21 @@ use synod_jobs_records::etcd_prefix;
 use synod_kv_coordination::{Principal, prefix_range, worker_name};
 use synod_kv_state::RangeGrant;
 
-/// A node renews it every minute. It is short, because it outlasts the task and the worker's rights.
+/// A node renews it every minute. It is short, because it outlasts the task.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
+
+/// Returns the user whose certificates are lent to `borrower`, or to the members.
+fn etcd_user(application: &str, borrower: Option<&str>) -> String {
+    match borrower {
+        Some(borrower) => format!("etcd:{application}@{borrower}"),
+        None => format!("etcd:{application}"),
+    }
+}
+
+/// Returns the borrower in the name of an [`etcd_user`].
+pub(crate) fn borrower_of(user: &str) -> Option<&str> {
+    Some(user.strip_prefix("etcd:")?.split_once('@')?.1)
+}
 
 impl JoinService {
     /// `caller` must be a joined worker, or may write all jobs.
@@ -48,7 +62,7 @@ impl JoinService {
         }
         })?;
         let application = record.job.application_name();
-        let user = format!("etcd:{application}");
+        let user = etcd_user(application, caller.user().map(|name| &**name));
         let role = format!("synod:etcd:{application}");
         let range = prefix_range(etcd_prefix(application).as_bytes());
         self.ensure_role(&role, vec![RangeGrant { range, read: true, write: true }]).await?;

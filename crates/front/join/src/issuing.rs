@@ -1,6 +1,9 @@
 //! The node side of credentials: signs their keys, lists them and revokes them.
 
-use crate::messages::{ClusterInfo, CredentialInfo, CredentialRequest, IssuedCredential};
+use crate::messages::{
+    ClusterInfo, CredentialInfo, CredentialRequest, CredentialRevoked, IssuedCredential,
+    LeftoverKind,
+};
 use crate::records::{credential_key, decode};
 use crate::service::{JoinService, Refusal, parse_key};
 use serde_json::json;
@@ -8,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::operations::{ACTIVE, LOGOUTS, Operation};
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
-use synod_kv_coordination::{REVOKED_PREFIX, UserDeletion, UserId, prefix_range};
+use synod_kv_coordination::{Principal, REVOKED_PREFIX, UserDeletion, UserId, prefix_range};
 use synod_kv_services::users;
 use synod_kv_state::{AuthChange, AuthStore};
 use synod_tls::MEMBER_COMMON_NAME;
@@ -53,6 +56,8 @@ fn listed(key: &[u8], value: &[u8], now_ms: u64) -> CredentialInfo {
         serial: String::new(),
         issued_ms: None,
         is_user_deleted: false,
+        origin: Vec::new(),
+        users_revision: None,
     })
 }
 
@@ -83,8 +88,9 @@ impl JoinService {
     pub async fn issue_credential(
         &self,
         request: CredentialRequest,
-        caller: &str,
+        principal: &Principal,
     ) -> Result<IssuedCredential, Refusal> {
+        let caller = principal.user().map_or("", |name| &**name);
         let CredentialRequest { name, user, ttl_s, public_key } = request;
         let authority = self.authority().map_err(|refusal| match refusal {
             Refusal::Conflict(_) => Refusal::Conflict(
@@ -122,6 +128,7 @@ impl JoinService {
         let id = id_of(&serial).to_owned();
         let key = credential_key(&id);
         let expires_ms = now_ms + ttl_s * 1_000;
+        let is_upgraded = self.keyspace.handle().published().cluster_version().is_recorded();
         let info = CredentialInfo {
             id,
             name,
@@ -131,6 +138,8 @@ impl JoinService {
             serial,
             issued_ms: Some(issued_ms),
             is_user_deleted: false,
+            origin: self.origin_of(principal)?,
+            users_revision: is_upgraded.then_some(users.revision),
         };
         let deletions = expired.iter().take(DELETIONS_MAX);
         let deletions = deletions.map(|one| delete(single_key(credential_key(&one.id))));
@@ -183,7 +192,7 @@ impl JoinService {
         id: &str,
         caller: &str,
         leaving: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<CredentialRevoked, Refusal> {
         self.keyspace.barrier().await?;
         let users = self.keyspace.users();
         let key = credential_key(id);
@@ -198,7 +207,8 @@ impl JoinService {
             })?;
 
         let mut deletions = vec![delete(single_key(key))];
-        if leaving != Some(info.serial.as_str()) {
+        let is_logout = leaving == Some(info.serial.as_str());
+        if !is_logout {
             deletions.push(delete(single_key(logout_key(&info.serial))));
         } else if revision != 0 {
             self.spare_operations(&info, revision).await?;
@@ -209,7 +219,22 @@ impl JoinService {
         if !users.roles.contains_key(&revocation) {
             users::change(&self.keyspace, AuthChange::AddRole(revocation)).await?;
         }
-        self.commit(change_if(Vec::new(), deletions)).await
+
+        // The list comes before the deletion too, so that a request that fails can be repeated.
+        let mut rotate = None;
+        if !is_logout {
+            self.end_loans(&info.user).await?;
+        }
+        if !is_logout && users.is_root(caller) {
+            // The present users include those whose passwords were set until the revocation.
+            let users = self.keyspace.users();
+            let mut all = self.leftovers(&users, &info.user, Some(&info)).await?;
+            all.retain(|one| one.kind != LeftoverKind::Credential || one.name != info.id);
+            rotate = Some(all);
+        }
+
+        self.commit(change_if(Vec::new(), deletions)).await?;
+        Ok(CredentialRevoked { rotate })
     }
 }
 

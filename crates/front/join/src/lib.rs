@@ -12,6 +12,7 @@
 //! - All certificates of a worker count as issued when it joined, so deleting its user revokes them
 //!   all.
 //! - The cluster file is sent only to a member, and only for a token that was created for members.
+//! - A token ends with the credential or the user that created it.
 //! - Learners are promoted only if that makes three voters.
 //!
 //! **Where to look**
@@ -20,6 +21,7 @@
 //! - `admission.rs`: decides which machines become members.
 //! - `scope.rs`: what a joined worker may use.
 //! - `issuing.rs`: signs the credentials of people and CI.
+//! - `exposure.rs`: decides what is left to rotate when a person leaves. `departure.rs` is its shell.
 //!
 //! **Must not know**: the node's settings, how a task runs.
 
@@ -32,7 +34,11 @@ mod admission;
 mod attempts;
 pub mod credential;
 #[cfg(feature = "server")]
+mod departure;
+#[cfg(feature = "server")]
 mod etcd_access;
+#[cfg(feature = "server")]
+mod exposure;
 pub mod identity;
 #[cfg(feature = "server")]
 mod issuing;

@@ -1,6 +1,7 @@
 //! The paths and JSON messages of the join protocol.
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// `GET` returns a [`ClusterInfo`] to anyone, or status 410 to a worker that is revoked.
 pub const CLUSTER_PATH: &str = "/synod/join/cluster";
@@ -25,8 +26,10 @@ pub const REVOKE_PATH: &str = "/synod/join/revoke";
 /// `GET` returns a list of [`CredentialInfo`]. `POST` takes a [`CredentialRequest`], and returns an
 /// [`IssuedCredential`].
 pub const CREDENTIALS_PATH: &str = "/synod/join/credentials";
-/// `POST` takes a credential's ID.
+/// `POST` takes a credential's ID, and returns a [`CredentialRevoked`].
 pub const REVOKE_CREDENTIAL_PATH: &str = "/synod/join/revoke-credential";
+/// `POST` takes a user's name, and returns a [`UserDeleted`].
+pub const DELETE_USER_PATH: &str = "/synod/join/delete-user";
 /// The query that cancels a credential's operations even if it revokes itself, which is otherwise a logout.
 pub const CANCEL_QUERY: &str = "cancel";
 
@@ -277,6 +280,90 @@ pub struct CredentialInfo {
     /// Whether the deletion of its user has ended it. Only a list sets this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_user_deleted: bool,
+    /// Its creator, after those who are behind the creator's credential. Release 0.5 does not record that.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origin: Vec<Creator>,
+    /// The revision of the users when it was issued, unless the cluster was still of release 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users_revision: Option<u64>,
+}
+
+/// Someone who has created a credential or a token.
+#[derive(Serialize, Deserialize, Clone)]
+pub struct Creator {
+    pub user: String,
+    /// The ID of the credential that they used, unless it was a password or another certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credential: Option<String>,
+}
+
+/// A secret that a person could have copied, and that outlasts their access.
+#[derive(Serialize, Deserialize)]
+pub struct Leftover {
+    pub kind: LeftoverKind,
+    /// Which one it is. It is empty if the cluster has only one of its kind.
+    pub name: String,
+    /// What a reader needs to know besides the commands.
+    pub advice: String,
+    /// The commands that replace it, in order.
+    pub commands: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum LeftoverKind {
+    Credential,
+    Password,
+    JoinToken,
+    Worker,
+    ClusterFile,
+    BackupKey,
+    /// All of Synod's own secrets, which include the S3 key pairs.
+    ClusterSecrets,
+    ObjectKeys,
+    Secret,
+    Certificate,
+    DnsToken,
+    File,
+    Variable,
+    Receiver,
+}
+
+impl fmt::Display for LeftoverKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LeftoverKind::Credential => "credential",
+            LeftoverKind::Password => "password",
+            LeftoverKind::JoinToken => "join token",
+            LeftoverKind::Worker => "worker",
+            LeftoverKind::ClusterFile => "cluster file",
+            LeftoverKind::BackupKey => "backup key",
+            LeftoverKind::ClusterSecrets => "cluster's secrets",
+            LeftoverKind::ObjectKeys => "S3 key pairs",
+            LeftoverKind::Secret => "secret",
+            LeftoverKind::Certificate => "certificate",
+            LeftoverKind::DnsToken => "DNS token",
+            LeftoverKind::File => "file",
+            LeftoverKind::Variable => "variable",
+            LeftoverKind::Receiver => "receiver",
+        })
+    }
+}
+
+/// The response to a credential's revocation.
+#[derive(Serialize, Deserialize, Default)]
+pub struct CredentialRevoked {
+    /// What is left to rotate. Only the role `root` learns that, and not at a logout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotate: Option<Vec<Leftover>>,
+}
+
+/// The response to a user's deletion.
+#[derive(Serialize, Deserialize)]
+pub struct UserDeleted {
+    pub rotate: Vec<Leftover>,
+    /// What has failed, although the user is deleted.
+    pub error: Option<String>,
 }
 
 /// The response to a [`CredentialRequest`].

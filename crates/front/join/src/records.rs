@@ -1,11 +1,11 @@
 //! The stored records of tokens and of joined workers.
 
-use crate::messages::TokenInfo;
+use crate::messages::{Creator, TokenInfo};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use synod_facts::Schema;
-use synod_kv_coordination::{JOINS, UserDeletion, worker_user};
+use synod_kv_coordination::{JOINS, UserDeletion, UserId, worker_user};
 use synod_kv_state::AuthStore;
 
 pub const TOKEN_SCHEMA: Schema = Schema::of::<TokenRecord>("synod/join/token/");
@@ -31,6 +31,19 @@ pub(super) fn hash_secret(secret: &str) -> String {
 pub(super) struct TokenRecord {
     pub hash: String,
     pub info: TokenInfo,
+    /// The encoded [`UserId`] with which it ends. Release 0.5 does not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origin: Vec<Creator>,
+}
+
+impl TokenRecord {
+    /// Returns whether its creator's user is deleted, or its creator's certificate is revoked.
+    pub fn has_lost_creator(&self, users: &AuthStore) -> bool {
+        let is_valid = |id: UserId| id.exists(users) && !id.is_revoked(users);
+        self.creator.as_ref().is_some_and(|id| !UserId::decode(id.as_bytes()).is_some_and(is_valid))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,6 +62,9 @@ pub(super) struct WorkerRecord {
     /// The machine's SSH destination. It is plain text, so that a bad one cannot lock the worker out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination: Option<String>,
+    /// Those who are behind its token.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origin: Vec<Creator>,
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Eq)]

@@ -4,9 +4,10 @@ use crate::admission::balancer_name;
 use crate::attempts::Attempts;
 use crate::machine_list::{Destination, MachineList};
 use crate::messages::{
-    CANCEL_QUERY, CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest,
-    MACHINE_PATH, MACHINES_PATH, MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH,
-    REVOKE_CREDENTIAL_PATH, REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
+    CANCEL_QUERY, CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, DELETE_USER_PATH, ENROLL_PATH,
+    JoinRequest, MACHINE_PATH, MACHINES_PATH, MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH,
+    RENEW_PATH, REVOKE_CREDENTIAL_PATH, REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH,
+    first_port,
 };
 use crate::service::{JoinService, Refusal};
 use http::header::{CACHE_CONTROL, HeaderValue};
@@ -68,6 +69,7 @@ pub fn route(
     keyspace: &Keyspace,
     cluster_file: Option<std::path::PathBuf>,
     s3_urls: &str,
+    has_backups: bool,
 ) {
     keyspace.set_worker_scope(super::scope::SCOPE);
     let routes = Arc::new(Routes {
@@ -75,6 +77,7 @@ pub fn route(
             keyspace: keyspace.clone(),
             cluster_file,
             s3_port: first_port(s3_urls),
+            has_backups,
         },
         attempts: Mutex::default(),
         enroll_lock: tokio::sync::Mutex::default(),
@@ -128,7 +131,7 @@ fn is_revoked(keyspace: &Keyspace, certificate: &ClientCertificate) -> bool {
     certificate.is_revoked(&users) || certificate.is_of_deleted_user(&users)
 }
 
-fn describe(refusal: &Refusal) -> (StatusCode, &str) {
+pub(crate) fn describe(refusal: &Refusal) -> (StatusCode, &str) {
     match refusal {
         Refusal::BadToken(reason) => (StatusCode::UNPROCESSABLE_ENTITY, reason),
         Refusal::Paused => (
@@ -229,7 +232,8 @@ impl Routes {
             }
             (TOKENS_PATH, Method::GET) => Ok(json!(self.service.tokens().await?)),
             (TOKENS_PATH, Method::POST) => {
-                let result = self.service.create_token(parse(request).await?, user).await;
+                let result =
+                    self.service.create_token(parse(request).await?, &caller.identity).await;
                 let id = result.as_ref().map_or("", |new| new.info.id.as_str());
                 audit(caller, "JoinTokenCreate", id, &result);
                 Ok(json!(result?))
@@ -249,7 +253,8 @@ impl Routes {
             }
             (CREDENTIALS_PATH, Method::GET) => Ok(json!(self.service.credentials().await?)),
             (CREDENTIALS_PATH, Method::POST) => {
-                let result = self.service.issue_credential(parse(request).await?, user).await;
+                let result =
+                    self.service.issue_credential(parse(request).await?, &caller.identity).await;
                 let key = result.as_ref().map(|new| format!("{} {}", new.info.user, new.info.id));
                 audit(caller, "CredentialCreate", &key.unwrap_or_default(), &result);
                 Ok(json!(result?))
@@ -262,7 +267,11 @@ impl Routes {
                 let id: String = parse(request).await?;
                 let done = self.service.revoke_credential(&id, user, leaving).await;
                 audit(caller, "CredentialRevoke", &id, &done);
-                done.map(|()| json!({}))
+                Ok(json!(done?))
+            }
+            (DELETE_USER_PATH, Method::POST) => {
+                let name: String = parse(request).await?;
+                Ok(json!(self.service.delete_user(&name, &caller.identity).await?))
             }
             _ => Err(Refusal::Invalid("unknown method".into())),
         }

@@ -22,7 +22,7 @@ use synod_jobs_records::state::keys;
 use synod_jobs_records::state::records::encode;
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
 use synod_kv_coordination::{
-    JOBS, RequiredAccess, WORKER_ROLE, prefix_range, worker_role_grants, worker_user,
+    JOBS, Principal, RequiredAccess, WORKER_ROLE, prefix_range, worker_role_grants, worker_user,
 };
 use synod_kv_services::{Error, Keyspace, users};
 use synod_kv_state::{AuthChange, Command, KeyRange, KeyValue, Outcome, RangeGrant, TxnRequest};
@@ -73,6 +73,8 @@ pub(super) struct JoinService {
     pub cluster_file: Option<PathBuf>,
     /// The port of this node's object store.
     pub s3_port: Option<u16>,
+    /// Whether this node has a target and a key for backups.
+    pub has_backups: bool,
 }
 
 pub(super) fn parse_key(text: &str) -> Result<PublicKey, Refusal> {
@@ -178,7 +180,15 @@ impl JoinService {
         let pairs = self.page(&prefix_range(token_key("").as_bytes()))?;
         let records =
             pairs.iter().filter_map(|kv| synod_facts::if_readable::<TokenRecord>(&kv.value));
-        let mut tokens: Vec<TokenInfo> = records.map(|record| record.info).collect();
+
+        let users = self.keyspace.users();
+        let listed = |mut record: TokenRecord| {
+            if record.has_lost_creator(&users) {
+                record.info.expires_ms = record.info.expires_ms.min(now_ms());
+            }
+            record.info
+        };
+        let mut tokens: Vec<TokenInfo> = records.map(listed).collect();
         tokens.sort_by_key(|token| token.expires_ms);
         Ok(tokens)
     }
@@ -187,7 +197,7 @@ impl JoinService {
     pub async fn create_token(
         &self,
         request: TokenRequest,
-        user: &str,
+        caller: &Principal,
     ) -> Result<NewToken, Refusal> {
         check_token_request(&request)?;
         let known = self.tokens().await?;
@@ -223,7 +233,7 @@ impl JoinService {
         let token = JoinToken::generate(ca_hash, endpoints).map_err(Refusal::Unavailable)?;
         let info = TokenInfo {
             id: token.id.clone(),
-            created_by: user.to_owned(),
+            created_by: caller.user().map(|name| name.to_string()).unwrap_or_default(),
             expires_ms: now_ms + request.ttl_s * 1_000,
             uses: request.uses,
             used: 0,
@@ -231,7 +241,13 @@ impl JoinService {
             storage: request.storage,
             scope,
         };
-        let record = TokenRecord { hash: hash_secret(&token.secret_text()), info: info.clone() };
+        let creator = match caller {
+            Principal::User(id) => Some(String::from_utf8_lossy(&id.encode()).into_owned()),
+            _ => None,
+        };
+        let hash = hash_secret(&token.secret_text());
+        let record =
+            TokenRecord { hash, info: info.clone(), creator, origin: self.origin_of(caller)? };
         let key = token_key(&token.id);
         let deletions = expired
             .iter()
@@ -284,10 +300,11 @@ impl JoinService {
             users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
         }
         if self.keyspace.users().users.contains_key(&user) {
-            users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
+            users::change(&self.keyspace, AuthChange::DeleteUser(user.clone())).await?;
         } else if revision == 0 {
             return Err(Refusal::Invalid(format!("no worker {name:?} has joined with a token")));
         }
+        self.end_loans(&user).await?;
         self.revoke_tunnel(name).await?;
         let unchanged = mod_revision_eq(key.clone(), revision);
         self.commit(change_if(vec![unchanged], vec![delete(single_key(key))])).await
@@ -370,6 +387,10 @@ impl JoinService {
         let token = token.filter(|token| token.hash == hash_secret(secret)).ok_or_else(|| {
             Refusal::BadToken("the token is unknown: it was revoked, or has expired".into())
         })?;
+        if token.has_lost_creator(&self.keyspace.users()) {
+            let reason = "the token has ended with the credential or the user that created it";
+            return Err(Refusal::BadToken(reason.into()));
+        }
         Ok((token, revision))
     }
 
@@ -430,6 +451,7 @@ impl JoinService {
                 joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
                 machine: None,
                 destination: None,
+                origin: token.origin.clone(),
             };
             self.use_token((&mut token, token_revision), name, (&record, revision)).await?;
         }

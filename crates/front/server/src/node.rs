@@ -397,6 +397,7 @@ async fn start_apis(
         keyspace,
         signing_file(settings),
         &settings.listen_s3_urls,
+        !settings.backup_to.is_empty(),
     );
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, keyspace, monitor::member_client(settings));

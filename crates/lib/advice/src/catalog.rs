@@ -45,15 +45,19 @@ commands! {
     deploy_without_dependencies(application, service) = "deploy --service {service} --no-deps -p {application}";
     dns_address(name) = "dns address {name} 192.0.2.1";
     dns_set(name) = "dns set {name} --provider cloudflare";
+    dns_set_rfc2136(name, server, key) = "dns set {name} --provider rfc2136 --server {server} --key-name {key}";
     dns_status() = "dns status";
     dns_take_over(name) = "dns take-over {name}";
+    env(service) = "env {service}";
     errors(service, id) = "errors {service} --id {id}";
     errors_ignore(service, id) = "errors {service} --ignore {id}";
     explain() = "explain";
     explain_job(job) = "explain job {job}";
     explain_service_at(service, time) = "explain service {service} --at {time}";
+    file_del(file) = "file del {file}";
     file_set_secret(file) = "file set {file} --secret";
     file_set(file) = "file set {file} VALUE --parents";
+    init_new_backup_key() = "init --new-backup-key --backup-to s3://BUCKET/NEW_PREFIX";
     job_drain_moving_volumes(node) = "job drain {node} --move-volumes";
     job_drain_off(node) = "job drain {node} --off";
     job_forget_node(name) = "job forget-node {name}";
@@ -63,6 +67,7 @@ commands! {
     job_status(job) = "job status {job}";
     job_stop(job) = "job stop {job}";
     job_trigger(job) = "job trigger {job}";
+    join_token_revoke(id) = "admin join-token revoke {id}";
     logout(context) = "logout {context}";
     logout_forget(context) = "logout --forget {context}";
     logs(service) = "logs {service}";
@@ -73,7 +78,11 @@ commands! {
     mapreduce_replay(output, task) = "mapreduce replay {output} {task}";
     member_lead(name) = "admin member lead {name}";
     member_remove(name) = "admin member remove {name}";
+    new_backup_key() = "backup key new-backup.key";
+    new_cluster_file() = "admin cluster-file new.pem";
+    notify_add(name) = "notify add {name}";
     notify_remove(name) = "notify remove {name}";
+    object_key_rotate() = "object key --rotate";
     release_cancel(application) = "release cancel -p {application}";
     release_follow(application) = "release follow -p {application}";
     restart(service) = "restart {service}";
@@ -84,6 +93,7 @@ commands! {
     rollback(service) = "rollback {service}";
     rollback_to(application, release) = "rollback -p {application} --to {release}";
     rollback_with_data(application, release) = "rollback -p {application} --to {release} --with-data";
+    route_certificate(route, job, certificate) = "route set {route} {job} --certificate {certificate}";
     route_remove(route) = "route remove {route}";
     route_unset_limit(route, job) = "route set {route} {job} --unset rate-limit";
     rules_check(file) = "monitor rules check {file}";
@@ -91,6 +101,7 @@ commands! {
     scale(service, count) = "scale {service} {count}";
     secret_set(name) = "secret set {name}";
     secret_set_in(application, name) = "secret set {name} -p {application}";
+    secrets_rotate() = "admin secrets rotate";
     service_list(name) = "service list {name}";
     service_register(name) = "service register {name}";
     silence_alert(name) = "monitor silence add --alert {name} --for 2h";
@@ -98,6 +109,7 @@ commands! {
     stop(service) = "stop {service}";
     stop_application(application) = "stop -p {application}";
     top(service) = "top {service}";
+    user_passwd(name) = "user passwd {name}";
     volume_adopt_all(node) = "volume adopt {node}";
     volume_adopt(node, volume, created) = "volume adopt {node} {volume} --created {created}";
     volume_adopt_replacing(node, volume, created) = "volume adopt {node} {volume} --created {created} --replace";

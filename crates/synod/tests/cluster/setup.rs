@@ -232,6 +232,22 @@ fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
 }
 
 #[test]
+fn copies_end_with_their_person_or_with_the_advised_commands() {
+    require_program("openssl", "apt-get install openssl");
+    run("teams.departure", &["deb/pebble", "aws"], &[]);
+}
+
+#[test]
+fn mapreduce_tasks_get_a_key_pair_that_ends_with_their_job() {
+    run("teams.lent_keys", &[], &[]);
+}
+
+#[test]
+fn znode_with_an_acl_has_no_second_door() {
+    run("teams.znodes", &["deb/etcd-client", "kazoo"], &[]);
+}
+
+#[test]
 fn work_on_machines_depends_on_no_single_laptop() {
     require_program("openssl", "apt-get install openssl");
     run("machines.laptops", &[], &[]);

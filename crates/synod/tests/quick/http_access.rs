@@ -149,6 +149,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/join/credentials", "root"),
     ("POST", "/synod/join/credentials", "root"),
     ("POST", "/synod/join/revoke-credential", "*"),
+    ("POST", "/synod/join/delete-user", "root"),
     ("GET", "/synod/notify", "root"),
     ("POST", "/synod/notify/add", "root"),
     ("POST", "/synod/notify/test", "root"),

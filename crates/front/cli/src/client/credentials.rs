@@ -1,7 +1,7 @@
 //! `synod credential`: manages the credentials with which people and CI log in.
 
 use super::node_http::{self, HedgeFailure, get_hedged};
-use super::{ConnectArgs, format_timestamp};
+use super::{ConnectArgs, format_timestamp, leftovers};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
@@ -10,7 +10,8 @@ use std::time::Duration;
 use synod_cli_base::note;
 use synod_join::credential::{self, Credential};
 use synod_join::messages::{
-    CANCEL_QUERY, CREDENTIALS_PATH, CredentialInfo, IssuedCredential, REVOKE_CREDENTIAL_PATH,
+    CANCEL_QUERY, CREDENTIALS_PATH, CredentialInfo, CredentialRevoked, DELETE_USER_PATH,
+    IssuedCredential, REVOKE_CREDENTIAL_PATH, UserDeleted,
 };
 
 /// Arguments of `synod credential`.
@@ -37,7 +38,7 @@ enum CredentialCommand {
     },
     /// List the credentials, without their secrets
     List,
-    /// Revoke a credential
+    /// Revoke a credential, and list what its holder could have copied that still works
     Revoke {
         /// The credential's ID
         id: String,
@@ -79,11 +80,26 @@ fn print_list(connect: &ConnectArgs, all: Vec<CredentialInfo>) {
     connect.print_list(all, |info| json!(info), ["ID", "NAME", "USER", "EXPIRES", "CREATOR"], row);
 }
 
+/// Returns the endpoint of a member that answers, and the credentials.
+async fn list(connect: &ConnectArgs) -> CliResult<(String, Vec<CredentialInfo>)> {
+    get_hedged(connect, CREDENTIALS_PATH, parse).await.map_err(HedgeFailure::message)
+}
+
+/// Runs `synod user delete`, which ends the user's credentials.
+pub(super) async fn delete_user(connect: &ConnectArgs, name: &str) -> CliResult {
+    let (endpoint, _) = list(connect).await?;
+    let UserDeleted { rotate, error } =
+        post(connect, &endpoint, DELETE_USER_PATH, json!(name)).await?;
+
+    let done = format!("user {name} was deleted");
+    leftovers::print(connect, json!({ "done": done }), &done, rotate);
+    error.map_or(Ok(()), Err)
+}
+
 impl CredentialArgs {
     pub(crate) async fn run(self) -> CliResult {
         let connect = &self.connect;
-        let listed = get_hedged(connect, CREDENTIALS_PATH, parse::<Vec<CredentialInfo>>).await;
-        let (endpoint, all) = listed.map_err(HedgeFailure::message)?;
+        let (endpoint, all) = list(connect).await?;
         match self.command {
             CredentialCommand::List => print_list(connect, all),
             CredentialCommand::Create { name, owner, ttl } => {
@@ -107,15 +123,17 @@ impl CredentialArgs {
                 // Also accept the credential itself, and keep it out of messages and the audit log.
                 let id = Credential::parse(&id).map_or(id, |whole| whole.id);
                 let path = format!("{REVOKE_CREDENTIAL_PATH}?{CANCEL_QUERY}");
-                post::<Value>(connect, &endpoint, &path, json!(id)).await?;
-                let text = format!("credential {id} is revoked");
-                connect.print(json!({ "id": id, "revoked": true }), text);
-                if !connect.is_json() {
-                    note(
-                        "its S3 key pair has ended too. If its holder had the role root, or got a \
-                         pair before version 0.6, replace all pairs with `synod object key --rotate`",
-                    );
-                }
+                let CredentialRevoked { rotate } =
+                    post(connect, &endpoint, &path, json!(id)).await?;
+
+                let done = format!("credential {id} is revoked");
+                let Some(rotate) = rotate else {
+                    return Err(format!(
+                        "{done}, but {endpoint} cannot list what is left to rotate until it is \
+                         upgraded: see docs/operate/lost-laptop.md"
+                    ));
+                };
+                leftovers::print(connect, json!({ "id": id, "revoked": true }), &done, rotate);
             }
         }
         Ok(())

@@ -24,6 +24,7 @@ mod incidents;
 pub(crate) mod join_tokens;
 mod keys;
 mod leases;
+mod leftovers;
 pub(crate) mod locks;
 mod members;
 pub(crate) mod node_http;

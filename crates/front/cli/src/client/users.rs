@@ -1,7 +1,7 @@
 //! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
 use super::application_roles::{self, GrantApplicationArgs};
-use super::{ConnectArgs, display_inline, key_range, password, text_or_base64};
+use super::{ConnectArgs, credentials, display_inline, key_range, password, text_or_base64};
 use crate::CliResult;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -42,7 +42,7 @@ enum UserCommand {
         /// User name
         name: String,
     },
-    /// Delete a user
+    /// Delete a user, and list what they could have copied that still works
     Delete {
         /// User name
         name: String,
@@ -98,13 +98,7 @@ impl UserArgs {
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
                 (c.call(auth.user_change_password(request)).await.map(drop), message)
             }
-            UserCommand::Delete { name } => {
-                let message = format!("user {name} was deleted");
-                (
-                    c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await.map(drop),
-                    message,
-                )
-            }
+            UserCommand::Delete { name } => return credentials::delete_user(c, &name).await,
             UserCommand::GrantRole { name, role } => {
                 let message = format!("user {name} has the role {role}");
                 let grant = pb::AuthUserGrantRoleRequest { user: name, role };

@@ -8,9 +8,7 @@ use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Response, StatusCode};
 use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
 use synod_kv_coordination::txn::single_key;
-use synod_kv_coordination::{
-    ErrorCode, Principal, RequiredAccess, S3_SECRET, prefix_range, worker_name,
-};
+use synod_kv_coordination::{ErrorCode, Principal, RequiredAccess, S3_SECRET, prefix_range};
 use synod_kv_services::{Keyspace, audit};
 use synod_s3::CertificateBinding;
 use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
@@ -64,8 +62,11 @@ async fn member_urls(keyspace: &Keyspace) -> Result<String, String> {
     Ok(serde_json::json!(Vec::from_iter(members.map(|node| node.url))).to_string())
 }
 
-/// Returns the certificate with which the caller's key pair is to end.
-fn binding_of(keyspace: &Keyspace, caller: &Caller) -> Result<Option<CertificateBinding>, String> {
+/// Reads what [`CertificateBinding::for_caller`] needs.
+fn read_binding(
+    keyspace: &Keyspace,
+    caller: &Caller,
+) -> Result<Option<CertificateBinding>, String> {
     let Principal::User(user) = &caller.identity else { return Ok(None) };
     let Some(serial) = user.serial() else { return Ok(None) };
 
@@ -78,18 +79,13 @@ fn binding_of(keyspace: &Keyspace, caller: &Caller) -> Result<Option<Certificate
     let record = published.page(&single_key(synod_join::key_of_serial(serial)), 1, usize::MAX);
     let is_credential = !record.map_err(|e| e.to_string())?.is_empty();
 
-    // The cluster file gives root a new certificate for each command, and a worker ends with its user.
-    // A credential that was revoked just now has lost its record, and must not pass for one of these.
-    let users = published.users();
-    let is_lasting = &**user.name() == "root" || worker_name(users, &caller.identity).is_some();
-    if is_lasting && !is_credential && !user.is_revoked(users) {
-        return Ok(None);
-    }
-
-    // Other certificates are renewed, and their programs keep the pair.
-    let certificate = caller.certificate.as_ref().filter(|_| is_credential);
-    let expires_s = certificate.map(|certificate| certificate.expires_ms() / 1_000);
-    Ok(Some(CertificateBinding { serial: serial.to_owned(), expires_s }))
+    let certificate = caller.certificate.as_deref();
+    Ok(CertificateBinding::for_caller(
+        published.users(),
+        &caller.identity,
+        certificate,
+        is_credential,
+    ))
 }
 
 /// Returns the caller's S3 key pair as JSON. If given, `requested_user` must be the caller.
@@ -130,7 +126,7 @@ async fn caller_key_pair(
     })?;
     let secret = keyspace.sealer().open(&record.key, &record.value);
     let secret = secret.map_err(|e| unavailable(e.to_string()))?;
-    let binding = binding_of(keyspace, caller).map_err(unavailable)?;
+    let binding = read_binding(keyspace, caller).map_err(unavailable)?;
     let pair = synod_s3::user_key_pair(&secret, user, number, binding.as_ref())
         .ok_or_else(|| unavailable(format!("the key {S3_SECRET} is damaged")))?;
     Ok(serde_json::json!(pair).to_string())

@@ -2,8 +2,8 @@
 //! certificate, and the secret key is derived from that name, so nothing is stored.
 
 use std::fmt;
-use synod_kv_coordination::REVOKED_PREFIX;
-use synod_kv_state::AuthStore;
+use synod_kv_coordination::{ClientCertificate, Principal, REVOKED_PREFIX, worker_name};
+use synod_kv_state::{AuthStore, ROOT};
 
 /// Separates the parts of an access key. A user's name has it only percent-encoded.
 pub(crate) const SEPARATOR: char = '@';
@@ -18,6 +18,30 @@ pub struct CertificateBinding {
 }
 
 impl CertificateBinding {
+    /// Returns the certificate with which a caller's pair is to end, if any. `is_credential` says whether
+    /// the cluster lists the caller's certificate as a credential, and must be read before `users`.
+    pub fn for_caller(
+        users: &AuthStore,
+        caller: &Principal,
+        certificate: Option<&ClientCertificate>,
+        is_credential: bool,
+    ) -> Option<CertificateBinding> {
+        let Principal::User(user) = caller else { return None };
+        let serial = user.serial()?.to_owned();
+
+        // The cluster file gives root a new certificate for each command, and a worker ends with its user.
+        // A credential that was revoked just now has lost its record, and must not pass for one of these.
+        let is_lasting = &**user.name() == ROOT || worker_name(users, caller).is_some();
+        if is_lasting && !is_credential && !user.is_revoked(users) {
+            return None;
+        }
+
+        // Other certificates are renewed, and their programs keep the pair.
+        let expiring = certificate.filter(|_| is_credential);
+        let expires_s = expiring.map(|certificate| certificate.expires_ms() / 1_000);
+        Some(CertificateBinding { serial, expires_s })
+    }
+
     /// Parses the part of an access key behind the user's name.
     pub(crate) fn parse(text: &str) -> Option<CertificateBinding> {
         let (serial, expires_s) = match text.split_once(SEPARATOR) {
@@ -44,6 +68,24 @@ impl fmt::Display for CertificateBinding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_roots_unlisted_certificate_gets_a_lasting_pair() {
+        let binding = |users: &AuthStore, user: &str, is_credential| {
+            let certificate = ClientCertificate::new(Some(user.into()), "1f", 0).expiring(9_000);
+            let caller = certificate.principal(users);
+            CertificateBinding::for_caller(users, &caller, Some(&certificate), is_credential)
+                .map(|binding| binding.to_string())
+        };
+
+        let mut users = AuthStore::default();
+        assert_eq!(binding(&users, ROOT, false), None);
+        assert_eq!(binding(&users, ROOT, true).unwrap(), "1f@9");
+        assert_eq!(binding(&users, "ann", false).unwrap(), "1f");
+
+        users.roles.insert(format!("{REVOKED_PREFIX}1f"), Vec::new());
+        assert_eq!(binding(&users, ROOT, false).unwrap(), "1f");
+    }
 
     #[test]
     fn pair_ends_when_its_certificate_expires_or_is_revoked() {
