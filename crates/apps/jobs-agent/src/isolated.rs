@@ -1,8 +1,10 @@
 //! The agent's side of an isolated container: its network settings and its health checks.
 
 use crate::NodeSettings;
+use crate::builtins::ANY_REMOTE;
 use crate::container::bundle_dir;
 use crate::directory::Peers;
+use crate::entrypoint::is_initialising;
 use crate::registration::host_of;
 use crate::task_runner::AgentContext;
 use serde::{Deserialize, Serialize};
@@ -18,7 +20,9 @@ use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::spec::routed::HTTP;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{Isolation, Job, Port, PrimaryCheck, RELAY_PORT};
-use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
+use synod_jobs_containers::{
+    Admission, ContainerRuntime, Endpoint, EtcSettings, NameTable, NetworkSpec,
+};
 use synod_jobs_network::Lease;
 use synod_jobs_relay::{
     ADDRESS_TAG, PROXY_PROTOCOL_TAG, RelayKeys, ShownVisitors, TlsSupport, derive_key,
@@ -78,6 +82,7 @@ impl IsolatedTask {
             key: derive_key(secret, &relay_id),
             tls_keys: Some(RelayKeys::derive(secret, &relay_id)),
             is_internal: isolation.internal,
+            name_servers: isolation.dns.servers.clone(),
             is_unrecorded: !crate::task_usage::is_recorded(job),
             ..NetworkSpec::new(bundle)?
         };
@@ -97,6 +102,7 @@ impl IsolatedTask {
                 continue;
             }
             network.addresses.extend(isolation.addresses.get(&port.name).map(|ip| (host, *ip)));
+            network.ipv4_only.extend(isolation.ipv4_only.contains(&port.name).then_some(host));
             if let Some(target) = isolation.published_udp.get(&port.name) {
                 network.published_udp.push((host, *target));
                 if !isolation.published.contains_key(&port.name) {
@@ -171,13 +177,34 @@ impl IsolatedTask {
     }
 
     /// Writes the settings and the name resolution files into the bundle.
-    pub fn save(&self, isolation: &Isolation, peers: &Peers) -> io::Result<()> {
+    pub fn save(
+        &self,
+        isolation: &Isolation,
+        peers: &Peers,
+        node: &NodeSettings,
+    ) -> io::Result<()> {
         let bundle = &self.network.dir;
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
-        let extra = Vec::from_iter(extra);
+        let mut extra_hosts = Vec::from_iter(extra);
+        for name in &isolation.machine_hosts {
+            match machine_ip(&node.address) {
+                Some(ip) => extra_hosts.push((name.clone(), ip.to_string())),
+                None => {
+                    tracing::warn!(name, "this machine has no address that a container can reach")
+                }
+            }
+        }
+
+        let settings = EtcSettings {
+            extra_hosts,
+            domain: isolation.domainname.as_deref(),
+            name_servers: &isolation.dns.servers,
+            search: &isolation.dns.search,
+            options: &isolation.dns.options,
+        };
         let membership = self.network.membership.clone();
-        let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
+        let table = NameTable::create(bundle, &self.hostname, &names, &settings, membership)?;
         self.save_peers(table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
@@ -278,6 +305,25 @@ impl IsolatedTask {
         Some(roles)
     }
 
+    /// Runs one health check of a container that has not been healthy yet.
+    async fn check_start(
+        &self,
+        check: &ContainerCheck,
+        runtime: &ContainerRuntime,
+        name: &str,
+    ) -> Result<(), CheckFailure> {
+        let pid_file = ContainerRuntime::pid_file(&self.network.dir);
+        let is_temporary = || check.is_of_database && is_initialising(&pid_file);
+
+        // The temporary server may begin or end during the check.
+        let was_temporary = is_temporary();
+        self.check_once(check, runtime, name).await?;
+        if was_temporary || is_temporary() {
+            return Err("its entrypoint is still initialising the database".to_owned().into());
+        }
+        Ok(())
+    }
+
     /// Runs one health check.
     async fn check_once(
         &self,
@@ -329,6 +375,19 @@ pub(crate) fn relay_ip(node_address: &str) -> IpAddr {
     }
 }
 
+/// Returns an address at which a container reaches its machine: the node's, or that of the default route.
+fn machine_ip(node_address: &str) -> Option<IpAddr> {
+    let own = relay_ip(node_address);
+    if own.is_ipv4() && !own.is_loopback() && !own.is_unspecified() {
+        return Some(own);
+    }
+
+    // Connecting a UDP socket sends nothing.
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect(ANY_REMOTE).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
 /// The extra data that an isolated container adds to its service registration.
 #[derive(Default)]
 pub(crate) struct IsolatedInstance {
@@ -377,7 +436,10 @@ impl IsolatedInstance {
             let mut pause = Duration::from_millis(history.first_pause_ms(&check));
             while tokio::time::timeout(pause, sender.closed()).await.is_err() {
                 let begun_ms = started.elapsed().as_millis() as u64;
-                let result = task.check_once(&check, &runtime, &name).await;
+                let result = match history.has_passed() {
+                    true => task.check_once(&check, &runtime, &name).await,
+                    false => task.check_start(&check, &runtime, &name).await,
+                };
                 let ages_ms = begun_ms..started.elapsed().as_millis() as u64;
                 let (decides, pause_ms) = if let Err(CheckFailure::NotRun(error)) = &result {
                     if !std::mem::replace(&mut has_warned, true) {

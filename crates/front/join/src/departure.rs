@@ -133,7 +133,8 @@ impl JoinService {
             cluster.workers.push((name, worker.origin));
         }
 
-        for (name, kv) in self.named(JOB_RECORDS)? {
+        for (name, mut kv) in self.named(JOB_RECORDS)? {
+            self.keyspace.handle().open(&mut kv);
             match synod_facts::if_readable::<JobRecord>(&kv.value) {
                 Some(record) => cluster.jobs.push(record.job),
                 None => cluster.unreadable_jobs.push(name),

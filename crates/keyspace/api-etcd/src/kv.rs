@@ -1,6 +1,6 @@
 //! etcd's KV calls.
 
-use crate::access::permit_txn;
+use crate::access::{current_principal, permit_txn};
 use crate::handler::EtcdApi;
 use crate::{convert, error, znodes};
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use synod_kv_runtime::MemberHandle;
 use synod_kv_runtime::memory::Reservation;
 use synod_kv_services::WriteCredentials;
 use synod_kv_services::access::{is_checked, permit_range, shows_secrets};
+use synod_kv_services::sealing::Viewer;
 use synod_kv_state::{
     Command, FIRST_CELL, KeyValue, Op, OpResult, Outcome, RangeLocation, RangeResult,
     TXN_READ_BYTES_MAX, TxnRequest, TxnResult, check_put,
@@ -48,9 +49,13 @@ impl EtcdApi {
         let secrets = shows_secrets(&self.users(), &request.range);
         let unseal = secrets && request.range.end.is_empty() && request.range.key == S3_ACCESS;
         let sealer = unseal.then(|| self.keyspace().sealer().clone());
+        let viewer = api.keyspace().viewer_of(&request.range);
         let encode = move |mut found: RangeResult, meta| -> synod_kv_services::Result<(T, usize)> {
             if let (Some(sealer), Some(kv)) = (sealer, found.kvs.first_mut()) {
                 kv.value = sealer.open(&kv.key, &kv.value)?;
+            }
+            if let Some(viewer) = viewer {
+                found.kvs.iter_mut().for_each(|pair| viewer.show(pair));
             }
             let response = convert::range_response(found, Some(convert::header(meta)), secrets);
             let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
@@ -197,12 +202,13 @@ impl EtcdApi {
             let split = znodes::split_txn(&txn);
             original = Some(std::mem::replace(&mut txn, split));
         }
-        let encode = move |mut result: TxnResult, header: &pb::ResponseHeader| {
-            if let Some(original) = &original {
-                result = znodes::merge_txn(original, result);
-            }
-            encode(convert::txn_response(result, header))
-        };
+        let encode =
+            move |mut result: TxnResult, header: &pb::ResponseHeader, viewer: Option<Viewer>| {
+                if let Some(original) = &original {
+                    result = znodes::merge_txn(original, result);
+                }
+                encode(convert::txn_response(result, header, viewer))
+            };
 
         api.check_read_budget(api.handle(), &txn).await?;
         let _memory = api.reserve_for(&txn).await?;
@@ -217,7 +223,8 @@ impl EtcdApi {
                     self.record_ineffective_call("KV/Txn", &key);
                 }
                 let size = results_size(&result.responses);
-                let build_response = move || encode(result, &header);
+                let viewer = api.keyspace().viewer_of_results(&result.responses);
+                let build_response = move || encode(result, &header, viewer);
                 api.keyspace().run_sized(size, build_response).await.map_err(error::to_status)
             }
             other => Err(unexpected_outcome(&other)),
@@ -259,7 +266,7 @@ impl EtcdApi {
         &self,
         txn: TxnRequest,
         serializable: bool,
-        encode: impl FnOnce(TxnResult, &pb::ResponseHeader) -> T + Send + 'static,
+        encode: impl FnOnce(TxnResult, &pb::ResponseHeader, Option<Viewer>) -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.read_barrier(serializable).await?;
         let cell = self.keyspace();
@@ -273,10 +280,11 @@ impl EtcdApi {
             permit_txn(&users, &txn).map_err(error::to_status)?;
         }
         let header = self.header(published.revision(), self.handle().term());
+        let viewer = cell.viewer(current_principal());
         // The ranges may be large.
         let read = cell.run_blocking(move || {
             let read = published.read_txn(&txn);
-            read.map(|result| result.map(|result| encode(result, &header)))
+            read.map(|result| result.map(|result| encode(result, &header, viewer)))
         });
         read.await.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)
     }

@@ -30,7 +30,8 @@ pub enum Intent {
     Rollback {
         /// The release. By default, the last change is undone.
         to: Option<u64>,
-        /// Whether all secrets keep their current values.
+        /// Has no effect, because secrets always keep their values. Clients of version 0.5 send it.
+        #[serde(default)]
         keep_secrets: bool,
         /// Whether removed hosts, closed ports and looser rate limits return.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -78,6 +79,9 @@ pub struct Deployment {
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]
     pub restore_points: super::PointSettings,
+    /// For a dry run: the volumes that will have got other data by the time of the release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replaced_volumes: Vec<String>,
     /// Whether to set [`super::Target::is_closed`]. The application must not be serving.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub starts_closed: bool,

@@ -84,7 +84,7 @@ pub fn database_with<'a>(jobs: &'a JobTable, volume: &str) -> Option<&'a Job> {
 /// Like [`database_with`], but also finds a single replica that has a WAL archive.
 pub fn reseedable_with<'a>(jobs: &'a JobTable, volume: &str) -> Option<&'a Job> {
     let owners = jobs.values().filter(|stored| stored.record.job.owns(volume));
-    let owner = owners.max_by_key(|stored| (!stored.record.stopped, stored.modified))?;
+    let owner = owners.max_by_key(|stored| (!stored.record.stopped, stored.written()))?;
     Some(&owner.record.job).filter(|job| job.is_reseedable())
 }
 
@@ -161,6 +161,7 @@ pub fn plan_reseed(
             // Users tell orphans apart by this time.
             created_ms: newest_ms + 1 + u64::from(key.1),
             origin_ms: seeded.data_id(),
+            replaced_ms: seeded.replaced_ms,
             initialized: false,
             is_unconfirmed: false,
             fallback: None,

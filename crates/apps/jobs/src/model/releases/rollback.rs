@@ -8,7 +8,8 @@ use super::route_plan::RouteSource;
 use super::secrets::Versions;
 use super::submit::{Draft, Wanted};
 use super::{
-    Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Submission, Unrestricted,
+    Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Service, Submission,
+    Unrestricted,
 };
 use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
 use std::collections::BTreeSet;
@@ -53,10 +54,8 @@ impl Draft<'_> {
     pub fn rollback(
         &mut self,
         to: Option<u64>,
-        keep_secrets: bool,
         widen_access: bool,
     ) -> Result<Option<Wanted>, JobError> {
-        self.note_rotations()?;
         let state = self.target.release.as_ref().map(|run| run.state);
         let (release, to) = match (to, self.latest.clone()) {
             (Some(number), _) => (self.whole_release(number)?, to),
@@ -78,15 +77,27 @@ impl Draft<'_> {
                 _ => {
                     let number =
                         self.release_before(&latest, state == Some(RunState::Succeeded))?;
-                    (self.archive.whole_release(number)?, Some(number))
+                    let release = self.archive.whole_release(number)?;
+                    if state == Some(RunState::Succeeded) {
+                        self.refuse_former_database(&release)?;
+                    }
+                    (release, Some(number))
                 }
             },
             (None, _) => (self.previous_versions()?, None),
         };
         let Release { number, commit, source, mut content, .. } = release;
         let covered = self.cover(&mut content, number);
-        if self.target.is_undone(number) && self.target.pending_return().is_none() {
-            self.notice(format!("warning: the data of release {number} was discarded, and only a deployment runs its migrations again"));
+        let migrates = |service: &Service<Job>| {
+            !covered.contains(&service.job) || !service.spec.release_command.is_empty()
+        };
+        if self.target.is_undone(number)
+            && self.target.pending_return().is_none()
+            && content.services.iter().any(migrates)
+        {
+            return Err(JobError::Invalid(format!(
+                "the data of release {number} was discarded, and a rollback runs no migration: deploy that release's files instead"
+            )));
         }
         if self.target.last_return().is_none()
             && self
@@ -96,7 +107,7 @@ impl Draft<'_> {
         {
             self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
         }
-        self.restore_secrets((&mut content, &covered), number, keep_secrets)?;
+        self.keep_secrets((&mut content, &covered), number)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
             let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
@@ -113,6 +124,7 @@ impl Draft<'_> {
             selected: covered.clone(),
             covered,
             stop,
+            replaced_volumes: Vec::new(),
             commit,
             source,
             has_own_source: false,
@@ -162,6 +174,26 @@ impl Draft<'_> {
         Err(JobError::Invalid(format!(
             "{application} has no earlier release that has succeeded; see `synod release list`"
         )))
+    }
+
+    /// Fails if a release would take a database off its volume, which has the writes since that release.
+    fn refuse_former_database(&self, release: &Release<Job>) -> Result<(), JobError> {
+        for JobRecord { job, .. } in self.lasting_jobs() {
+            let Some(earlier) = release.content.service(&job.name) else { continue };
+            let left = job.volumes.iter().find(|mount| {
+                job.database_in(mount).is_some() && !earlier.spec.mounts(&mount.name)
+            });
+            if let Some(mount) = left {
+                return Err(JobError::Invalid(format!(
+                    "in release {}, {} lacks volume {}, which has its present data. To go on without that data, run {}",
+                    release.number,
+                    job.name,
+                    mount.name,
+                    synod_advice::rollback_to(self.archive.application, release.number)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the last change, since `since_ms`, was rolled back without a release.
@@ -269,33 +301,18 @@ impl Draft<'_> {
         covered
     }
 
-    /// Records the secrets that someone has set by hand since the last release that has succeeded.
-    pub fn note_rotations(&mut self) -> Result<(), JobError> {
-        for (file, generation) in self.settled_content()?.secrets {
-            let own = match (self.versions.read)(&file) {
-                Err(JobError::Denied(_)) => continue,
-                own => own?.map(|own| own.value),
-            };
-            if own != self.versions.value_of(&file, generation)?.map(|version| version.value) {
-                self.target.rotations.insert(file, self.next_number());
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives the jobs the secrets of release `number`, except those that may have been revoked.
-    fn restore_secrets(
+    /// Gives the jobs the value that each secret has now, because an earlier one may have leaked. A release
+    /// changes that value only when it succeeds, so the secrets of a failed one are taken back.
+    fn keep_secrets(
         &mut self,
         (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
         number: u64,
-        keep_secrets: bool,
     ) -> Result<(), JobError> {
         let specs =
             content.services.iter().filter(|one| jobs.contains(&one.job)).map(|one| &one.spec);
         let files: BTreeSet<String> =
             specs.flat_map(Job::mounted_files).map(|(file, _)| file.to_owned()).collect();
         let earlier = std::mem::take(&mut content.secrets);
-        let settled = self.settled_content()?.secrets;
         for file in files {
             let Some(own) = (self.versions.read)(&file)? else {
                 let set = synod_advice::file_set_secret(&file);
@@ -307,25 +324,12 @@ impl Draft<'_> {
                 self.bind_external_secret((content, jobs), &file)?;
                 continue;
             };
-            let is_rotated = self.target.rotations.get(&file).is_some_and(|since| *since > number)
-                || !settled.contains_key(&file);
-            let value = match self
-                .versions
-                .value_of(&file, *generation)?
-                .map(|version| version.value)
+
+            if self.versions.value_of(&file, *generation)?.is_none_or(|old| old.value != own.value)
             {
-                Some(old) if old == own.value => old,
-                _ if keep_secrets => own.value,
-                Some(old) if !is_rotated => {
-                    self.notice(format!("the secret {file} returns to its value of release {number}, unless you pass --keep-secrets"));
-                    old
-                }
-                _ => {
-                    self.notice(format!("the secret {file} keeps its current value, because it was set by hand after release {number}"));
-                    own.value
-                }
-            };
-            self.bind_own_secret((content, jobs), &file, value)?;
+                self.notice(format!("the secret {file} keeps its current value, which differs from that of release {number}"));
+            }
+            self.bind_own_secret((content, jobs), &file, own.value)?;
         }
         Ok(())
     }
