@@ -122,6 +122,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
             "synod-client",
             "synod-jobs-client",
             "synod-jobs-records",
+            "synod-s3-client",
             "synod-cli-base",
         ],
     ),

@@ -21,6 +21,7 @@ use synod_kv_state::KeyPermission::{self, Read, Write};
 use synod_kv_state::{AuthStore, KeyRange};
 use synod_notify::{Receiver, is_secret_variable};
 use synod_public_dns::{Provider, Zone, keys::token_file};
+use synod_s3_client::Loan;
 
 /// The file with the key of the balancers' account at the certificate authority.
 const ACME_ACCOUNT: &str = ".acme/account";
@@ -318,19 +319,24 @@ fn certificate(host: &str, cluster: &Inventory) -> Leftover {
     leftover(LeftoverKind::Certificate, host, advice, commands)
 }
 
-/// Lists the services' variables that look secret.
+/// Returns whether a job is a round of MapReduce, whose key pair ends by itself.
+fn has_lent_pair(job: &Job) -> bool {
+    job.env.get("AWS_ACCESS_KEY_ID").is_some_and(|key| Loan::parse(key).is_some())
+}
+
+/// Lists the jobs' variables that look secret.
 fn variables(person: &Person<'_>, cluster: &Inventory, reaches_workers: bool) -> Vec<Leftover> {
     let needed = if person.has_old_credential() { Read } else { Write };
     let jobs = cluster.jobs.iter().filter(|job| reaches_workers || person.has_on_job(job, needed));
 
     let mut all = Vec::new();
-    for job in jobs {
+    for job in jobs.filter(|job| !has_lent_pair(job)) {
         let service = advice::service(job.application_name(), &job.name);
         for (name, _) in job.env.iter().filter(|(name, value)| is_secret_variable(name, value)) {
             let (advice, command) = match job.is_service {
                 true => (
-                    "change it where it is checked, and in your .env",
-                    Some(advice::env(&service).arg(format!("{name}=VALUE"))),
+                    "change it where it is checked, and in your .env. Export the new value first",
+                    Some(advice::env(&service).arg(name)),
                 ),
                 false => ("change it where it is checked, and in the job's file", None),
             };

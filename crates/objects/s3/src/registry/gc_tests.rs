@@ -4,6 +4,7 @@ use super::*;
 use crate::disk::store::BlobStore;
 use crate::registry::tests::{Docker, manifest};
 use crate::replicas::connector::PeerConnector;
+use crate::time;
 use serde_json::json;
 use synod_s3_client::inventory::{PROVENANCE_HEADER, Provenance, StoredImage};
 

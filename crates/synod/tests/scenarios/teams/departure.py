@@ -202,8 +202,9 @@ def replace_cluster_file() -> None:
 def follow(item: Any) -> None:
     """Pastes an item's commands, and does what its advice adds."""
     value = f"{CHAT}/next{next(NUMBERS)}" if item["kind"] == "receiver" else f"next-value-{next(NUMBERS)}"
+    os.environ["DB_PASSWORD"] = value
     for command in item["commands"]:
-        assert paste(f"`{command.replace('=VALUE', f'={value}')}`", stdin=f"{value}\n") == 1, command
+        assert paste(f"`{command}`", stdin=f"{value}\n") == 1, command
 
     if item["kind"] == "cluster_file":
         replace_cluster_file()
