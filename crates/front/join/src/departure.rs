@@ -5,6 +5,7 @@ use crate::exposure::{Inventory, Person, leftovers};
 use crate::messages::{Creator, CredentialInfo, Leftover, UserDeleted};
 use crate::records::{TokenRecord, token_key, worker_key};
 use crate::service::{JoinService, Refusal};
+use synod_api_records::console::ROUTE_VALUE;
 use synod_api_records::routes::StoredRoutes;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::JobRecord;
@@ -147,8 +148,11 @@ impl JoinService {
             cluster.files.extend(FilePath::from_key(&kv.key).map(|path| (path, may_be_sealed())));
         }
 
-        let routes = self.page(&prefix_range(ROUTES.as_bytes()))?;
-        let routes = StoredRoutes::new(&mut routes.iter().map(|kv| (&kv.key[..], &kv.value[..])));
+        let routes = self.named(ROUTES)?;
+        let console = routes.iter().find(|(_, kv)| kv.value[..] == ROUTE_VALUE[..]);
+        cluster.console_host = console.map(|(host, _)| host.clone());
+        let routes =
+            StoredRoutes::new(&mut routes.iter().map(|(_, kv)| (&kv.key[..], &kv.value[..])));
         cluster.routes.extend(routes.readable.into_iter().map(|(route, to)| (route, to.service)));
 
         for (zone, kv) in self.named(ZONES)? {

@@ -58,6 +58,7 @@ pub(crate) struct Inventory {
     pub files: Vec<(FilePath, bool)>,
     /// The service of each route.
     pub routes: BTreeMap<String, String>,
+    pub console_host: Option<String>,
     pub zones: BTreeMap<String, Zone>,
     /// The receivers, with their settings if this node can read them.
     pub receivers: Vec<(String, Option<Receiver>)>,
@@ -308,14 +309,18 @@ fn certificate(host: &str, cluster: &Inventory) -> Leftover {
     let key = certificate_key(host).ok();
     let route = cluster.routes.iter().find(|(route, _)| certificate_key(route).ok() == key);
 
-    let Some((route, service)) = route else {
-        let advice = "no route has this host. Have the certificate's authority revoke it";
-        let delete = advice::file_del(certificate_file(host));
-        return leftover(LeftoverKind::Certificate, host, advice, [delete]);
-    };
+    let mut commands = Vec::new();
+    if let Some((route, service)) = route {
+        commands.extend(["none", "auto"].map(|it| advice::route_certificate(route, service, it)));
+    } else {
+        commands.extend(key.map(advice::del));
+        commands.push(advice::file_del(certificate_file(host)));
+        if cluster.console_host.as_deref() == Some(host) {
+            commands.push(advice::console("host").arg(host));
+        }
+    }
 
     let advice = "have its authority revoke it, and get a new one. HTTPS fails until that arrives";
-    let commands = ["none", "auto"].map(|mode| advice::route_certificate(route, service, mode));
     leftover(LeftoverKind::Certificate, host, advice, commands)
 }
 

@@ -29,6 +29,8 @@ def pair_in(text: str) -> str:
 
 
 def join_worker(name: str, token: str, port: int) -> None:
+    # Tasks run as another user.
+    Path().chmod(0o755)
     variables = {key: value for key, value in os.environ.items() if not key.startswith("SYNOD_")}
     options = [f"--name={name}", f"--data-dir={Path(name).resolve()}", f"--listen=127.0.0.1:{port}"]
     STOP_AT_EXIT.append(start(name, SYNOD, "worker", *options, env=variables | {"SYNOD_JOIN": token}))

@@ -18,7 +18,7 @@ from typing import Any
 
 from scenarios.harness.base import PEERS, STOP_AT_EXIT, main, run, synod, wait_for
 from scenarios.harness.cases import attempt, paste, run_cases
-from scenarios.harness.console_host import add_user, sign_in, start_console
+from scenarios.harness.console_host import HOST, add_user, sign_in, start_console
 from scenarios.harness.objects import S3_URL, WITH_OBJECTS, join_worker, pair_in, s3, status
 from scenarios.harness.users import SECURE_ADDRESS, start_secure
 
@@ -73,9 +73,8 @@ def acting_as(credential: str) -> Callable[..., str]:
     return lambda *args, **options: synod(*args, env={"SYNOD_CREDENTIAL": credential}, **options)
 
 
-def logs_in(*options: str, **variables: str) -> bool:
-    variables = {"SYNOD_CLUSTER_FILE": ""} | variables
-    return attempt("admin", "member", "list", "--timeout=3", *options, **variables)[0]
+def logs_in(**variables: str) -> bool:
+    return ":2380" in synod("admin", "member", "list", "--timeout=5", env=variables, check=False)
 
 
 def copy_own(credential: str) -> Copies:
@@ -144,7 +143,7 @@ def copy_as_root(credential: str, name: str) -> Copies:
         request = ["worker", f"--name=late{next(NUMBERS)}", "--data-dir=late", "--listen=127.0.0.1:2399", "--advertise-url=https://wrong.test:1"]
         shutil.rmtree("late", ignore_errors=True)
         # A valid token gets as far as the check of the address.
-        return "advertises" in attempt(*request, SYNOD_JOIN=token, SYNOD_CLUSTER_FILE="", SYNOD_ENDPOINTS="")[1]
+        return "advertises" in synod(*request, env={"SYNOD_JOIN": token}, check=False)
 
     def reads_new_backups() -> bool:
         synod("backup", "create")
@@ -166,11 +165,12 @@ def copy_as_root(credential: str, name: str) -> Copies:
         f"credential {hidden['id']}": lambda: logs_in(SYNOD_CREDENTIAL=hidden["credential"]),
         f"password {name}-spare": password_works,
         f"worker {name}-box": lambda: f"worker:{name}-box" in synod("user", "list"),
-        "cluster_file": lambda: logs_in(SYNOD_CLUSTER_FILE=f"{name}-cluster.pem"),
+        "cluster_file": lambda: logs_in(SYNOD_CLUSTER_FILE=f"{name}-cluster.pem", SYNOD_ENDPOINTS=f"{SECURE_ADDRESS}:2379"),
         "backup_key": reads_new_backups,
         "cluster_secrets": lambda: any(s3(pair, "GET", "/photos/a") == 200 for pair in pairs),
         "receiver ops": is_receiver,
-        **({"file .acme/account": is_current(".acme/account")} if attempt("file", "get", ".acme/account")[0] else {}),
+        "file .acme/account": is_current(".acme/account"),
+        f"certificate {HOST}": is_current(f".acme/certificate/{HOST}"),
     }
 
 
@@ -218,16 +218,18 @@ def leave(copies: Copies, *command: str) -> None:
     def working() -> set[str]:
         return {name for name, works in reversed(copies.items()) if works()}
 
-    assert working() == set(copies), set(copies) - working()
+    broken = set(copies) - working()
+    assert not broken, broken
     rotate = json.loads(synod(*command, "-ojson"))["rotate"]
 
     named = {f"{item['kind']} {item['name']}".strip() for item in rotate}
-    certificates = {name for name in named if name.startswith("certificate ")}
-    assert working() == named - certificates, (working(), named)
+    left = working()
+    assert left == named, (left, named)
 
     for item in rotate:
         follow(item)
-    assert working() == set()
+    left = working()
+    assert not left, left
 
 
 def new_person(name: str, role: str) -> Any:
