@@ -77,7 +77,7 @@ impl Project {
     }
 
     /// Gives each volume the size and the standby of the top-level entry that has its name, and
-    /// reports the entries whose settings reach no volume.
+    /// refuses the entries whose settings reach no volume.
     pub(crate) fn apply_volume_settings(&mut self) {
         let has_settings = |volume: &Declared| volume.limit.or(volume.standby_ms).is_some();
         let mut unused = Vec::new();
@@ -106,7 +106,14 @@ impl Project {
             message += &format!("; the volume of {source} is {key}");
         }
         for key in unused {
-            self.findings.ignore(&format!("volumes.{key}.x-synod"), message.clone());
+            let path = format!("volumes.{key}.x-synod");
+
+            // The volume may be that of an inactive profile, or of an image that is not known yet.
+            if !self.disabled_jobs.is_empty() || key.starts_with(&format!("{}-", self.name)) {
+                self.findings.ignore(&path, message.clone());
+            } else {
+                self.findings.refuse(&path, message.clone());
+            }
         }
     }
 }

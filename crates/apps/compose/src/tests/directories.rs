@@ -53,11 +53,12 @@ fn directory_gets_the_settings_of_the_entry_with_its_name() {
 }
 
 #[test]
-fn settings_that_reach_no_volume_are_reported_with_the_right_name() {
+fn settings_that_reach_no_volume_are_refused_with_the_right_name() {
     let text = format!("{SERVICES}volumes: {{ src: {FAILOVER} }}");
-    let project = planned(&text, &JobSnapshot::default());
+    let mut project = read(&text);
+    add_image_volumes(&mut project, &BTreeMap::new(), &JobSnapshot::default());
 
-    let finding = project.findings.ignored.last().unwrap();
+    let finding = project.findings.refused.last().unwrap();
     assert_eq!(finding.path, "volumes.src.x-synod");
     assert!(finding.message.contains("the volume of /My.Shop/src is src-"), "{finding}");
 }
