@@ -23,17 +23,11 @@ impl SettingValue for TrialSchedule {
     }
 }
 
-/// Returns `backup-max-age-s`. The clusters of `synod up` and `synod demo` expect no backups.
-fn max_age_s(settings: &Settings) -> u64 {
-    let is_declined = synod_process::owner::is_set() && settings.backup_to.is_empty();
-    if is_declined { 0 } else { settings.backup_max_age_s }
-}
-
 /// Returns what the settings say about the backups that the cluster needs.
 pub(crate) fn policy(settings: &Settings) -> BackupPolicy {
     BackupPolicy {
         has_schedule: !settings.backup_to.is_empty(),
-        max_age_ms: max_age_s(settings).saturating_mul(1_000),
+        max_age_ms: settings.backup_max_age_s.saturating_mul(1_000),
         ..BackupPolicy::default()
     }
 }
@@ -54,7 +48,7 @@ pub(crate) fn config(settings: &Settings) -> Config {
             None => Schedule::new(WEEKLY).with_zone_rules().ok(),
         },
         after_release_s: settings.backup_after_release_s,
-        max_age_s: max_age_s(settings),
+        max_age_s: settings.backup_max_age_s,
         archive_bytes: settings.backup_archive_bytes,
     }
 }

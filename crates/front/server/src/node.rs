@@ -48,7 +48,7 @@ pub fn run(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
 }
 
 fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
-    let settings = args.resolve()?;
+    let mut settings = args.resolve()?;
     if args.print_config {
         preflight::check(&settings)?;
         print!("{}", toml::to_string(&settings).map_err(|e| e.to_string())?);
@@ -59,6 +59,11 @@ fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
         die_with_parent();
     }
     set_owner(args.owner_uid.or_else(|| tasks::default_owner(&settings)))?;
+
+    // Only `synod up` and `synod demo` name an owner, and their clusters expect no backups.
+    if args.owner_uid.is_some() && settings.backup_to.is_empty() {
+        settings.backup_max_age_s = 0;
+    }
     env_vars::warn_unknown("SYNOD_", known_vars);
     run_node(&settings)
 }
