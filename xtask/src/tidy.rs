@@ -117,7 +117,14 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     (
         "synod-join",
         4,
-        &["synod-client", "synod-jobs-client", "synod-jobs-records", "synod-cli-base"],
+        &[
+            "synod-api-records",
+            "synod-client",
+            "synod-jobs-client",
+            "synod-jobs-records",
+            "synod-s3-client",
+            "synod-cli-base",
+        ],
     ),
     (
         "synod-diagnose-services",

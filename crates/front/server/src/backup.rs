@@ -5,6 +5,7 @@ use crate::security::certificates::own_address;
 use crate::setting_value::SettingValue;
 use crate::settings::Settings;
 use synod_backup_service::Config;
+use synod_diagnose::BackupPolicy;
 use synod_http::{InProcess, ListenConfig};
 use synod_jobs::model::volumes::operations::Abilities;
 use synod_jobs::{Schedule, ZoneLookup};
@@ -19,6 +20,15 @@ pub struct TrialSchedule(Option<Schedule>);
 impl SettingValue for TrialSchedule {
     fn parse(text: &str) -> CliResult<TrialSchedule> {
         (text != "off").then(|| SettingValue::parse(text)).transpose().map(TrialSchedule)
+    }
+}
+
+/// Returns what the settings say about the backups that the cluster needs.
+pub(crate) fn policy(settings: &Settings) -> BackupPolicy {
+    BackupPolicy {
+        has_schedule: !settings.backup_to.is_empty(),
+        max_age_ms: settings.backup_max_age_s.saturating_mul(1_000),
+        ..BackupPolicy::default()
     }
 }
 

@@ -7,6 +7,7 @@ mod builder;
 mod context_digest;
 mod directories;
 pub(super) mod discover;
+mod docker_data;
 mod edits;
 mod https;
 mod images;
@@ -83,7 +84,9 @@ async fn prepare(
         job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
     balancers::route(application, project, &view, deploy.anyway).await?;
-    project.local_machine = local_machine();
+    if args.adopt.is_none() {
+        project.local_machine = local_machine();
+    }
     let uploads = uploads::Uploads::read(&view, project);
     project.findings.refused.extend(synod_compose::conflicts(project, &view));
     if !deploy.take_over {
@@ -101,13 +104,13 @@ async fn prepare(
     if args.adopt.is_none() {
         edits::check(application, project, &view, (args, &uploads.trees)).await;
         check_findings(connect, project)?;
-        directories::warn_about_docker(project, &view).await;
     }
     if !connect.is_json() && !project.findings.ignored.is_empty() {
         note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
     let missing = images::pin(deploy, jobs, &view, project).await?;
+    docker_data::check(project, &view, args).await;
     check_findings(connect, project)?;
     let unreported = &project.findings.ignored[reported..];
     if !connect.is_json() && !unreported.is_empty() {
@@ -379,7 +382,9 @@ fn print_plan(
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let used = Vec::from_iter(job.host_resources());
         let node = job.named_node().unwrap_or("each node");
-        let written = Vec::from_iter(job.written_host_paths()).join(", ");
+        let dumped = job.dump_scope().host_paths;
+        let written = job.host_data().map(|(source, _)| source);
+        let written = Vec::from_iter(written.filter(|path| !dumped.contains(path))).join(", ");
         let warning =
             if written.is_empty() { written } else { format!("; in no backup: {written}") };
         line!("{}: uses {} of {node}{warning}", job.name, used.join(", "));
