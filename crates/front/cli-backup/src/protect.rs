@@ -97,7 +97,8 @@ pub(super) fn copy(
     if report.skipped.is_empty() || skip_damaged {
         return Ok(());
     }
-    Err("not all backups were copied; to accept the loss of the damaged ones, pass --skip-damaged".into())
+    Err("not all backups were copied; to accept the loss of the damaged ones, pass --skip-damaged"
+        .into())
 }
 
 pub(super) fn repair(source: &SourceArgs, since_ms: Option<u64>) -> CliResult {
