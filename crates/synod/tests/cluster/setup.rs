@@ -23,6 +23,11 @@ fn every_listener_gives_strangers_only_what_the_manual_says() {
 }
 
 #[test]
+fn node_set_up_by_hand_protects_its_data_and_keys() {
+    run("access.own_node", &[], &[]);
+}
+
+#[test]
 fn foreign_page_in_a_real_browser_reads_and_changes_nothing() {
     require_program("chromium", "apt-get install chromium");
     require_program("curl", "apt-get install curl");

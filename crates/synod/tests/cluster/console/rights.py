@@ -176,7 +176,7 @@ with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
     server = f"""server --data-dir data --cluster-file cluster.pem --bcrypt-cost 4 --listen-http-urls= --monitor-shipped-rules=false
         --listen-client-urls {URL} --listen-peer-urls {peer} --initial-cluster default={peer}"""
     worker = f"""worker --name w --data-dir worker --listen {sys.argv[2]} --job-offer {sys.argv[3]}
-        --endpoints {URL} --cacert ca.pem --cert root.pem --key root.key"""
+        --endpoints {URL} --cacert ca.pem --cert root.pem --key root.key --task-user root"""
     with running(server):
         create_users()
         with running(worker):

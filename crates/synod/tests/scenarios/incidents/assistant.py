@@ -210,7 +210,7 @@ def test() -> None:
     os.environ["XDG_CONFIG_HOME"] = str(Path("config").resolve())
     start_secure()
     token = wait_for("a token", lambda: as_root("join-token", "create").strip())
-    STOP_AT_EXIT.insert(0, start("worker", SYNOD, "worker", "--name=w1", f"--join={token}"))
+    STOP_AT_EXIT.insert(0, start("worker", SYNOD, "worker", "--name=w1", "--task-user=root", f"--join={token}"))
     wait_for("the worker", lambda: "w1" in as_root("job", "nodes"))
     synod("login", "-", "--context=production", input=credential("ann"))
     broken = Path("broken").resolve()

@@ -174,7 +174,7 @@ def endings() -> None:
 
 def chat() -> None:
     token, plain = synod("join-token", "create").strip(), {name: value for name, value in os.environ.items() if not name.startswith("SYNOD_")}
-    STOP_AT_EXIT.insert(0, start("worker", SYNOD, "worker", "--name=w1", f"--join={token}", env=plain))
+    STOP_AT_EXIT.insert(0, start("worker", SYNOD, "worker", "--name=w1", "--task-user=root", f"--join={token}", env=plain))
     wait_for("the worker", lambda: "w1" in synod("job", "nodes"))
     synod("notify", "add", "team", "http://127.0.0.1:8099/hook", "--format=slack", "--application=shop")
     schedule = ["--name=report", "--application=shop", "--schedule=0 0 1 1 *", "--memory=32MiB"]
