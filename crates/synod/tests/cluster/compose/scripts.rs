@@ -327,6 +327,11 @@ fn rollback_returns_code_and_data_together() {
 }
 
 #[test]
+fn deployment_succeeds_only_with_a_page_and_with_migrated_data() {
+    releases("without_tables restored");
+}
+
+#[test]
 fn failed_release_is_reported_and_undone() {
     releases("failed secrets plan");
 }
@@ -607,13 +612,27 @@ fn database_refuses_data_that_another_glibc_has_sorted() {
 
 #[test]
 fn postgres_changes_its_major_version_with_every_row() {
-    let cases = ["single", "interrupted"].map(String::from);
+    let cases = ["single", "migrated", "interrupted"].map(String::from);
     run("data.majors", &["deb/runc", "postgres18-env"], &cases);
 }
 
 #[test]
 fn replicated_postgres_archives_its_wal_after_a_major_upgrade() {
     run("data.majors", &["deb/runc", "postgres14-env"], &["replicated".to_owned()]);
+}
+
+#[test]
+fn migration_waits_for_the_init_scripts_of_postgres_and_mysql() {
+    run(
+        "data.first_start",
+        &["deb/runc", "deb/busybox-static", "postgres18-env", "mysql-env"],
+        &[],
+    );
+}
+
+#[test]
+fn move_to_replicated_postgres_keeps_routes_and_sort_order() {
+    run("data.move_to_replicas", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 fn replicas(case: &str) {
@@ -799,10 +818,22 @@ fn new_routes_are_probed_and_services_without_instances_can_run() {
 }
 
 #[test]
+fn planted_secrets_reach_no_snapshot_other_worker_or_viewer() {
+    require_program("nft", "apt-get install nftables");
+    run("teams.planted", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn ci_builds_and_deploys_previews_without_root() {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
     run("teams.previews", &needs, &[]);
+}
+
+#[test]
+fn hooks_subpaths_logging_and_restarts_work_as_under_docker_compose() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.settings", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
