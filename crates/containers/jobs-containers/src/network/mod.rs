@@ -24,6 +24,7 @@ mod relayed_calls;
 mod shortcuts;
 mod tap;
 mod udp;
+mod unpublished;
 mod zones;
 
 pub use bindings::{Binding, Bindings};

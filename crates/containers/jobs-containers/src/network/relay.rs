@@ -9,6 +9,7 @@ use super::encryption::{BalancerLock, TlsCache};
 use super::liveness::{Peer, until_stale};
 use super::pump::{Socket, pump};
 use super::shortcuts::{self, Passes};
+use super::unpublished::refuse_browser;
 use super::{NameTable, NetworkSpec, redirect};
 use rustix::net::sockopt;
 use std::fs::File;
@@ -122,11 +123,15 @@ impl Relay {
         let from = client.peer_addr()?;
         let to = client.local_addr()?;
         // A local user would otherwise get past the route's `allow` and its password.
-        if self.spec.unpublished.contains(&to.port()) && is_other_user(from, to) {
+        let is_unpublished = self.spec.unpublished.contains(&to.port());
+        if is_unpublished && is_other_user(from, to) {
             return Err(ErrorKind::PermissionDenied.into());
         }
 
         let server = self.connect_published(from.ip(), port).await?;
+        if is_unpublished {
+            refuse_browser(client, &server).await?;
+        }
         carry_in(client, server, None).await
     }
 
