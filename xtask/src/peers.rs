@@ -364,6 +364,7 @@ pub fn docker(root: &Path) -> Result<(), String> {
         conda(&dir, "mysql-env", &["mysql-server=9", "mysql-client=9"])?;
         conda(&dir, "postgres14-env", &["postgresql=14"])?;
         conda(&dir, "postgres18-env", &["postgresql=18"])?;
+        conda(&dir, "valkey-env", &["valkey-server=9"])?;
     }
     if has("npm") {
         npm(&dir, "axe", AXE)?;
