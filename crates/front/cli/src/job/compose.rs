@@ -63,7 +63,11 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
         return down(application, &project, args.dry_run).await;
     }
     match prepare(application, &mut project, deploy, (file, &outside_files), false).await? {
-        Some(intent) => release(application, &project, intent, deploy.detach).await,
+        Some(intent) if deploy.detach => release(application, &project, intent, true).await,
+        Some(intent) => {
+            release(application, &project, intent, false).await?;
+            https::confirm(application, &project).await
+        }
         None => Ok(()),
     }
 }
@@ -188,7 +192,7 @@ async fn release(
     if !connect.is_json() {
         urls::print(application, project, &plan).await;
     }
-    https::confirm(application, project).await
+    Ok(())
 }
 
 pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {

@@ -155,6 +155,7 @@ impl Adoption<'_> {
                     let text = self.describe(ending, &seen)?;
                     connect
                         .print(serde_json::json!({ "application": name, "adopted": true }), text);
+                    super::https::explain_adoption(&self.project);
                     return Ok(());
                 }
                 Step::Copy if self.deploy.compose.dry_run => return self.plan().map(drop),

@@ -74,11 +74,25 @@ fn is_http(route: &str) -> bool {
     RouteKind::of(route) == RouteKind::Http
 }
 
-/// Fails unless each host with `certificate: auto` gets a certificate.
-pub(super) async fn confirm(application: Application<'_>, project: &Project) -> CliResult {
+fn wanted_hosts(project: &Project) -> BTreeSet<&str> {
     let services = project.selected().filter(|service| service.wants_certificates);
     let routes = services.flat_map(|service| &service.routes).filter(|route| is_http(route));
-    let hosts = BTreeSet::from_iter(routes.map(|route| host_of(route)));
+    routes.map(|route| host_of(route)).collect()
+}
+
+/// An adoption does not wait for certificates, because the names usually still lead to Docker's server.
+pub(super) fn explain_adoption(project: &Project) {
+    for host in wanted_hosts(project) {
+        note(&format!(
+            "{host} is served only once its name leads to the cluster and it has its certificate; \
+             `synod route certificates` shows whether it has"
+        ));
+    }
+}
+
+/// Fails unless each host with `certificate: auto` gets a certificate.
+pub(super) async fn confirm(application: Application<'_>, project: &Project) -> CliResult {
+    let hosts = wanted_hosts(project);
     if hosts.is_empty() {
         return Ok(());
     }
