@@ -133,6 +133,19 @@ def scripts() -> None:
     assert log.read_text().count('"$cript" #') == 1, log.read_text()
 
 
+def finished_script() -> None:
+    """Earlier versions deployed a service without `restart` as `on-failure`."""
+    log, mount = journal("finished")
+    seed = box("echo run >>/out/log", mount)
+    deployed("finished", {"seed": seed | {"restart": "on-failure"}})
+    deployed("finished", {"seed": seed})
+    assert log.read_text() == "run\n", log.read_text()
+
+    is_deployed, said = deploy("finished", {"seed": box("echo new >>/out/log; exit 1", mount)})
+    assert not is_deployed and "runs only once" in said, said
+    assert log.read_text().split() == ["run", "new"], log.read_text()
+
+
 def names() -> None:
     start("names", sys.executable, "-c", NAME_SERVER)
     own = {"dns": MACHINE, "dns_search": "corp.test", "hostname": "mail", "domainname": "corp.test", "extra_hosts": ["here:host-gateway"]}
@@ -169,7 +182,7 @@ def test() -> None:
     run("ip", "route", "add", "default", "dev", "lan")
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB")
     push_box(f"{machine.address}:9000", key_pair())
-    run_cases(hooks, failing_hooks, subpaths, discarded_output, scripts, names, ports_and_limits)
+    run_cases(hooks, failing_hooks, subpaths, discarded_output, scripts, finished_script, names, ports_and_limits)
 
 
 main(test)

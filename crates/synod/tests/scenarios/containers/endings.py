@@ -50,7 +50,7 @@ def services_outlive_the_node_but_not_their_keepers(machine: Machine) -> None:
 
     deploy(
         polite=noting("trap 'echo USR1 >>/notes/polite; exit' USR1; sleep 901 & wait", stop_signal="SIGUSR1"),
-        deaf=box("exec sleep 902", stop_grace_period="1s"),
+        deaf=box("exec sleep 902", restart="always", stop_grace_period="1s"),
         reader=noting("cat; touch /notes/eof", stdin_open=True, stop_grace_period="1s"),
         terminal=noting(f"test -t 0 && touch /notes/terminal; {IDLE}", tty=True),
     )

@@ -51,7 +51,7 @@ def step(text: str) -> None:
 
 def release(standby: object, *, is_count_copied: bool = True, **others: Service) -> None:
     service = box(WRITER, "data:/data", "log:/log", healthcheck=check("test -e /ready", interval="3s"))
-    rare = {"x-synod": {"standby": {"interval": "1h"}}} if is_count_copied else {}
+    rare = {"x-synod": {"standby": {"interval": "1h"}}} if is_count_copied and COUNTING in others.values() else {}
     deploy({"db": service, **others}, data={"x-synod": {"standby": standby}} if standby else {}, log={}, count=rare, plain={})
 
 
