@@ -200,7 +200,7 @@ impl Volume<'_> {
                  deploy again, with --prefer-local or --prefer-volume"
             )))
         } else {
-            self.apply(&merge, (&staged, file.is_some()), target, task)
+            self.apply(&merge, (&staged, file), target, task)
         };
         let _ = fs::remove_dir_all(&staging);
         applied?;
@@ -215,7 +215,7 @@ impl Volume<'_> {
     fn apply(
         &self,
         merge: &Merge,
-        (staged, is_file): (&Path, bool),
+        (staged, file): (&Path, Option<&str>),
         target: &str,
         task: &ContainerTask,
     ) -> io::Result<()> {
@@ -227,6 +227,7 @@ impl Volume<'_> {
         for (path, change) in removals.chain(merge.changes.iter().filter(|it| !is_removal(it))) {
             // Replacing a mount point would detach the mount from the containers that still run.
             let inside = format!("{target}/{path}");
+            let is_file = file == Some(path.as_str());
             let is_mounted = is_file || task.options.mounts.iter().any(|it| it.path == inside);
 
             let done = match change {

@@ -146,11 +146,15 @@ impl Merger<'_> {
 
     fn merge_path(&mut self, path: &str) {
         let wanted = kind(self.local, path);
-        if wanted == kind(self.volume, path) || wanted == kind(self.base, path) {
+        let files = database::files(path);
+
+        // A database that the user names may differ only by its log.
+        let is_named = self.preferences.local.iter().any(|named| named == path);
+        let has_other_log = is_named && files.iter().any(|file| self.is_written(file));
+        if wanted == kind(self.volume, path) && !has_other_log || wanted == kind(self.base, path) {
             return self.merge_mode(path);
         }
 
-        let files = database::files(path);
         let is_preferred = files.iter().any(|file| covers(&self.preferences.local, file));
         let keeps_entries = descendants(self.volume, path)
             .any(|below| self.merge.changes.get(below) != Some(&Change::Remove));

@@ -214,6 +214,10 @@ fn database_and_its_log_change_together() {
     let forced = plan(&base, &local, &volume, &prefer(&["app.db"], &[]));
     apply(&mut volume, &local, &forced);
     assert_eq!(volume, local);
+
+    write(&mut volume, "app.db-wal", file(4));
+    let forced = plan(&Tree::new(), &local, &volume, &prefer(&["app.db"], &[]));
+    assert_eq!(forced.changes, [("app.db-wal".into(), Change::Remove)].into());
 }
 
 #[test]
