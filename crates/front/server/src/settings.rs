@@ -267,7 +267,7 @@ settings! {
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
     /// Schedule jobs and run them on this node. On loopback, only you and root can submit them. On other addresses, whoever can reach a node can, until you enable authentication [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
-    /// Run programs without an image only as this user, and refuse containers that are not isolated. `root` lifts both restrictions [default: with a TLS key, synod-task or else nobody]
+    /// Run programs without an image only as this user, and refuse containers that are not isolated. `root` lifts both restrictions [default: with a TLS or sealing key, synod-task or else nobody]
     task_user: String = String::new(), "SYNOD_TASK_USER", "USER";
     /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";

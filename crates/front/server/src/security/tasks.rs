@@ -29,7 +29,7 @@ pub(crate) fn default_owner(settings: &Settings) -> Option<u32> {
     is_owned.then(invoking_user)
 }
 
-/// Returns the user of a node's tasks. Fails if they would have to share a user with its TLS keys.
+/// Returns the user of a node's tasks. Fails if they would have to share a user with its keys.
 pub(crate) fn node_task_user(settings: &Settings) -> CliResult<Option<String>> {
     if !settings.jobs {
         return Ok(None);
@@ -39,6 +39,7 @@ pub(crate) fn node_task_user(settings: &Settings) -> CliResult<Option<String>> {
     let keys = [
         (settings.peer_key_file.as_path(), settings.peer_auto_tls),
         (settings.key_file.as_path(), settings.auto_tls),
+        (settings.sealing_key_file.as_path(), false),
     ];
     let trusted =
         |(key, is_self_signed): &(&Path, bool)| !key.as_os_str().is_empty() && !is_self_signed;

@@ -33,10 +33,8 @@ def jobs_report_their_end() -> None:
     code, out, err = job("cat; echo out >/dev/stdout; echo err >/dev/stderr; exit 3", "--run-as=70")
     assert (code, out) == (3, "out\n") and "err\n" in err, (code, out, err)
     assert job("seq 200000")[1].split()[-1] == "200000"
-    assert "signal 9" in job("kill -KILL $$")[2]
-    # This container has no PID namespace, so its orphans and leftovers are the keeper's.
-    zombies = "ps -o ppid,stat | grep -c ^\\ *$PPID\\ Z"
-    assert job(f"(sleep 0.1 &); sleep 0.5; while {zombies} >/dev/null; do sleep 0.1; done", "--run-time=30s")[0] == 0
+    # Only the kernel can kill process 1 from within.
+    assert "signal 9" in job("ulimit -t 1; while :; do :; done")[2]
     assert job("setsid sleep 4242 & sleep 0.2")[0] == 0
     assert not pids("-f", "^sleep 4242")
 

@@ -241,7 +241,7 @@ def test() -> None:
     Path("sealing.key").write_text(os.urandom(32).hex())
     Path("sealing.key").chmod(0o600)
     Path("rules.yml").write_text(RULES)
-    options = ["--jobs", "--sealing-key-file=sealing.key", "--monitor-rules=rules.yml", "--open-metrics"]
+    options = ["--jobs", "--task-user=root", "--sealing-key-file=sealing.key", "--monitor-rules=rules.yml", "--open-metrics"]
     # A busy machine must not move the leadership, which would change the sender.
     machines = start_cluster(3, *options, "--heal=false", "--bcrypt-cost=4", "--job-offer=cores=4,memory=4GiB")
     synod("secrets", "rotate")

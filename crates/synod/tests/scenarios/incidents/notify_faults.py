@@ -91,7 +91,7 @@ def start(*options: str, is_apart: bool = False) -> None:
     Path("sealing.key").write_text(os.urandom(32).hex())
     Path("sealing.key").chmod(0o600)
     fire()
-    common = ["--sealing-key-file=sealing.key", "--monitor-rules=rules.yml", "--heal=false", "--bcrypt-cost=4", "--allow-everybody=true"]
+    common = ["--sealing-key-file=sealing.key", "--monitor-rules=rules.yml", "--heal=false", "--bcrypt-cost=4", "--allow-everybody=true", "--task-user=root"]
     MACHINES.extend(start_cluster(3, *common, *options, is_apart=is_apart))
     host = "198.18.0.100" if is_apart else "127.0.0.1"
     threading.Thread(target=ThreadingHTTPServer((host, 8099), Hook).serve_forever, daemon=True).start()

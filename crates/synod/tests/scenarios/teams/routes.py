@@ -191,7 +191,7 @@ def pages() -> None:
 def test() -> None:
     Path("seal").write_text(os.urandom(32).hex())
     Path("seal").chmod(0o600)
-    [node] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--sealing-key-file=seal", is_apart=True)
+    [node] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--sealing-key-file=seal", "--task-user=root", is_apart=True)
     push_box(f"{node.address}:9000", key_pair())
     enable_passwords()
     for team, hosts in (("shop", ["*.shop.test"]), ("blog", ["blog.shop.test", "granted.shop.test", "own.test", "*"])):
