@@ -46,7 +46,7 @@ use synod_cli_base::{CliResult, note, printable};
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::operations::{self, BackupSelection};
 use synod_operations::summary::{describe, has_saved_namesake, report_left_out, to_json};
-use synod_operations::{Backups, archives, new_runtime};
+use synod_operations::{Backups, archives, decline, new_runtime};
 use synod_supervisor::terminal;
 
 pub use volume_command::VolumeArgs;
@@ -81,6 +81,14 @@ enum BackupCommand {
     },
     /// Keep using this cluster, after you have deleted the one that was rebuilt in its place
     DismissSuccessor {
+        #[command(flatten)]
+        connect: Box<ConnectArgs>,
+    },
+    /// Declare that this cluster needs no backups, so that data without one is no failure
+    Decline {
+        /// Require backups again
+        #[arg(long)]
+        undo: bool,
         #[command(flatten)]
         connect: Box<ConnectArgs>,
     },
@@ -141,6 +149,9 @@ enum BackupCommand {
         /// Copy only that cluster's WAL archives, which takes fewer requests
         #[arg(long, requires = "cluster")]
         archives_only: bool,
+        /// Succeed although earlier backups are damaged, and were not copied
+        #[arg(long)]
+        skip_damaged: bool,
     },
     /// Test what the bucket's access key may do, and say whether the backups would survive its theft
     TestKey(SourceArgs),
@@ -233,6 +244,10 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::DismissSuccessor { connect } => {
             synod_operations::rebuild::dismiss_successors(&host::context(&connect))
         }
+        BackupCommand::Decline { undo: false, connect } => {
+            decline::decline(&host::context(&connect))
+        }
+        BackupCommand::Decline { undo: true, connect } => decline::undo(&host::context(&connect)),
         BackupCommand::RecoveryFile { file, check: true, output } => {
             recovery_file::check(&file, output)
         }
@@ -267,8 +282,8 @@ pub fn run(args: BackupArgs) -> CliResult {
                 code => terminal::exit(code),
             }
         }
-        BackupCommand::Copy { source, to, cluster, archives_only } => {
-            protect::copy(&source, &to, cluster.as_deref(), archives_only)
+        BackupCommand::Copy { source, to, cluster, archives_only, skip_damaged } => {
+            protect::copy(&source, &to, cluster.as_deref(), archives_only, skip_damaged)
         }
         BackupCommand::TestKey(source) => protect::test_key(&source),
         BackupCommand::ExtendLocks(source) => protect::extend_locks(&source),
@@ -330,8 +345,19 @@ fn prune(
         for id in &report.removed {
             println!("{verb} backup {id}");
         }
-        let freed = format_bytes(report.freed_bytes);
-        println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
+        let kept = report.retained.len();
+        if report.lifecycle.is_some() {
+            let verb = if dry_run { "would hide" } else { "hid" };
+            let hidden = format_bytes(report.hidden_bytes);
+            println!(
+                "{verb} {hidden} of data, which stays as earlier versions; backups kept: {kept}"
+            );
+        } else {
+            println!("{verb} {} of data; backups kept: {kept}", format_bytes(report.freed_bytes));
+        }
+    }
+    if let Some(lifecycle) = &report.lifecycle {
+        note(&lifecycle.describe_versions());
     }
     if report.deferred {
         note(
