@@ -23,6 +23,11 @@ fn every_listener_gives_strangers_only_what_the_manual_says() {
 }
 
 #[test]
+fn node_set_up_by_hand_protects_its_data_and_keys() {
+    run("access.own_node", &[], &[]);
+}
+
+#[test]
 fn foreign_page_in_a_real_browser_reads_and_changes_nothing() {
     require_program("chromium", "apt-get install chromium");
     require_program("curl", "apt-get install curl");
@@ -252,6 +257,22 @@ fn two_commands_serve_an_application_with_only_ipv6() {
 #[test]
 fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
     run("teams.login", &[], &[]);
+}
+
+#[test]
+fn copies_end_with_their_person_or_with_the_advised_commands() {
+    require_program("openssl", "apt-get install openssl");
+    run("teams.departure", &["deb/pebble", "aws"], &[]);
+}
+
+#[test]
+fn mapreduce_tasks_get_a_key_pair_that_ends_with_their_job() {
+    run("teams.lent_keys", &[], &[]);
+}
+
+#[test]
+fn znode_with_an_acl_has_no_second_door() {
+    run("teams.znodes", &["deb/etcd-client", "kazoo"], &[]);
 }
 
 #[test]

@@ -33,10 +33,8 @@ def jobs_report_their_end() -> None:
     code, out, err = job("cat; echo out >/dev/stdout; echo err >/dev/stderr; exit 3", "--run-as=70")
     assert (code, out) == (3, "out\n") and "err\n" in err, (code, out, err)
     assert job("seq 200000")[1].split()[-1] == "200000"
-    assert "signal 9" in job("kill -KILL $$")[2]
-    # This container has no PID namespace, so its orphans and leftovers are the keeper's.
-    zombies = "ps -o ppid,stat | grep -c ^\\ *$PPID\\ Z"
-    assert job(f"(sleep 0.1 &); sleep 0.5; while {zombies} >/dev/null; do sleep 0.1; done", "--run-time=30s")[0] == 0
+    # Only the kernel can kill process 1 from within.
+    assert "signal 9" in job("ulimit -t 1; while :; do :; done")[2]
     assert job("setsid sleep 4242 & sleep 0.2")[0] == 0
     assert not pids("-f", "^sleep 4242")
 
@@ -50,7 +48,7 @@ def services_outlive_the_node_but_not_their_keepers(machine: Machine) -> None:
 
     deploy(
         polite=noting("trap 'echo USR1 >>/notes/polite; exit' USR1; sleep 901 & wait", stop_signal="SIGUSR1"),
-        deaf=box("exec sleep 902", stop_grace_period="1s"),
+        deaf=box("exec sleep 902", restart="always", stop_grace_period="1s"),
         reader=noting("cat; touch /notes/eof", stdin_open=True, stop_grace_period="1s"),
         terminal=noting(f"test -t 0 && touch /notes/terminal; {IDLE}", tty=True),
     )
