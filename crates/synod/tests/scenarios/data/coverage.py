@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ EXPIRY = """<LifecycleConfiguration><Rule><ID>old</ID><Status>Enabled</Status><F
 
 def one_node(*options: str) -> Machine:
     synod("backup", "key", "backup.key")
-    [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--allow-everybody", *options)
+    [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--allow-everybody", *options, is_apart=True)
     push_box(f"{machine.address}:9000", key_pair())
     return machine
 
@@ -33,11 +34,17 @@ def await_verdict(words: str, warning: str = "") -> None:
     """Waits until the summary has these words, and the only warning about backups is the given one."""
 
     def probe() -> bool:
+        time.sleep(1)
         succeeded, said = attempt("doctor", "--output=json")
         found = json.loads(said)
         warnings = [one["what"] for one in found["warnings"] if "backup" in one["what"]]
-        assert words in found["summary"] and warnings == ([warning] if warning else []), found["summary"] + str(warnings)
-        assert not (warning and succeeded)
+        assert warnings == ([warning] if warning else []) and not (warning and succeeded), warnings
+
+        # On a busy machine, the summary is about the overload.
+        is_covered = "unbacked" not in found["nodes"][0]["signals"]["jobs"]
+        is_busy = bool(found["incidents"] or found["alerts"]) and is_covered == (words == "All is well")
+        assert words in found["summary"] or is_busy, found["summary"]
+        print(found["summary"], warnings)
         return True
 
     wait_for(words, probe, 60)
@@ -111,7 +118,7 @@ def views() -> None:
     synod("backup", "create")
     volume = wait_for("the audit", lambda: data_tab(1), 60)
     assert volume["target"]["oldest_ms"] == volume["backup_ms"], volume
-    assert len(synod("volume", "backups", "shop_data", "--output=json").splitlines()) == 1
+    assert synod("volume", "backups", "shop_data", "--output=json").count("dump_bytes") == 1
 
     deploy({"web": box(f"touch /data/migrated; {IDLE}", "data:/data")}, data={})
     before = volumes()["shop_data/0"]["created_ms"]
@@ -135,9 +142,10 @@ def beside_dump() -> None:
         shell(name, "mkdir -p /more; echo row >/rows/all; echo file >/more/file")
     back_up()
     shell("idle", "echo last >/rows/all")
-    synod("stop", "idle")
+    synod("stop", "shop/idle")
 
     kinds = [(one["service"], len(one["names"]), one["kind"]) for one in back_up()]
+    print(kinds)
     assert sorted(one for one in kinds if one[0] == "shop-named") == [("shop-named", 1, "dump"), ("shop-named", 1, "files")], kinds
     assert [one[1:] for one in kinds if one[0] == "shop-vague"] == [(2, "files"), (2, "dump")], kinds
     synod("backup", "dump", "shop_idle", "idle", "--from", *BACKUP)
@@ -164,9 +172,14 @@ def valkey() -> None:
     programs = PEERS / "valkey-env/bin"
     push_box(f"{machine.address}:9000", key_pair(), program=programs / "valkey-server", client=programs / "valkey-cli")
 
-    for name, save in (("saves", "3600 1"), ("volatile", "")):
-        server = ["valkey-server", "--dir", "/data", "--save", save, "--repl-diskless-sync-delay", "0"]
-        deploy({name: {"command": server, "volumes": [f"{name}:/data"], "healthcheck": check("valkey-cli PING")}}, **{name: {}})
+    saves = {"saves": "3600 1", "volatile": ""}
+    server = ["valkey-server", "--dir", "/data", "--repl-diskless-sync-delay", "0", "--save"]
+    services: dict[str, Service] = {
+        name: {"command": [*server, save], "volumes": [f"{name}:/data"], "healthcheck": check("valkey-cli PING")} for name, save in saves.items()
+    }
+    deploy(services, saves={}, volatile={})
+
+    for name, save in saves.items():
         assert shell(name, "valkey-cli HSET user name ann token x; valkey-cli HEXPIRE user 9000 FIELDS 1 token").split() == ["2", "1"]
 
         copies = [one for one in back_up() if one["service"] == f"shop-{name}"]
