@@ -46,7 +46,7 @@ from scenarios.harness.base import (
     synod,
     wait_for,
 )
-from scenarios.harness.boxes import IDLE, Service, after, box, check
+from scenarios.harness.boxes import IDLE, Service, after, box, check, serve
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.sqlite import HOLDER, SQLITE, query
 from scenarios.year import images
@@ -572,7 +572,7 @@ def tunnel() -> None:
 def single_files() -> None:
     """The log of a database, a file that is written until the stop, and the host name all move."""
     build_image("sqlite:1", {"bin/sqlite3": SQLITE})
-    script = f"mkdir -p /broker/$(hostname); (while usleep 100000; do echo tick >>/ticks.log; done) & {HOLDER}"
+    script = f"httpd -p 80; mkdir -p /broker/$(hostname); (while usleep 100000; do echo tick >>/ticks.log; done) & {HOLDER}"
     web = box(script, "./app.db:/app/app.db", "./ticks.log:/ticks.log", "./app.conf:/app.conf", "data:/broker", image="sqlite:1")
     site = Site("single", {"services": {"web": web, "old": box(IDLE, image="box:1")}, "volumes": {"data": {}}}, "", "")
     for name, text in {"app.db": "", "ticks.log": "", "app.conf": "1"}.items():
@@ -608,7 +608,7 @@ def containerd_store() -> None:
     client.chmod(0o755)
 
     def start_site(name: str) -> Site:
-        site = Site(name, {"services": {"web": box(IDLE, "data:/data", image="built:1")}, "volumes": {"data": {}}}, "", "")
+        site = Site(name, {"services": {"web": box(serve("/"), "data:/data", image="built:1")}, "volumes": {"data": {}}}, "", "")
         site.compose("up", "--detach")
         return site
 
