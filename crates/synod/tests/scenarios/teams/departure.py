@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import PEERS, STOP_AT_EXIT, main, run, synod, wait_for
+from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, main, run, start, synod, wait_for
 from scenarios.harness.cases import attempt, paste, run_cases
 from scenarios.harness.console_host import HOST, add_user, sign_in, start_console
 from scenarios.harness.objects import S3_URL, WITH_OBJECTS, join_worker, pair_in, s3, status
@@ -267,8 +267,19 @@ def deleted_administrator() -> None:
     leave(copy_everything(new_person("bob", "root")["credential"], "bob"), "user", "delete", "bob")
 
 
+def without_authentication() -> None:
+    urls = ["--listen-client-urls=http://127.0.0.5:2379", "--listen-peer-urls=http://127.0.0.5:2380", "--listen-http-urls="]
+    plain = {"SYNOD_ENDPOINTS": "127.0.0.5:2379"}
+    node = start("plain", SYNOD, "server", "--name=plain", *urls, env={})
+    wait_for("the node", lambda: synod("user", "add", "eve", "--no-password", env=plain))
+
+    assert synod("user", "delete", "eve", env=plain) == "user eve was deleted\n"
+    assert "user name not found" in synod("user", "delete", "eve", env=plain, check=False)
+    node.terminate()
+
+
 def test() -> None:
-    run_cases(team_member, revoked_administrator, deleted_administrator)
+    run_cases(without_authentication, team_member, revoked_administrator, deleted_administrator)
 
 
 main(test)
