@@ -64,8 +64,8 @@ def cluster() -> ssl.SSLContext:
 
     for application in ("shop", "blog"):
         synod("secret", "set", "api_key=first-value", "-p", application)
-        variables = ["--env=DB_PASSWORD=first-password", "--env=MODE=live"]
-        synod("deploy", "web", f"--application={application}", *variables, "--", "sleep", "3600")
+        variables = ["--env=DB_PASSWORD=first-value", "--env=MODE=live"]
+        synod("deploy", "web", f"--application={application}", *variables, "--", "sh", "-c", "exec /usr/bin/python3 -m http.server $PORT")
     return tls
 
 
@@ -95,11 +95,12 @@ def copy_own(credential: str) -> Copies:
 
 def copy_application(credential: str, name: str) -> Copies:
     secret = ["file", "get", f"{name}/secrets/api_key"]
-    variable = ["exec", f"{name}/web", "--", "printenv", "DB_PASSWORD"]
-    copies = [acting_as(credential)(*command, input="") for command in (secret, variable)]
+    variable = ["env", f"{name}/web"]
+    copies = [acting_as(credential)(*command) for command in (secret, variable)]
+    assert "-value" in copies[1], copies[1]
     return {
         f"secret {name}/api_key": lambda: synod(*secret) == copies[0],
-        f"variable DB_PASSWORD of {name}/web": lambda: synod(*variable, input="") == copies[1],
+        f"variable DB_PASSWORD of {name}/web": lambda: synod(*variable) == copies[1],
     }
 
 
