@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import PEERS, STOP_AT_EXIT, main, run, synod, wait_for
+from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, main, run, start, synod, wait_for
 from scenarios.harness.cases import attempt, paste, run_cases
 from scenarios.harness.console_host import HOST, add_user, sign_in, start_console
 from scenarios.harness.objects import S3_URL, WITH_OBJECTS, join_worker, pair_in, s3, status
@@ -64,8 +64,8 @@ def cluster() -> ssl.SSLContext:
 
     for application in ("shop", "blog"):
         synod("secret", "set", "api_key=first-value", "-p", application)
-        variables = ["--env=DB_PASSWORD=first-password", "--env=MODE=live"]
-        synod("deploy", "web", f"--application={application}", *variables, "--", "sleep", "3600")
+        variables = ["--env=DB_PASSWORD=first-value", "--env=MODE=live"]
+        synod("deploy", "web", f"--application={application}", *variables, "--", "sh", "-c", "exec /usr/bin/python3 -m http.server $PORT")
     return tls
 
 
@@ -95,11 +95,12 @@ def copy_own(credential: str) -> Copies:
 
 def copy_application(credential: str, name: str) -> Copies:
     secret = ["file", "get", f"{name}/secrets/api_key"]
-    variable = ["exec", f"{name}/web", "--", "printenv", "DB_PASSWORD"]
-    copies = [acting_as(credential)(*command, input="") for command in (secret, variable)]
+    variable = ["env", f"{name}/web"]
+    copies = [acting_as(credential)(*command) for command in (secret, variable)]
+    assert "-value" in copies[1], copies[1]
     return {
         f"secret {name}/api_key": lambda: synod(*secret) == copies[0],
-        f"variable DB_PASSWORD of {name}/web": lambda: synod(*variable, input="") == copies[1],
+        f"variable DB_PASSWORD of {name}/web": lambda: synod(*variable) == copies[1],
     }
 
 
@@ -267,8 +268,19 @@ def deleted_administrator() -> None:
     leave(copy_everything(new_person("bob", "root")["credential"], "bob"), "user", "delete", "bob")
 
 
+def without_authentication() -> None:
+    urls = ["--listen-client-urls=http://127.0.0.5:2379", "--listen-peer-urls=http://127.0.0.5:2380", "--listen-http-urls="]
+    plain = {"SYNOD_ENDPOINTS": "127.0.0.5:2379"}
+    node = start("plain", SYNOD, "server", "--name=plain", *urls, env={})
+    wait_for("the node", lambda: synod("user", "add", "eve", "--no-password", env=plain))
+
+    assert synod("user", "delete", "eve", env=plain) == "user eve was deleted\n"
+    assert "user name not found" in synod("user", "delete", "eve", env=plain, check=False)
+    node.terminate()
+
+
 def test() -> None:
-    run_cases(team_member, revoked_administrator, deleted_administrator)
+    run_cases(without_authentication, team_member, revoked_administrator, deleted_administrator)
 
 
 main(test)
