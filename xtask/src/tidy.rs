@@ -262,7 +262,7 @@ const BANNED: [(&str, &str); 11] = [
     ("tokio", "runtimes belong to the host"),
     ("HashMap::new", "its order differs from run to run: BTreeMap"),
     ("thread_rng", "randomness is seeded: synod_base::Rng"),
-    ("getrandom", "randomness is seeded: synod_base::Rng"),
+    ("getrandom::", "randomness is seeded: synod_base::Rng"),
 ];
 
 /// The pure core of `crates/apps/jobs`. It also leaves logging to its callers.

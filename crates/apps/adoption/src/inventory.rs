@@ -3,9 +3,9 @@
 //! **Invariant**: each place in which a container keeps data is copied, refused, or left behind at the
 //! user's request.
 
+use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use synod_compose::{Project, Service};
 use synod_jobs_records::Job;

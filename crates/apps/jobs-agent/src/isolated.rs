@@ -191,7 +191,10 @@ impl IsolatedTask {
             match machine_ip(&node.address) {
                 Some(ip) => extra_hosts.push((name.clone(), ip.to_string())),
                 None => {
-                    tracing::warn!(name, "this machine has no address that a container can reach")
+                    tracing::warn!(
+                        host = name,
+                        "this machine has no address that a container can reach"
+                    )
                 }
             }
         }

@@ -32,7 +32,7 @@ impl LogWriter<'_> {
         let error = self.rewind(blocks).err().map(|e| e.to_string());
         match &error {
             None => tracing::warn!(
-                ahead_s = ahead_ms / 1_000,
+                seconds = ahead_ms / 1_000,
                 "stored samples are ahead of the clock; kept them, and went on at the clock's time"
             ),
             Some(error) => {
