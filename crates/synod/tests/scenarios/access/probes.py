@@ -82,7 +82,7 @@ class Port:
     """A TCP port, as one visitor sees it."""
 
     def __init__(self, address: tuple[str, int], is_browser: bool) -> None:
-        self.address, self.is_browser = address, is_browser
+        self.address, self.is_browser, self.speaks_http = address, is_browser, False
         self.tls: ssl.SSLContext | None = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.check_hostname, self.tls.verify_mode = False, ssl.CERT_NONE
         try:
@@ -91,7 +91,7 @@ class Port:
             self.tls = None
 
     def connect(self) -> socket.socket:
-        plain = socket.create_connection(self.address, TIMEOUT_S)
+        plain = socket.create_connection(self.address, 10 * TIMEOUT_S if self.speaks_http else TIMEOUT_S)
         name = "foreign.test" if self.is_browser else SECURE_SITE
         return self.tls.wrap_socket(plain, server_hostname=name) if self.tls else plain
 
@@ -108,7 +108,9 @@ class Port:
                 connection.request(method, path, None if body is None else json.dumps(body), headers)
                 response = connection.getresponse()
                 return response.status, response.read(1 << 16).decode(errors="replace")
-            except (OSError, http.client.HTTPException):
+            except (OSError, http.client.HTTPException) as error:
+                # A slow answer is no refusal.
+                assert not (self.speaks_http and isinstance(error, TimeoutError)), (self.address, path)
                 return 0, ""
 
     def gives(self, text: str, method: str, path: str, body: object = None, host: str = "127.0.0.1") -> bool:
@@ -126,6 +128,7 @@ class Port:
         return answer
 
     def over_http(self) -> dict[str, bool]:
+        self.speaks_http = True
         gives, key = self.gives, {"key": encode("probe")}
         control = [
             ("{", "POST", "/synod/v1/job/list", {}),
