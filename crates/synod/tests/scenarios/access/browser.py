@@ -125,7 +125,8 @@ def test() -> None:
 
         # Chromium's own protection of local addresses would hide a fault, and other browsers lack it.
         checks = "LocalNetworkAccessChecks,BlockInsecurePrivateNetworkRequests,PrivateNetworkAccessSendPreflights"
-        with Stranger(flags=[RULES, f"--disable-features={checks}"]) as browser:
+        browser = Stranger(flags=[RULES, f"--disable-features={checks}"])
+        with browser:
             got = []
             for port in ports:
                 browser.load(f"http://foreign.test:{port}")

@@ -90,7 +90,7 @@ def demo() -> None:
 def server() -> None:
     machine = Machine(1, is_apart=True)
     STOP_AT_EXIT.append(node := start("node", *machine.enter, SYNOD, "server", "--jobs"))
-    run_job = [*machine.enter, SYNOD, "job", "run", "--cores=0.1", "--command", "echo", "ran"]
+    run_job = [*machine.enter, str(SYNOD), "job", "run", "--cores=0.1", "--command", "echo", "ran"]
     wait_for("the owner's job", lambda: "ran" in run(*run_job))
     walk("server --jobs", node.pid, machine.address)
 
