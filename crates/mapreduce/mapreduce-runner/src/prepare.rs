@@ -159,8 +159,11 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
     let local_store = SharedStore::Dir(work_dir.path().to_owned());
     local_store.write_plan(&plan).map_err(|e| JobError::Io(e.to_string()))?;
     if plan.shared.is_some() {
+        // Variables may be passwords, which the bucket's readers must not get.
+        let mut public = plan.clone();
+        public.job.env.clear();
         let staged =
-            shared.write_plan(&plan).and_then(|()| shared.upload_files(&work_dir.files_dir()));
+            shared.write_plan(&public).and_then(|()| shared.upload_files(&work_dir.files_dir()));
         staged.map_err(|e| JobError::Io(e.to_string()))?;
     }
     let (output, bucket, _lock) = (output.dir, output.bucket, output.lock);

@@ -144,12 +144,21 @@ impl ClusterRun<'_> {
             secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
         let default = synod_jobs_records::Job::default();
         let s3 = self.key.as_ref().map(TaskKey::variables).unwrap_or_default();
+        let variables = plan.shared.as_ref().filter(|_| !plan.job.env.is_empty());
+        let variables = variables.map(|_| {
+            (super::task::VARIABLES_ENV.to_owned(), serde_json::json!(plan.job.env).to_string())
+        });
         // The node's own binary, wherever it is installed.
         let command = ["/proc/self/exe", "mapreduce", "task"].map(str::to_owned);
         synod_jobs_records::Job {
             name: format!("{}-{run}.{round}", plan.job.name),
             command: command.into_iter().chain([place, round.to_string()]).collect(),
-            env: s3.into_iter().chain(secret).chain(self.store.env_var()).collect(),
+            env: s3
+                .into_iter()
+                .chain(secret)
+                .chain(variables)
+                .chain(self.store.env_var())
+                .collect(),
             env_from: self.key.as_ref().map(TaskKey::files).unwrap_or_default(),
             count,
             // Run retries first, so that a job that always fails ends early.

@@ -20,6 +20,8 @@ pub const EXIT_CANNOT_RUN: i32 = 78;
 pub const JOB_DIR_ENV: &str = "SYNOD_MAPREDUCE_FOLDER";
 /// Working directory, within the task's private directory that the node cleans up.
 const WORK_DIR: &str = "job";
+/// Carries the job's `env` as JSON, which a plan in a bucket lacks. The cluster seals it.
+pub(super) const VARIABLES_ENV: &str = "SYNOD_MAPREDUCE_VARIABLES";
 /// Interval between progress reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -31,7 +33,11 @@ struct Assignment {
 }
 
 fn read_assignment(shared: &SharedStore, round: u32, number: usize) -> std::io::Result<Assignment> {
-    let plan = shared.read_plan()?;
+    let mut plan = shared.read_plan()?;
+    if let Ok(variables) = std::env::var(VARIABLES_ENV) {
+        plan.job.env = serde_json::from_str(&variables)?;
+    }
+
     let round = shared.read_round(round)?;
     let attempt = round.attempts.get(number).cloned();
     let attempt = attempt.ok_or_else(|| std::io::Error::other("task attempt not found"))?;

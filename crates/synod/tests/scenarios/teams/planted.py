@@ -101,7 +101,9 @@ def mapreduce_gets_its_keys() -> None:
         signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{access_key}:{secret_key}"]
         unsigned_body = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "--data-binary", body]
         run("curl", "-sSf", "--cacert", cluster().cluster_file, *signed, "-XPUT", *unsigned_body, f"{store['AWS_ENDPOINT_URL']}/{path}")
-    (work / "count.toml").write_text('input = "s3://words/in/*"\noutput = "s3://words/out"\nmapper = "cat"\n')
+    mapper = json.dumps(["sh", "-c", 'test -n "$TOKEN" && cat'])
+    settings = f'mapper = {mapper}\nenv = {{ TOKEN = "{MARK}-mapper" }}\n'
+    (work / "count.toml").write_text(f'input = "s3://words/in/*"\noutput = "s3://words/out"\n{settings}')
     said = synod("mapreduce", "run", "count.toml", "--on", "cluster", env=os.environ | store, cwd=work, check=False)
     assert "2 lines" in said, said
 
