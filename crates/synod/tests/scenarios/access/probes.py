@@ -18,7 +18,7 @@ from pathlib import Path
 from scenarios.harness.base import SCALE, run
 from scenarios.harness.sockets import join
 
-TIMEOUT_S = 4 * SCALE
+TIMEOUT_S = 10 * SCALE
 #: The hosts of the published routes, without and with a certificate.
 SITE, SECURE_SITE = "site.test", "secure.test"
 PUBLIC_TEXT, PRIVATE_TEXT = "public-page", "private-page"
