@@ -155,7 +155,7 @@ fn settings_that_affect_data_or_exposure_are_refused() {
     for (settings, wanted) in [
         ("volumes: ['./absent:/x:ro']", "does not exist"),
         ("volumes: [{ type: bind, source: /run/docker.sock, target: /x }]", "b: !reset null"),
-        ("volumes: ['data:/x:rshared']", "option rshared"),
+        ("volumes: ['data:/x:rshared']", "needs `type: bind`"),
         ("volumes: ['missing:/x']", "not declared"),
         ("volumes: ['data:/x'], scale: 2, ports: ['81:80']", "cannot publish a fixed port"),
         ("ports: ['localhost:81:80']", "not an IP address"),
@@ -360,10 +360,11 @@ services:
 ";
 
 #[test]
-fn a_one_off_service_gets_no_image_volume() {
+fn a_one_off_service_keeps_its_image_volume() {
     let project = with_image_volumes(read(ONE_OFF), &["/db"]);
-    assert!(project.findings.refused.is_empty() && mounts(&project).is_empty());
-    assert_eq!(paths(&project.findings.ignored), ["services.a"]);
+    assert_eq!(project.findings.refused, []);
+    assert!(!project.services[0].job.is_service);
+    assert!(matches!(&mounts(&project)[..], [mount] if mount.ends_with(":/db")));
 }
 
 #[test]

@@ -225,7 +225,7 @@ fn deploy_and_update() {
     let is_push =
         |line: &str| line.contains("docker push 127.0.0.1:") && line.ends_with("/redis:7");
     assert!(stderr.lines().any(is_push), "{stderr}");
-    assert!(stderr.contains("services.db.logging: not supported"), "{stderr}");
+    assert!(stderr.contains("services.db.logging: Synod stores"), "{stderr}");
     redis.push(&registry, &login, "redis", "7");
     assert_eq!(up.deploy(&["--dry-run"]).0, "cache=start db=start web=start");
     assert!(!up.try_run(&["job", "list"]).unwrap().contains("shop-"));
