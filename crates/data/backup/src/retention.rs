@@ -250,7 +250,7 @@ mod tests {
     fn each_rule_keeps_the_newest_backup_of_its_periods() {
         // 1 March 2026 is a Sunday.
         let backups = ["01-31T03", "02-28T03", "03-01T03", "03-02T03", "03-02T15"].map(backup);
-        let kept = |rules: &str| kept_at("03-09T00", rules, &backups);
+        let kept = |rules: &str| kept_at("03-09T00", &format!("{rules},min-age=0s"), &backups);
         assert_eq!(kept("last=2"), "03-02T03 03-02T15");
         assert_eq!(kept("hourly=2"), "03-02T03 03-02T15");
         assert_eq!(kept("daily=3"), "02-28T03 03-01T03 03-02T15");
@@ -277,6 +277,19 @@ mod tests {
     }
 
     #[test]
+    fn clock_that_is_ahead_ages_no_backup() {
+        let backups = ["03-01T03", "03-02T03", "03-02T15", "12-01T00"].map(backup);
+        assert_eq!(kept_at("12-01T00", "last=1", &backups[..3]), "03-02T03 03-02T15");
+
+        // A node also knows that its latest backup has the wrong date.
+        let mut history = history(&backups, "12-01T00");
+        history.set_clock_jump(backups[3].created_ms() - backups[2].created_ms());
+        let rules: Retention = "last=1".parse().unwrap();
+        let kept = Vec::from_iter(rules.keep(&history).into_keys());
+        assert_eq!(kept, ["03-02T03", "03-02T15", "12-01T00"]);
+    }
+
+    #[test]
     fn failed_dumps_do_not_displace_good_backups() {
         let failed = |time| with_volume(time, VolumeData::Failed("exit code 1".into()));
         let backups =
@@ -300,7 +313,8 @@ mod tests {
             [("03-01T03", 9_000), ("03-02T03", 8_000), ("03-03T03", 900), ("03-04T03", 900)];
         let backups = sizes.map(|(time, bytes)| with_dump(time, bytes));
         assert_eq!(kept_at("03-31T00", "last=2", &backups), "03-01T03 03-02T03 03-03T03 03-04T03");
-        assert_eq!(kept_at("04-02T00", "last=2", &backups), "03-03T03 03-04T03");
+        let later = [&backups[..], &[with_dump("04-02T00", 900)]].concat();
+        assert_eq!(kept_at("04-02T00", "last=2", &later), "03-04T03 04-02T00");
         assert_eq!(kept_at("03-31T00", "last=1,before-shrink=0s", &backups), "03-04T03");
         // The first smaller backup never displaces, however old its predecessor is.
         assert_eq!(kept_at("12-01T00", "last=1", &backups[..3]), "03-02T03 03-03T03");

@@ -226,7 +226,10 @@ x-synod: { host_paths: { ./src: /srv/src, ./in: null, old: /var/old } }
         Vec::from_iter(a.job.host_resources()),
         ["/srv/src/static", "/My.Shop/in", "/var/old", "/mnt/d"]
     );
-    assert!(only_refusal(&read(&text.replace("'./in:/b'", "'./in:/b', '.:/e'"))).contains("list it under"));
+    assert!(
+        only_refusal(&read(&text.replace("'./in:/b'", "'./in:/b', '.:/e'")))
+            .contains("list it under")
+    );
     assert!(only_refusal(&read(&text.replace("o: bind", "o: addr=nas"))).contains("host_paths"));
 }
 

@@ -283,8 +283,14 @@ pub fn plan_promotion(
     now_ms: u64,
 ) -> Result<VolumeSwitch, String> {
     let mut switch = plan_takeover(view, group, &copy.node, now_ms)?;
+    for record in switch.records.values_mut() {
+        record.created_ms = copy.id;
+        // The commit puts in its own time.
+        if record.replaced_ms == switch.created_ms {
+            record.replaced_ms = copy.id;
+        }
+    }
     switch.created_ms = copy.id;
-    switch.records.values_mut().for_each(|record| record.created_ms = copy.id);
     Ok(switch)
 }
 

@@ -123,7 +123,8 @@ fn earlier_backup_that_has_lost_a_chunk_no_longer_counts() {
         };
         assert_eq!(look(), (4, None));
 
-        prune(&repository, &"last=3,before-shrink=0s".parse().unwrap(), None, false).unwrap();
+        prune(&repository, &"last=3,before-shrink=0s,min-age=0s".parse().unwrap(), None, false)
+            .unwrap();
         assert_eq!(look(), (3, None));
 
         let chunk = backups[1].dumps().next().unwrap().1.chunks[0].file_name();

@@ -163,7 +163,7 @@ fn interrupted_prune_does_not_look_like_an_attack() {
         cluster.back_up(&repository).unwrap()
     }));
 
-    let rules = "last=1,before-shrink=0s".parse().unwrap();
+    let rules = "last=1,before-shrink=0s,min-age=0s".parse().unwrap();
     store.interrupt_each(
         || prune(&repository, &rules, None, false),
         |_| {

@@ -11,7 +11,7 @@ const FOREVER: Policy = Policy::Locked(u64::MAX);
 const SEGMENTS_PER_NIGHT: u64 = 3;
 
 fn keep_three(repository: &Repository) -> PruneReport {
-    prune(repository, &"last=3,before-shrink=0s".parse().unwrap(), None, false).unwrap()
+    prune(repository, &"last=3,before-shrink=0s,min-age=0s".parse().unwrap(), None, false).unwrap()
 }
 
 fn never_wait(phase: &'static str, _: u64, _: Option<u64>) {

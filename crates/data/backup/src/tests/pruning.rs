@@ -4,7 +4,7 @@ use super::*;
 use crate::lock::LockKind;
 
 fn keep_last(repository: &Repository, dry_run: bool) -> Result<PruneReport> {
-    prune(repository, &"last=1,before-shrink=0s".parse().unwrap(), None, dry_run)
+    prune(repository, &"last=1,before-shrink=0s,min-age=0s".parse().unwrap(), None, dry_run)
 }
 
 fn stored_bytes(dir: &Path) -> u64 {
@@ -32,7 +32,7 @@ fn pruning_frees_only_what_no_kept_backup_needs() {
     std::fs::create_dir_all(dir.path().join("target/chunks/00")).unwrap();
     std::fs::write(&foreign_file, "").unwrap();
     let before = stored_bytes(dir.path());
-    let rule = "last=1".parse().unwrap();
+    let rule = "last=1,min-age=0s".parse().unwrap();
     let unknown = prune(&repository, &rule, Some("another cluster"), false);
     assert!(matches!(unknown, Err(BackupError::NotFound(_))));
     let held = prune(&repository, &rule, None, false).unwrap();
@@ -105,7 +105,7 @@ fn other_clusters_backups_are_not_displaced() {
     let dir = tempfile::tempdir().unwrap();
     let (repository, _, [first, second]) = two_backups(dir.path());
     let other = Cluster { id: 1, clock: 100, ..Cluster::default() }.back_up(&repository).unwrap();
-    let rule = "last=1,before-shrink=0s".parse().unwrap();
+    let rule = "last=1,before-shrink=0s,min-age=0s".parse().unwrap();
     assert!(prune(&repository, &rule, Some("1"), false).unwrap().removed.is_empty());
     let report = keep_last(&repository, false).unwrap();
     assert_eq!((report.removed, report.retained), (vec![first.id], vec![second.id, other.id]));

@@ -90,7 +90,8 @@ fn pruned_backups_stay_away_and_deleted_ones_return_after_days() {
         cluster.dump = noise(night, 500);
         cluster.back_up(&repository).unwrap().id
     }));
-    prune(&repository, &"last=2,before-shrink=0s".parse().unwrap(), None, false).unwrap();
+    prune(&repository, &"last=2,before-shrink=0s,min-age=0s".parse().unwrap(), None, false)
+        .unwrap();
     assert_eq!(salvage_time(store.target(), &key()).unwrap(), None);
 
     // The thief also claims that pruning has deleted the newest backup.

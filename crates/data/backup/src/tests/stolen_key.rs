@@ -274,7 +274,8 @@ fn audit_notices_any_chunk_and_any_backup_but_excuses_pruning() {
     assert_eq!(lost(), None);
     assert_eq!(store.state().requests, 2);
 
-    prune(&repository, &"last=2,before-shrink=0s".parse().unwrap(), None, false).unwrap();
+    prune(&repository, &"last=2,before-shrink=0s,min-age=0s".parse().unwrap(), None, false)
+        .unwrap();
     assert_eq!(store.count(&ids[0]), 0);
     assert_eq!(lost(), None);
     store.lose(&ids[1]);

@@ -10,7 +10,7 @@ fn prune_one(repository: &Repository) -> PruneReport {
         cluster.dump = noise(seed, 5_000);
         cluster.back_up(repository).unwrap();
     }
-    prune(repository, &"last=1,before-shrink=0s".parse().unwrap(), None, false).unwrap()
+    prune(repository, &"last=1,before-shrink=0s,min-age=0s".parse().unwrap(), None, false).unwrap()
 }
 
 #[test]

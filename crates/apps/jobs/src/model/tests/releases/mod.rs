@@ -219,7 +219,7 @@ fn unchanged_file_makes_no_release_and_adopts_running_jobs_without_a_restart() {
     world.settle();
     world.submit(ROLLBACK);
     world.settle();
-    assert_eq!((world.running(), world.password().unwrap()), (whole(1), "first".into()));
+    assert_eq!((world.running(), world.password().unwrap()), (whole(1), "second".into()));
     assert!(world.routes().contains("shop.test"), "it is older than all releases");
 }
 
