@@ -68,7 +68,7 @@ fn failover_bugs_are_found() {
     for (bug, story, rule) in [
         (Bug::ShortWait, "cut", Rule::OneWriter),
         (Bug::LeaseCountsFromAnswer, "freeze", Rule::OneWriter),
-        (Bug::ArmedWithoutEvidence, "unfence 12 cut deploy", Rule::NoLoss),
+        (Bug::ArmedWithoutEvidence, "unfence 12 deploy 1 cut", Rule::NoLoss),
         (Bug::IgnoresDiscards, "unfence 12 deploy 1 discard-task cut", Rule::NoLoss),
         (Bug::IgnoresDiscards, "unfence 12 deploy 1 discard-grant cut", Rule::NoLoss),
         (Bug::IgnoresMaxLoss, "stalled-copies 50 death", Rule::NoLoss),
