@@ -42,8 +42,8 @@ enum Decision {
     /// The jobs carry the project's files already.
     Repeat,
     Merge {
-        files: ProjectFiles,
-        marker: Option<Marker>,
+        files: Box<ProjectFiles>,
+        marker: Option<Box<Marker>>,
         merge: Merge,
         left_out: BTreeSet<String>,
     },
@@ -99,7 +99,7 @@ impl Project {
             Ok(Decision::Keep) => self.keep_files(volume, view),
             Ok(Decision::Repeat) => self.deploy_files(volume, None, view),
             Ok(Decision::Merge { files, marker, merge, left_out }) => {
-                self.deploy_files(volume, Some((&files, marker.as_ref(), &merge)), view);
+                self.deploy_files(volume, Some((&*files, marker.as_deref(), &merge)), view);
                 self.report_merge(volume, &merge, &left_out);
             }
         }
@@ -192,7 +192,8 @@ impl Edits<'_> {
         }
 
         let left_out = self.left_out(&proposal, &merge, answers)?;
-        Ok(Decision::Merge { files: proposal.files, marker, merge, left_out })
+        let files = Box::new(proposal.files);
+        Ok(Decision::Merge { files, marker: marker.map(Box::new), merge, left_out })
     }
 
     /// Divides the differences from a volume without a base into the user's and the containers'.
