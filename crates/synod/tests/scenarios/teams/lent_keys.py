@@ -78,7 +78,7 @@ def ends_with_the_job() -> None:
         (403, "PUT", "/results/copy", "-H", "x-amz-copy-source: private/a"),
         (403, "DELETE", "/results"),
     ]:
-        assert s3(lent, method, path, *options) == expected, (method, path)
+        assert s3(lent, str(method), str(path), *map(str, options)) == expected, (method, path)
     assert s3(lent.replace("@logs@", "@private@"), "GET", "/private/a") == 403
     assert status(f"{S3_URL}/v2/", "-u", lent) == 401
 

@@ -8,6 +8,7 @@ import os
 import secrets
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
 from scenarios.harness.base import SYNOD, key_pair, main, run, start_cluster, synod, wait_for
@@ -53,6 +54,14 @@ def login(user: str) -> dict[str, str]:
 @functools.cache
 def certificate(user: str) -> Path:
     return cluster().certificate(user)
+
+
+def eventually(what: str, assertion: Callable[[], None]) -> None:
+    def holds() -> bool:
+        assertion()
+        return True
+
+    wait_for(what, holds, 10)
 
 
 def call(user: str, path: str, body: object = None) -> str:
@@ -234,7 +243,7 @@ def values_end_with_their_application() -> None:
     synod("job", "stop", "uploaded")
     left = synod("get", "--prefix", "--keys-only", "synod/")
     assert "shop/secret" not in left and "synod/release/shop" not in left and "job/shop-web" not in left, left
-    wait_for("the worker's cleanup", lambda: assert_clean_files(cluster().work / "n2") is None, 10)
+    eventually("the worker's cleanup", lambda: assert_clean_files(cluster().work / "n2"))
 
 
 def cluster_that_is_sealed_later() -> None:
@@ -253,7 +262,7 @@ def cluster_that_is_sealed_later() -> None:
     machine.boot()
     wait_for("the rotation", lambda: synod("admin", "secrets", "rotate"))
 
-    wait_for("the sealing", lambda: assert_clean("the snapshot", cluster().snapshot()) is None, 10)
+    eventually("the sealing", lambda: assert_clean("the snapshot", cluster().snapshot()))
     assert record("early")["job"]["env"] == {"A": f"{MARK}-early"}
 
 
