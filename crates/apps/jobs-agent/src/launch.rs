@@ -6,7 +6,7 @@ use crate::task_runner::{AgentContext, TaskRunner};
 use crate::volumes::{self, DATA_DIR, VolumeLock};
 use crate::{load_gate, peers};
 use std::collections::BTreeMap;
-use std::os::unix::fs::{chown, symlink};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use synod_jobs::Job;
@@ -63,6 +63,12 @@ pub(crate) async fn complete(
         spec.run_as = RunAs::resolve(user, dirs)
             .map_err(|error| format!("cannot run as {user} on {node}: {error}"))?;
     }
+    if let Some(user) = spec.run_as.as_ref().filter(|_| settings.overrides.task_user.is_some()) {
+        for dir in &data {
+            let taken = take_over(dir, user).await;
+            taken.map_err(|e| format!("cannot give {} to the task's user: {e}", dir.display()))?;
+        }
+    }
     prepare_dirs(job, &work, &data, spec.run_as.as_ref())
         .map_err(|e| format!("cannot prepare {}: {e}", work.display()))
 }
@@ -87,6 +93,22 @@ fn choose_user<'a>(
         )),
         _ => Ok(task_user),
     }
+}
+
+/// Gives root's files in a volume to the only user as which the node's tasks may run.
+async fn take_over(dir: &Path, user: &RunAs) -> io::Result<()> {
+    if fs::metadata(dir)?.uid() != 0 {
+        return Ok(());
+    }
+
+    // It follows no link, and changes a directory after its entries, so an interrupted run is repeated.
+    let mut command = tokio::process::Command::new("chown");
+    command.args(["-hRP", "--from=0", &format!("{}:{}", user.uid, user.gid)]).arg(dir);
+    let output = command.kill_on_drop(true).output().await?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+    }
+    Ok(())
 }
 
 /// Creates the working directory with its links to the volumes, and makes the task's user its

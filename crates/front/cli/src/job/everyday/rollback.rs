@@ -31,8 +31,8 @@ pub struct RollbackArgs {
     /// [default: the one before the last change]
     #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
     to: Option<u64>,
-    /// Has no effect, because secrets always keep their values
-    #[arg(long, hide = true)]
+    /// Leave an application's secrets as they are, which is the default
+    #[arg(long)]
     keep_secrets: bool,
     /// Print what the rollback would change, and change nothing
     #[arg(long)]
