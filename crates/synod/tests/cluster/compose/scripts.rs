@@ -83,6 +83,13 @@ fn adoption_over_ssh_moves_out_again() {
     adopt(&["over_ssh_and_out"]);
 }
 
+#[test]
+fn adopted_rabbitmq_finds_its_data() {
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("zstd", "apt-get install zstd");
+    adopt(&["rabbitmq"]);
+}
+
 /// `ADOPT_MEGABYTES=2048` sets the size of its uploads.
 #[test]
 fn wordpress_moves_in_from_docker_under_traffic_and_out_again() {

@@ -1,7 +1,7 @@
 """Moves Compose projects in from a real Docker engine while a visitor writes to them, and out again.
 
 The arguments are cases, and optionally `--megabytes=N` for the size of `./uploads` and `--seed=N` for the
-moments of the kills. `wordpress` runs only if it is named, because its images need the network once.
+moments of the kills. `wordpress` and `rabbitmq` run only if they are named, because their images need the network once.
 """
 
 import argparse
@@ -791,6 +791,31 @@ def directories() -> None:
     shutil.rmtree(project)
 
 
+def rabbitmq() -> None:
+    """The broker finds its data by its host name, which Docker has made up."""
+    images.load(images.BY_NAME["rabbitmq"])
+    environment = {"RABBITMQ_ERLANG_COOKIE": "not-a-secret", "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1"}
+    broker = {"image": "rabbitmq:3", "environment": environment, "volumes": ["data:/var/lib/rabbitmq"], "restart": "always"}
+    site = Site("broker", {"services": {"web": broker}, "volumes": {"data": {}}}, "", "")
+    site.compose("up", "--detach")
+    wait_for("the broker", lambda: site.compose("exec", "-T", "web", "bash", "-c", ": </dev/tcp/127.0.0.1/5672 && echo open"), 120)
+    site.compose("exec", "-T", "web", "docker-entrypoint.sh", "rabbitmqctl", "add_vhost", "orders")
+
+    def virtual_hosts() -> list[str]:
+        return synod("job", "exec", "broker-web", "--", "docker-entrypoint.sh", "rabbitmqctl", "--silent", "list_vhosts", input="").split()
+
+    site.project["services"]["web"]["ports"] = [f"{site.port}:5672"]
+    site.write_file()
+    site.adopt("runs on Synod")
+    assert "orders" in wait_for("the adopted broker", virtual_hosts, 120)
+
+    environment["RELEASE"] = "2"
+    site.write_file()
+    synod("deploy", "--min-healthy-time=1s", cwd=site.directory)
+    assert "orders" in wait_for("the updated broker", virtual_hosts, 120)
+    site.remove()
+
+
 def wordpress() -> None:
     for name in ("wordpress", "mariadb"):
         images.load(images.BY_NAME[name])
@@ -851,11 +876,13 @@ def test() -> None:
     build_image("box:1", {})
     build_image("web:1", {}, "VOLUME /cache")
     cases = [directories, killed, asked, unhealthy, wrong_route, colleague, side_door, tunnel, single_files, containerd_store, silent, over_ssh_and_out, few_rights, lost_machine]
-    run_cases(*cases, *([wordpress] if "wordpress" in sys.argv else []))
+    run_cases(*cases, *(case for case in (wordpress, rabbitmq) if case.__name__ in sys.argv))
 
 
 if __name__ == "__main__":
     if "wordpress" in sys.argv and os.getpid() != 2:
         images.build(images.BY_NAME["wordpress"])
         images.build(images.BY_NAME["mariadb"])
+    if "rabbitmq" in sys.argv and os.getpid() != 2:
+        images.build(images.BY_NAME["rabbitmq"])
     main(test)
