@@ -152,7 +152,7 @@ class Synod:
             client, peer = (f"http://10.0.0.{node}:{port}" for port in (2379, 2380))
             data = str(folder / f"n{node}")
             where = ["--listen-client-urls", client, "--advertise-client-urls", client]
-            where += ["--listen-peer-urls", peer, "--listen-http-urls", "", "--data-dir", data]
+            where += ["--listen-peer-urls", peer, "--listen-http-urls", "", "--data-dir", data, "--allow-everybody=true"]
             on(node, [program, "server", "--name", f"n{node}", "--initial-cluster", cluster, "--jobs", *where])
         os.environ["SYNOD_ENDPOINTS"] = self.ENDPOINTS
         begin([program, "proxy", "--listen", f"127.0.0.1:{FRONT}"], "proxy.log")

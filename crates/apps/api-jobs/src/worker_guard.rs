@@ -5,6 +5,7 @@
 //! denied.
 
 use crate::tickets::{INVALID, NO_USERS, VALID, VERIFY_EXEC_PATH, VERIFY_PATH, query_param};
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -13,6 +14,11 @@ use synod_client::{Access, address_of};
 use synod_http::{Admission, Caller, Guard, Rejection, Request};
 use synod_jobs::api::EXEC_PATH;
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
+
+/// Tells whether a node keeps strangers from storing jobs. The body is one of the two words below.
+pub const TRUST_PATH: &str = "/synod/job/trust";
+pub const TRUSTED: &str = "trusted";
+pub const UNTRUSTED: &str = "untrusted";
 
 /// Timeout for one node to verify a ticket.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,6 +49,26 @@ impl Verifier {
     /// Returns whether the cluster is known to issue tickets.
     pub async fn uses_tickets(&self) -> bool {
         self.verify("", "").await == Verdict::Invalid
+    }
+
+    /// Returns whether the worker may run the cluster's jobs, or `None` if no node says so. One node
+    /// that admits strangers is enough to refuse.
+    pub async fn is_trusted(&self) -> Option<bool> {
+        if self.uses_tickets().await {
+            return Some(true);
+        }
+
+        let questions: Vec<_> = self.endpoints.iter().map(|one| self.is_trusted_at(one)).collect();
+        join_all(questions).await.into_iter().flatten().min()
+    }
+
+    async fn is_trusted_at(&self, endpoint: &str) -> Option<bool> {
+        let response = tokio::time::timeout(VERIFY_TIMEOUT, self.fetch(endpoint, TRUST_PATH));
+        match response.await.ok()?? {
+            (200, body) if body == TRUSTED => Some(true),
+            (200, body) if body == UNTRUSTED => Some(false),
+            _ => None,
+        }
     }
 
     /// Returns whether a node says that a running command's user has lost the right to it.

@@ -75,6 +75,7 @@ mod start_queue;
 mod task_health;
 mod task_runner;
 mod task_usage;
+pub mod trust;
 mod upload;
 mod visitor_gate;
 mod volume_transfer;
@@ -85,7 +86,7 @@ pub use connections::Connections;
 pub use fingerprint::port_space;
 pub use machine_settings::MachineSettings;
 pub use node::{
-    AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,
+    AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, WorkGate, run_node, run_scheduler, session_ttl,
 };
 pub use shutdown::stop_unsupervised;
 pub use synod_jobs_containers::{exec_in_rootfs, run_checker};

@@ -13,6 +13,7 @@ use crate::{MachineSettings, adopt, fingerprint, registration};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -36,6 +37,35 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 const FAILURES_BEFORE_WARNING: u64 = 6;
 /// Timeout for releasing or handing over grants at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Opening = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Keeps an agent from opening a session while its machine must not run the cluster's jobs. The default
+/// is always open.
+#[derive(Clone, Default)]
+pub struct WorkGate(Option<Arc<dyn Fn() -> Opening + Send + Sync>>);
+
+impl WorkGate {
+    /// Creates a gate that is open once the future from `wait` has resolved.
+    pub fn new<F>(wait: impl Fn() -> F + Send + Sync + 'static) -> WorkGate
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        WorkGate(Some(Arc::new(move || Box::pin(wait()))))
+    }
+
+    async fn pass(&self) {
+        if let Some(wait) = &self.0 {
+            wait().await;
+        }
+    }
+}
+
+impl std::fmt::Debug for WorkGate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WorkGate").finish_non_exhaustive()
+    }
+}
 
 /// The configuration of a node's agent and scheduler.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +94,8 @@ pub struct NodeSettings {
     pub schedules: bool,
     /// Where the agent registers its tasks to be measured.
     pub usage: Arc<crate::TaskUsage>,
+    /// Passed before each attempt to open a session, without which the node gets no tasks.
+    pub gate: WorkGate,
 }
 
 /// Validates the setting `job-session-ttl-s`. Errors are user-facing messages.
@@ -302,6 +334,7 @@ async fn open_with_retry(
 ) -> (Session, BTreeMap<String, i64>) {
     let mut failures = 0_u64;
     loop {
+        settings.gate.pass().await;
         let e = match open_session(client, &settings.name, runs, settings.session_ttl).await {
             Ok(opened) => return opened,
             Err(e) => e,

@@ -26,13 +26,16 @@ pub struct RunAs {
 const DEFAULT_TASK_USERS: [&str; 3] = ["synod-task", "nobody", "65534"];
 
 /// Returns the only user as which tasks may run outside isolated containers. An agent that runs as root
-/// and `has_key` needs one, unless it is configured as `root`. Errors are user-facing messages.
-pub fn choose_task_user(configured: Option<&str>, has_key: bool) -> Result<Option<String>, String> {
+/// and `has_secrets` needs one, unless it is configured as `root`. Errors are user-facing messages.
+pub fn choose_task_user(
+    configured: Option<&str>,
+    has_secrets: bool,
+) -> Result<Option<String>, String> {
     let is_root = geteuid().is_root();
     let user = match configured {
         Some("root") if is_root => return Ok(None),
         Some(user) => user,
-        None if is_root && has_key => {
+        None if is_root && has_secrets => {
             let usable = DEFAULT_TASK_USERS.into_iter().find(|user| check_task_user(user).is_ok());
             usable.unwrap_or(DEFAULT_TASK_USERS[0])
         }

@@ -1,6 +1,7 @@
 //! Connects Consul's API to a node's routers, and to a proxy's admin listener.
 
 use crate::security::guard::consul_guard;
+use crate::security::local_access::welcomes_guests;
 use crate::settings::Settings;
 use std::sync::Arc;
 use synod_api_consul::{ConsulApi, ProxyApi, Registrar, ServiceTable, required_access};
@@ -21,7 +22,12 @@ pub fn start(
 ) -> Option<Router> {
     let keyspace = etcd.keyspace();
     let connections = etcd.connections();
-    let api = ConsulApi::new(keyspace.clone(), settings.name.clone(), connections.clone());
+    let api = ConsulApi::new(
+        keyspace.clone(),
+        settings.name.clone(),
+        connections.clone(),
+        welcomes_guests,
+    );
     let permission = |request: &Request| {
         if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }
     };

@@ -1,6 +1,7 @@
 //! Runs a node's job agent.
 
 use crate::security::certificates::own_address;
+use crate::security::tasks::{NodeTrust, node_task_user};
 use crate::series_reports::Reporter;
 use crate::settings::{Settings, split_list};
 use crate::{CliResult, sd_notify};
@@ -13,7 +14,9 @@ use std::time::Duration;
 use synod_api_etcd::EtcdApi;
 use synod_client::Access;
 use synod_http::{InProcess, ListenConfig};
-use synod_jobs_agent::{AgentStop, MachineSettings, NodeSettings, run_node, run_scheduler};
+use synod_jobs_agent::{
+    AgentStop, MachineSettings, NodeSettings, WorkGate, run_node, run_scheduler,
+};
 use synod_kv_coordination::WORKER_ROLE;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
@@ -104,7 +107,8 @@ pub fn start(
     offered: Arc<AtomicBool>,
 ) -> CliResult<Option<AgentHandle>> {
     let Some(listen_address) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
-    let task_user = crate::security::tasks::node_task_user(settings)?;
+    let trust = NodeTrust::new(settings, listening, handle);
+    let task_user = node_task_user(settings, trust.expects_users())?;
     if task_user.is_none() && handle.published().users().enabled {
         tracing::warn!(
             "jobs run as this node's OS user, so anyone who can submit a job can read the node's \
@@ -135,6 +139,7 @@ pub fn start(
             session_ttl,
             offered,
             may_schedule: true,
+            gate: trust.gate(),
         },
         &settings.data_dir,
     )
@@ -199,6 +204,8 @@ pub struct AgentConfig {
     pub offered: Arc<AtomicBool>,
     /// Whether the node may become the scheduler.
     pub may_schedule: bool,
+    /// Holds the agent back while the cluster admits strangers.
+    pub gate: WorkGate,
 }
 
 /// Starts a job agent.
@@ -216,6 +223,7 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
         session_ttl,
         offered,
         may_schedule: schedules,
+        gate,
     } = config;
     let lock = lock_dir(&dir)?;
     let settings = NodeSettings {
@@ -229,6 +237,7 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
         overrides,
         offered,
         schedules,
+        gate,
         usage: Arc::default(),
         shim_args: vec!["job".into(), "keep".into()],
     };

@@ -2,7 +2,7 @@
 
 use crate::config::{env_vars, origins, preflight};
 use crate::security::guard::guard;
-use crate::security::tasks;
+use crate::security::{local_access, tasks};
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
     CliResult, ServerResult, cell_listeners, consul, full_disk, job_agent, listeners, monitor,
@@ -58,7 +58,7 @@ fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
     if args.with_parent {
         die_with_parent();
     }
-    set_owner(args.owner_uid.or_else(|| tasks::default_owner(&settings)))?;
+    choose_owner(args.owner_uid, &settings)?;
 
     // Only `synod up` and `synod demo` name an owner, and their clusters expect no backups.
     if args.owner_uid.is_some() && settings.backup_to.is_empty() {
@@ -66,6 +66,21 @@ fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
     }
     env_vars::warn_unknown("SYNOD_", known_vars);
     run_node(&settings)
+}
+
+/// Gives the node the owner that `synod up` has named, or else the default one.
+fn choose_owner(named: Option<u32>, settings: &Settings) -> CliResult {
+    let result = set_owner(named.or_else(|| tasks::default_owner(settings)));
+    if named.is_some() || settings.jobs {
+        return result;
+    }
+
+    // The node can serve without an owner, because workers then refuse its jobs.
+    if let Err(error) = result {
+        tracing::warn!(error, "this node has no owner");
+    }
+    local_access::mark_as_plain();
+    Ok(())
 }
 
 /// Makes this process part of a local cluster that belongs to a user.
@@ -407,6 +422,7 @@ async fn start_apis(
         &settings.listen_s3_urls,
         !settings.backup_to.is_empty(),
     );
+    tasks::NodeTrust::new(settings, listening, handle).route(&mut router);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, keyspace, monitor::member_client(settings));
     let failing = FailingReceivers::default();

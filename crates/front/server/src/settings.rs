@@ -181,7 +181,7 @@ settings! {
     tls_max_version: String = String::new(), "SYNOD_TLS_MAX_VERSION", "VERSION";
     /// Also accept plaintext connections on https:// URLs, while a cluster migrates to TLS [default: false]
     allow_plain: bool = false, "SYNOD_ALLOW_PLAIN", "BOOL";
-    /// Confirm that anyone who can reach this node may read, write and run jobs, so that `synod status` does not warn about it. A cluster file then enables no authentication in a cluster that has data [default: false]
+    /// Confirm that anyone who can reach this node may read, write and run jobs. Without it, a cluster that admits strangers runs no jobs, a node on loopback belongs to the user who started it, and `synod status` warns about open addresses. A cluster file then enables no authentication in a cluster that has data [default: false]
     allow_everybody: bool = false, "SYNOD_ALLOW_EVERYBODY", "BOOL";
     /// Serve /metrics without authentication on the client URLs too [default: false]
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
@@ -267,7 +267,7 @@ settings! {
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
     /// Schedule jobs and run them on this node. On loopback, only you and root can submit them. On other addresses, whoever can reach a node can, until you enable authentication [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
-    /// Run programs without an image only as this user, and refuse containers that are not isolated. `root` lifts both restrictions [default: with a TLS or sealing key, synod-task or else nobody]
+    /// Run programs without an image only as this user, and refuse containers that are not isolated. `root` lifts both restrictions [default: for root with users, a TLS key or a sealing key, synod-task or else nobody]
     task_user: String = String::new(), "SYNOD_TASK_USER", "USER";
     /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
@@ -448,7 +448,7 @@ impl Settings {
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
             return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
-        crate::security::tasks::node_task_user(self)?;
+        crate::security::tasks::node_task_user(self, false)?;
         crate::backup::validate(self)?;
         crate::zookeeper::limits(self)?;
         if self.s3_lost_after_s < 4 {

@@ -2,6 +2,7 @@
 
 use crate::config::toml_file;
 use crate::job_agent::AgentHandle;
+use crate::security::tasks::work_gate;
 use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
 use crate::{CliResult, ServerResult, job_agent, node, sd_notify};
@@ -13,7 +14,7 @@ use synod_cli_base::access::{MembersArgs, access};
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
 use synod_jobs_agent::run_as::choose_task_user;
-use synod_jobs_agent::{AgentStop, MachineSettings};
+use synod_jobs_agent::{AgentStop, MachineSettings, WorkGate};
 use synod_join::identity::Interruption;
 use synod_join::worker_args::{JoinArgs, Presence};
 use synod_tls::{Tls, TlsOptions};
@@ -50,9 +51,12 @@ pub struct WorkerArgs {
     private_ports: bool,
     /// Run programs without an image only as this user, and refuse containers that are not isolated,
     /// so that tasks cannot read this machine's keys. `root` lifts both restrictions [default: for root
-    /// with a certificate, synod-task or else nobody]
+    /// with credentials, synod-task or else nobody]
     #[arg(long, env = "SYNOD_TASK_USER", value_name = "USER")]
     task_user: Option<String>,
+    /// Take jobs even from a cluster in which anyone who reaches a node may run them
+    #[arg(long, env = "SYNOD_ALLOW_EVERYBODY", value_parser = clap::builder::BoolishValueParser::new())]
+    allow_everybody: bool,
     /// Directory for job output, for objects, and for the certificate from --join
     #[arg(long, default_value = "synod-worker", value_name = "DIR")]
     data_dir: PathBuf,
@@ -133,6 +137,15 @@ fn machine_settings(args: &WorkerArgs) -> CliResult<MachineSettings> {
     })
 }
 
+/// Returns the gate that asks the nodes whether they admit strangers.
+fn ask_nodes(verifier: &Arc<Verifier>) -> WorkGate {
+    let verifier = verifier.clone();
+    work_gate(move || {
+        let verifier = verifier.clone();
+        async move { verifier.is_trusted().await }
+    })
+}
+
 async fn serve(mut args: WorkerArgs) -> ServerResult {
     if let Some(file) = args.members.access.cluster_file() {
         return Err(job_agent::cluster_file_error(file).into());
@@ -141,8 +154,8 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
     let mut overrides = machine_settings(&args)?;
     let Presence { name, listen: address, advertise_url, identity } =
         args.join.resolve(&mut args.members, &args.data_dir).await?;
-    let has_key = args.members.access.client_cert().is_some();
-    overrides.task_user = choose_task_user(args.task_user.as_deref(), has_key)?;
+    let has_secrets = args.members.access.has_credentials();
+    overrides.task_user = choose_task_user(args.task_user.as_deref(), has_secrets)?;
 
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -172,6 +185,7 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
     } else {
         url_with_key
     };
+    let gate = if args.allow_everybody { WorkGate::default() } else { ask_nodes(&verifier) };
     let authority = synod_api_jobs::Authority::Worker(verifier.clone());
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     synod_api_jobs::output::route(&mut router, job_agent::jobs_dir(&args.data_dir), authority);
@@ -199,6 +213,7 @@ async fn serve(mut args: WorkerArgs) -> ServerResult {
         overrides,
         session_ttl,
         may_schedule: identity.is_none(),
+        gate,
     };
     let agent = job_agent::spawn_agent(agent_config, &args.data_dir)?;
     tracing::info!(node = name, %address, "ready for jobs");

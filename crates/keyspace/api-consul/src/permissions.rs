@@ -26,6 +26,8 @@ pub struct Client {
     pub address: IpAddr,
     /// The call's name in the audit log.
     pub method: String,
+    /// Whether the caller is a guest who may register services and checks.
+    pub is_welcome_guest: bool,
 }
 
 /// Returns the stored keys of an entry or of a prefix. Permissions on them govern Consul's keys.
@@ -96,6 +98,7 @@ impl Client {
         self.permit_user(users)?;
         permissions.iter().try_for_each(|permission| match permission {
             Permission::Root => self.permit(users, AuthAction::Call(RequiredAccess::Root)),
+            Permission::Probe | Permission::Service(_) if self.is_welcome_guest => Ok(()),
             Permission::Probe => self.permit(users, AuthAction::Call(REGISTER_PROBES)),
             Permission::Service(name) => {
                 self.permit(users, AuthAction::Keys(&keys_of_service(name), KeyPermission::Write))

@@ -46,6 +46,7 @@ struct Inner {
     agent: Arc<Agent>,
     connections: Arc<ServerStats>,
     logged_features: Mutex<BTreeSet<String>>,
+    welcomes_guests: fn(&Keyspace) -> bool,
 }
 
 /// Returns the access that a request requires before its keys are known. As in Consul, the status
@@ -59,12 +60,22 @@ pub fn required_access(request: &Request) -> RequiredAccess {
 
 impl ConsulApi {
     /// Creates the API of the node with this name. Blocking queries return when `connections` begin
-    /// to drain.
-    pub fn new(keyspace: Keyspace, node: String, connections: Arc<ServerStats>) -> ConsulApi {
+    /// to drain. While `welcomes_guests`, the guests of a local cluster may register services.
+    pub fn new(
+        keyspace: Keyspace,
+        node: String,
+        connections: Arc<ServerStats>,
+        welcomes_guests: fn(&Keyspace) -> bool,
+    ) -> ConsulApi {
         let store =
             Store { keyspace, metrics: Metrics::default(), catalog: CatalogCache::default() };
         let agent = Arc::new(Agent::new(store, node));
-        ConsulApi(Arc::new(Inner { agent, connections, logged_features: Mutex::default() }))
+        ConsulApi(Arc::new(Inner {
+            agent,
+            connections,
+            logged_features: Mutex::default(),
+            welcomes_guests,
+        }))
     }
 
     /// Spawns the background work for sessions and checks. A node that serves the API must call this.
@@ -86,7 +97,7 @@ impl ConsulApi {
     /// Serves the console's summary of the catalog to a caller who may read all services.
     pub async fn overview(self, caller: Caller) -> http::Response<Body> {
         let method = "/synod/consul".to_owned();
-        let client = Client { principal: caller.identity, address: caller.address.ip(), method };
+        let client = self.0.client(caller, method);
         let result = run_as(Principal::Member, self.0.overview(&client)).await;
         result.unwrap_or_else(|reason| response::text(reason.status(), reason.to_string()))
     }
@@ -151,6 +162,17 @@ impl Inner {
         }
     }
 
+    fn client(&self, caller: Caller, method: String) -> Client {
+        let is_welcome_guest =
+            caller.identity == Principal::Guest && (self.welcomes_guests)(&self.store().keyspace);
+        Client {
+            principal: caller.identity,
+            address: caller.address.ip(),
+            method,
+            is_welcome_guest,
+        }
+    }
+
     async fn read_and_run(&self, call: Call, request: Request, caller: Caller) -> Result<Response> {
         let body = match read_body(request.into_body(), call.body_bytes_max()).await {
             Ok(body) => body,
@@ -158,7 +180,7 @@ impl Inner {
             Err(reason) => return Ok(reason.into()),
         };
         let method = format!("Consul/{}", call.name());
-        let client = Client { principal: caller.identity, address: caller.address.ip(), method };
+        let client = self.client(caller, method);
         self.run(&client, call, body).await
     }
 

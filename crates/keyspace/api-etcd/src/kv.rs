@@ -2,7 +2,7 @@
 
 use crate::access::{current_principal, permit_txn};
 use crate::handler::EtcdApi;
-use crate::{convert, error, znodes};
+use crate::{convert, error, guests, znodes};
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
 use synod_http::ClientError;
@@ -73,9 +73,16 @@ impl EtcdApi {
             return Err(error::wrong_cell());
         }
         let unbounded_read = unbounded_read.map(|key| (key, Instant::now()));
-        let read = if znodes::must_split(&published, &request.range)? {
+        let parts = if guests::must_narrow(&self.users(), &request.range) {
+            Some(Box::new(guests::split(&request)))
+        } else if znodes::must_split(&published, &request.range)? {
             permit_range(&self.users(), &request).map_err(error::to_status)?;
-            let [before, after] = znodes::split(&request);
+            Some(Box::new(znodes::split(&request)))
+        } else {
+            None
+        };
+        let read = if let Some(parts) = parts {
+            let [before, after] = *parts;
             // Boxed, so that this rare path does not enlarge the future of every read.
             let first = api.read_in_budget(published.clone(), before, |found, _| found);
             let first = Box::pin(first).await?;

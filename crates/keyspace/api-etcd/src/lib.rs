@@ -36,6 +36,7 @@ mod exposition;
 mod fast_path;
 mod gateway;
 mod grpc;
+mod guests;
 mod handler;
 mod health;
 mod kv;

@@ -28,6 +28,11 @@ fn node_set_up_by_hand_protects_its_data_and_keys() {
 }
 
 #[test]
+fn no_machine_runs_a_strangers_job_by_default() {
+    run("access.whose_jobs", &[], &[]);
+}
+
+#[test]
 fn foreign_page_in_a_real_browser_reads_and_changes_nothing() {
     require_program("chromium", "apt-get install chromium");
     require_program("curl", "apt-get install curl");

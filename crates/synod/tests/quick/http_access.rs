@@ -33,6 +33,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/console", ""),
     ("GET", "/", ""),
     ("GET", "/synod/job/verify?task=a.0.1", ""),
+    ("GET", "/synod/job/trust", ""),
     ("GET", "/synod/objects/key", "*"),
     ("GET", "/synod/secrets", "*"),
     ("GET", "/synod/rights", "*"),

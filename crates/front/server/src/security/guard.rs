@@ -52,6 +52,10 @@ impl Guard for UserGuard {
     fn admit(&self, request: &Request, need: RequiredAccess, caller: &mut Caller) -> Admission {
         let users = self.keyspace.users();
         if !users.enabled && caller.identity == Principal::Guest {
+            if local_access::is_open_call(&self.keyspace, request.uri().path(), need) {
+                caller.identity = Principal::Anonymous;
+                return Admission::Admit;
+            }
             return match local_access::check_guest(&users, request.uri().path(), need, caller) {
                 Ok(()) => Admission::Admit,
                 Err(reason) => Admission::Reject(rejection(reason)),

@@ -3,7 +3,7 @@
 pub(crate) mod certificates;
 pub(crate) mod credentials;
 pub(crate) mod guard;
-mod local_access;
+pub(crate) mod local_access;
 #[cfg(test)]
 pub(crate) mod redaction_tests;
 pub(crate) mod s3_key;

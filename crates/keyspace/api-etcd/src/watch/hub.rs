@@ -1,10 +1,12 @@
 //! Per-stream queues of watch events, and the sink through which the hub fills them.
 
+use crate::guests;
 use crate::{convert, znodes};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use synod_http::{LoadTracker, StallGuard};
 use synod_kv_state::{Event, Revision, SyncedWatcher, WatchKey, WatchSink};
@@ -29,6 +31,7 @@ pub(crate) enum QueueItem {
 
 /// The queue between the hub and one stream.
 pub(crate) struct WatchQueue {
+    is_guest: AtomicBool,
     items: Mutex<QueueState>,
     pub notify: Notify,
     bytes_max: usize,
@@ -58,7 +61,18 @@ impl WatchQueue {
     ) -> WatchQueue {
         let items = Mutex::default();
         let notify = Notify::new();
-        WatchQueue { items, notify, bytes_max, pending, load, client }
+        let is_guest = AtomicBool::new(false);
+        WatchQueue { items, notify, bytes_max, pending, load, client, is_guest }
+    }
+
+    /// Leaves out the events that a guest may not read, from now on.
+    pub fn limit_to_guest(&self) {
+        self.is_guest.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether the stream's client may see an event of one of its watches.
+    pub fn shows(&self, event: &Event) -> bool {
+        !self.is_guest.load(Ordering::SeqCst) || guests::may_read(&event.kv.key)
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
@@ -126,7 +140,9 @@ impl WatchSink<Arc<WatchQueue>> for EventEncoder {
             self.events.resize(revision.events.len(), [None, None]);
         }
         let prev = to.prev_kv;
-        let encoded = indexes.iter().map(|&i| {
+        let is_guest = to.queue.is_guest.load(Ordering::SeqCst);
+        let is_shown = |i: &&usize| !is_guest || to.queue.shows(&revision.events.event_at(**i));
+        let encoded = indexes.iter().filter(is_shown).map(|&i| {
             let cached = &mut self.events[i][usize::from(prev)];
             cached.get_or_insert_with(|| encode(&revision.events.event_at(i), prev)).clone()
         });

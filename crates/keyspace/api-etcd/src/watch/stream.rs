@@ -2,7 +2,7 @@
 
 use super::hub::{QueueItem, WatchQueue, Watcher};
 use crate::handler::EtcdApi;
-use crate::{convert, error, znodes};
+use crate::{convert, error, guests, znodes};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -177,6 +177,15 @@ impl WatchStream {
         self.send(response).await
     }
 
+    /// Checks that the caller may watch a range. A guest's wide range is filtered instead.
+    fn permit(&self, api: &EtcdApi, range: &KeyRange) -> Result<(), Status> {
+        if guests::must_narrow(&api.users(), range) {
+            self.queue.limit_to_guest();
+            return Ok(());
+        }
+        api.check_permission(range, KeyPermission::Read)
+    }
+
     async fn create(&mut self, mut r: pb::WatchCreateRequest) -> Result<(), Disconnected> {
         if r.key.is_empty() {
             // As in etcd, an empty key means the smallest key.
@@ -203,7 +212,7 @@ impl WatchStream {
             Ok(other) => other.unwrap_or_else(|| self.api.clone()),
             Err(rejection) => return self.reject_create(rejection.message()).await,
         };
-        if let Err(rejection) = api.check_permission(&range, KeyPermission::Read) {
+        if let Err(rejection) = self.permit(&api, &range) {
             return self.reject_create(rejection.message()).await;
         }
         if r.start_revision < 0 {
@@ -332,7 +341,7 @@ impl WatchStream {
         if std::mem::replace(&mut self.authorized_revision, revision) == revision {
             return Ok(());
         }
-        let rejection = |w: &Watch| w.api.check_permission(&w.range, KeyPermission::Read).err();
+        let rejection = |w: &Watch| self.permit(&w.api, &w.range).err();
         let forbidden = self.watches.iter().filter_map(|(id, w)| Some((*id, rejection(w)?)));
         for (id, reason) in forbidden.collect::<Vec<_>>() {
             self.cancel(id, 0, Some(reason.message())).await?;
@@ -474,7 +483,8 @@ impl WatchStream {
             revision = r.revision;
             let matching =
                 r.events.iter().filter(|e| !(if e.deleted { no_delete } else { no_put }));
-            let matching = matching.filter(|e| !znodes::is_hidden(&e.kv.key));
+            let matching =
+                matching.filter(|e| !znodes::is_hidden(&e.kv.key) && self.queue.shows(e));
             // Previous values at the compacted revision are gone.
             let prev = prev && r.revision > compacted;
             events.extend(matching.map(|e| Bytes::from(convert::event(e, prev).encode_to_vec())));

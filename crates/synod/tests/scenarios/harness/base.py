@@ -116,11 +116,17 @@ class Machine:
         # A scenario that is not about backups gets no warnings and no messages about their absence.
         if not any(option.startswith("--backup-") for option in options):
             settings.append("--backup-max-age-s=0")
+        # Only the scenario can reach its machines, so they run jobs without users.
+        if self.address.startswith("198.") and not any(option.startswith(("--allow-everybody", "--cluster-file")) for option in options):
+            settings.append("--allow-everybody=true")
         self.server = [*self.enter, str(program), "server", *urls, *settings, *timing, *options]
         self.boot()
 
     def boot(self) -> None:
-        self.node = start(self.name, *self.server)
+        # A scenario that enables users keeps its tasks' user across a restart.
+        keeps_root = "--jobs" in self.server and not any("key-file" in option for option in self.server)
+        variables = {"SYNOD_TASK_USER": "root"} if keeps_root else {}
+        self.node = start(self.name, *self.server, env=variables | os.environ)
         STOP_AT_EXIT.append(self.node)
 
     def crash(self) -> None:

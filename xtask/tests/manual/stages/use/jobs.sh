@@ -14,7 +14,7 @@ stop_all
 ## after: synod server --jobs
 takes_jobs 1
 stop_all
-synod server --name n1 --jobs --listen-client-urls http://10.0.0.1:2379,http://127.0.0.1:2379 2>n1.log &
+synod server --name n1 --jobs --allow-everybody --listen-client-urls http://10.0.0.1:2379,http://127.0.0.1:2379 2>n1.log &
 takes_jobs 1
 ## background: synod worker
 ## after: synod worker
