@@ -82,7 +82,8 @@ impl TaskKey {
         Ok(TaskKey { session, account })
     }
 
-    fn is_lent(&self) -> bool {
+    /// Returns whether the pair ends with the job, and is not the submitter's own.
+    pub fn is_lent(&self) -> bool {
         let terms = Loan::parse(&self.account.credentials.access_key);
         terms.is_some_and(|(loan, _)| loan.session == self.session.id())
     }

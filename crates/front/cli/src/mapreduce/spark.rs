@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_cli_base::note;
 use synod_mapreduce::{FailureCause, JobTotals, TaskFailure, TaskId, TaskReport};
 use synod_mapreduce_runner::{JobError, PreparedJob, SharedStore};
 
@@ -42,22 +41,27 @@ fn find_spark_submit() -> Result<PathBuf, JobError> {
 }
 
 /// Returns a key pair that ends with the job, if the job's buckets are in Synod's object store.
-async fn lend_key(connect: &ConnectArgs, job: &PreparedJob) -> Option<TaskKey> {
-    let (buckets, url) = job.s3.as_ref().zip(any_url(&job.plan))?;
-    buckets.nodes(&url)?;
+async fn lend_key(connect: &ConnectArgs, job: &PreparedJob) -> Result<Option<TaskKey>, JobError> {
+    let store = job.s3.as_ref().zip(any_url(&job.plan));
+    let Some((buckets, _)) = store.filter(|(buckets, url)| buckets.nodes(url).is_some()) else {
+        return Ok(None);
+    };
 
-    // Spark needs only the store, so its users may have no access to the store's cluster.
-    let lent = match connect.client().await {
-        Ok(client) => TaskKey::lend(&client, &job.plan, buckets).await,
-        Err(reason) => Err(JobError::Io(reason)),
+    let refusal = |reason: String| {
+        JobError::Settings(format!(
+            "nothing was run, because Spark's workers need an S3 key pair that ends with the job, and \
+             only the cluster of {} can lend one: {reason}. Log in to that cluster, or name it with --endpoints",
+            buckets.account().endpoint
+        ))
     };
-    let warn = |e: &JobError| {
-        note(&format!(
-            "Spark's workers get your own S3 key pair, because one that ends with the job needs \
-             a session in the store's cluster: {e}"
-        ));
-    };
-    lent.inspect_err(warn).ok()
+    let client = connect.client().await.map_err(refusal)?;
+    let key = TaskKey::lend(&client, &job.plan, buckets).await;
+    let key = key.map_err(|e| refusal(e.to_string()))?;
+    if !key.is_lent() {
+        key.end().await;
+        return Err(refusal("the store refuses a pair from the selected cluster".into()));
+    }
+    Ok(Some(key))
 }
 
 /// Executes the plan.
@@ -69,7 +73,7 @@ pub async fn run(
 ) -> Result<JobOutcome, JobError> {
     // A local run sends the key pair nowhere.
     let is_local = master.is_some_and(|master| master.starts_with("local"));
-    let key = if is_local { None } else { lend_key(connect, job).await };
+    let key = if is_local { None } else { lend_key(connect, job).await? };
 
     let outcome = run_driver(master, job, key.as_ref(), screen).await;
     if let Some(key) = key {

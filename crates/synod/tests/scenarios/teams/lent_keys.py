@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from scenarios.harness.base import SCALE, STOP_AT_EXIT, SYNOD, main, start, synod, wait_for
-from scenarios.harness.cases import run_cases
+from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.console_host import add_user
 from scenarios.harness.objects import S3_URL, WITH_OBJECTS, join_worker, pair_in, s3, status
 from scenarios.harness.users import AS_ROOT, start_secure
@@ -103,6 +103,28 @@ def other_stores_secret_is_kept_only_while_the_job_runs() -> None:
     assert not synod("file", "list", DIRECTORY) and secret not in synod("get", "synod/job/", "--prefix")
 
 
+def spark_gets_no_pair_that_outlasts_the_job() -> None:
+    submit = Path("spark/bin/spark-submit").resolve()
+    submit.parent.mkdir(parents=True)
+    given = Path("given").resolve()
+    submit.write_text(f'#!/bin/sh\necho "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" >{given}\nexit 1\n')
+    submit.chmod(0o755)
+    Path("spark.toml").write_text('input = "s3://logs/a"\noutput = "s3://results/spark"\nmapper = "cat"\n')
+
+    access, secret = cluster_pair().split(":")
+    variables = {"AWS_ACCESS_KEY_ID": access, "AWS_SECRET_ACCESS_KEY": secret, "AWS_ENDPOINT_URL": S3_URL}
+    variables |= {"AWS_CA_BUNDLE": "/run/ca.pem", "SPARK_HOME": str(submit.parent.parent)}
+    command = ["mapreduce", "run", "spark.toml", "--on=spark://127.0.0.1:7077"]
+
+    has_succeeded, said = attempt(*command, "--endpoints=127.0.0.1:2999", "--timeout=2", **variables)
+    assert not has_succeeded and "nothing was run" in said and not given.exists(), said
+
+    said = attempt(*command, **variables)[1]
+    assert given.exists(), said
+    lent = given.read_text().strip()
+    assert secret not in lent and s3(lent, "GET", "/logs/a") == 403
+
+
 def ends_with_its_lender() -> None:
     credential = json.loads(synod("credential", "create", "laptop", "-ojson"))
     own = pair_in(synod("object", "key", "-ojson", env={"SYNOD_CREDENTIAL": credential["credential"]}))
@@ -133,7 +155,13 @@ def test() -> None:
     synod("role", "grant-permission", "viewer", "read", "synod/job/", "--prefix")
 
     fill(wait_for("the object store", cluster_pair), S3_URL)
-    run_cases(ends_with_the_job, other_stores_secret_is_kept_only_while_the_job_runs, ends_with_its_lender, ends_with_a_killed_command)
+    run_cases(
+        ends_with_the_job,
+        other_stores_secret_is_kept_only_while_the_job_runs,
+        spark_gets_no_pair_that_outlasts_the_job,
+        ends_with_its_lender,
+        ends_with_a_killed_command,
+    )
 
 
 main(test)
