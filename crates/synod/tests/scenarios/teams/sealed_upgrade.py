@@ -57,6 +57,12 @@ def test() -> None:
     assert record("first")["job"]["env"]["A"] == f"{MARK}-first" and not record("first")["stopped"]
     assert_clean("the snapshot after a recovery", cluster.snapshot())
 
+    # The manual admits that the member's files keep the clear text, and promises that restored ones do not.
+    files = [path for path in (cluster.work / "n1").rglob("*") if path.is_file()]
+    print("clear text is left in:", [str(path.relative_to(cluster.work)) for path in files if MARK.encode() in path.read_bytes()])
+    synod("keyspace", "snapshot", "restore", cluster.work / "snapshot.db", f"--data-dir={cluster.work}/restored")
+    assert_clean_files(cluster.work / "restored")
+
     way_back = cluster.work / "n1/before-upgrade"
     assert_clean_files(way_back)
     synod("keyspace", "snapshot", "unseal", way_back / "main.db.sealed", f"--cluster-file={cluster.cluster_file}")
