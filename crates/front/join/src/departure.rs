@@ -1,6 +1,5 @@
 //! Ends what a person's credential or user has obtained, and reads the inventory for `exposure.rs`.
 
-use crate::etcd_access::borrower_of;
 use crate::exposure::{Inventory, Person, leftovers};
 use crate::messages::{Creator, CredentialInfo, Leftover, UserDeleted};
 use crate::records::{TokenRecord, token_key, worker_key};
@@ -50,9 +49,8 @@ impl JoinService {
 
     /// Ends the certificates for applications' keys that a user has fetched.
     pub async fn end_loans(&self, user: &str) -> Result<(), Refusal> {
-        let known = self.keyspace.users();
-        for name in known.users.keys().filter(|name| borrower_of(name) == Some(user)) {
-            users::change(&self.keyspace, AuthChange::DeleteUser(name.clone())).await?;
+        for name in users::lent_to(&self.keyspace, user) {
+            users::change(&self.keyspace, AuthChange::DeleteUser(name)).await?;
         }
         Ok(())
     }

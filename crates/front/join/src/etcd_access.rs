@@ -10,23 +10,11 @@ use std::time::Duration;
 use synod_jobs_records::api::EtcdAccess;
 use synod_jobs_records::etcd_prefix;
 use synod_kv_coordination::{Principal, prefix_range, worker_name};
+use synod_kv_services::users::etcd_user;
 use synod_kv_state::RangeGrant;
 
 /// A node renews it every minute. It is short, because it outlasts the task.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
-
-/// Returns the user whose certificates are lent to `borrower`, or to the members.
-fn etcd_user(application: &str, borrower: Option<&str>) -> String {
-    match borrower {
-        Some(borrower) => format!("etcd:{application}@{borrower}"),
-        None => format!("etcd:{application}"),
-    }
-}
-
-/// Returns the borrower in the name of an [`etcd_user`].
-pub(crate) fn borrower_of(user: &str) -> Option<&str> {
-    Some(user.strip_prefix("etcd:")?.split_once('@')?.1)
-}
 
 impl JoinService {
     /// `caller` must be a joined worker, or may write all jobs.

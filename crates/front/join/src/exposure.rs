@@ -11,6 +11,8 @@ use synod_advice::{self as advice, Command};
 use synod_api_records::routes::{certificate_file, certificate_key};
 use synod_jobs_records::Job;
 use synod_jobs_records::permission_keys::{jobs_key, unconfined_key};
+use synod_jobs_records::releases::settings_with_passwords;
+use synod_jobs_records::spec::private::is_private_setting;
 use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
@@ -151,7 +153,7 @@ pub(crate) fn leftovers(person: &Person<'_>, cluster: &Inventory) -> Vec<Leftove
     }
     all.extend(own_secrets(person, cluster, reaches_workers));
     all.extend(files(person, cluster, reaches_workers, reaches_nodes));
-    all.extend(variables(person, cluster, reaches_workers));
+    all.extend(job_settings(person, cluster, reaches_workers));
     if reaches_nodes {
         all.extend(cluster.receivers.iter().map(|(name, old)| receiver(name, old.as_ref())));
     }
@@ -329,15 +331,21 @@ fn has_lent_pair(job: &Job) -> bool {
     job.env.get("AWS_ACCESS_KEY_ID").is_some_and(|key| Loan::parse(key).is_some())
 }
 
-/// Lists the jobs' variables that look secret.
-fn variables(person: &Person<'_>, cluster: &Inventory, reaches_workers: bool) -> Vec<Leftover> {
+/// Lists the jobs' variables and arguments that look secret, and their files.
+fn job_settings(person: &Person<'_>, cluster: &Inventory, reaches_workers: bool) -> Vec<Leftover> {
     let needed = if person.has_old_credential() { Read } else { Write };
     let jobs = cluster.jobs.iter().filter(|job| reaches_workers || person.has_on_job(job, needed));
 
     let mut all = Vec::new();
     for job in jobs.filter(|job| !has_lent_pair(job)) {
         let service = advice::service(job.application_name(), &job.name);
-        for (name, _) in job.env.iter().filter(|(name, value)| is_secret_variable(name, value)) {
+        let with_passwords = settings_with_passwords(job);
+        let is_secret = |(name, value): &(&String, &String)| {
+            let setting = format!("env.{name}");
+            is_private_setting(&setting) && is_secret_variable(name, value)
+                || with_passwords.contains(&setting)
+        };
+        for (name, _) in job.env.iter().filter(is_secret) {
             let (advice, command) = match job.is_service {
                 true => (
                     "change it where it is checked, and in your .env. Export the new value first",
@@ -347,6 +355,27 @@ fn variables(person: &Person<'_>, cluster: &Inventory, reaches_workers: bool) ->
             };
             let name = format!("{name} of {service}");
             all.push(leftover(LeftoverKind::Variable, &name, advice, command));
+        }
+
+        for setting in with_passwords.iter().filter(|setting| !setting.starts_with("env.")) {
+            let advice =
+                "change its password where it is checked, and in the job's file. Then deploy that";
+            all.push(leftover(
+                LeftoverKind::Argument,
+                &format!("in {setting} of {service}"),
+                advice,
+                [],
+            ));
+        }
+
+        // Their contents are in the registry, so nothing here can tell whether they are secret.
+        let paths = job.deployed_paths();
+        if !paths.is_empty() {
+            let advice = format!(
+                "if a password or key is in {}, change it, and deploy again",
+                paths.join(", ")
+            );
+            all.push(leftover(LeftoverKind::Upload, &format!("of {service}"), &advice, []));
         }
     }
 

@@ -326,6 +326,10 @@ pub enum LeftoverKind {
     DnsToken,
     File,
     Variable,
+    /// A password in the arguments of a job's command.
+    Argument,
+    /// The files that were deployed with a job.
+    Upload,
     Receiver,
 }
 
@@ -345,6 +349,8 @@ impl fmt::Display for LeftoverKind {
             LeftoverKind::DnsToken => "DNS token",
             LeftoverKind::File => "file",
             LeftoverKind::Variable => "variable",
+            LeftoverKind::Argument => "argument",
+            LeftoverKind::Upload => "upload",
             LeftoverKind::Receiver => "receiver",
         })
     }

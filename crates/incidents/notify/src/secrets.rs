@@ -3,8 +3,11 @@
 //! **Invariant**: a variable that [`is_secret_variable`] hides is also masked where a program has
 //! printed it, unless its value is too short to recognise or is part of a public name.
 
+mod credentials;
 mod names;
 mod patterns;
+
+pub use credentials::{credentials_in_argument, credentials_in_variable};
 
 use crate::text::plain;
 use patterns::{flag_values, has_digit, labelled_values, long_runs, passwords};

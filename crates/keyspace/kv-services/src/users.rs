@@ -11,12 +11,23 @@ use synod_kv_state::{AuthChange, Command, PublishedState, ROOT};
 
 /// Applies a change, and returns once no cell accepts commands authorized before it.
 pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta> {
+    let mut deleted = None;
     match &change {
         AuthChange::AddUser(name, _) => void_earlier_grants(cell, name).await?,
-        AuthChange::DeleteUser(name) => record_deletion(cell, name).await?,
+        AuthChange::DeleteUser(name) => {
+            record_deletion(cell, name).await?;
+            deleted = Some(name.clone());
+        }
         _ => {}
     }
     let (_, meta) = cell.commit(&Command::Users(change)).await?;
+
+    // Only now can the deleted user fetch no further certificate.
+    for name in deleted.iter().flat_map(|borrower| lent_to(cell, borrower)) {
+        record_deletion(cell, &name).await?;
+        cell.commit(&Command::Users(AuthChange::DeleteUser(name))).await?;
+    }
+
     let cells = cell.handle().published().cells().clone();
     let notify = |other| async move { (other, cell.handle().propagate_auth_revision(other).await) };
     let confirmed = futures_util::future::join_all(cells.iter().map(notify)).await;
@@ -28,6 +39,23 @@ pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta>
             other.name
         ))),
     }
+}
+
+/// Returns the user with an application's keys whose certificates are lent to `borrower`, or to the members.
+pub fn etcd_user(application: &str, borrower: Option<&str>) -> String {
+    match borrower {
+        Some(borrower) => format!("etcd:{application}@{borrower}"),
+        None => format!("etcd:{application}"),
+    }
+}
+
+/// Returns each [`etcd_user`] of a borrower. They are deleted with the borrower.
+pub fn lent_to(cell: &Keyspace, borrower: &str) -> Vec<String> {
+    let is_lent = |name: &&String| {
+        let parts = name.strip_prefix("etcd:").and_then(|rest| rest.split_once('@'));
+        parts.is_some_and(|(_, holder)| holder == borrower)
+    };
+    cell.users().users.keys().filter(is_lent).cloned().collect()
 }
 
 /// Records a deletion before it is made, so that no crash leaves a deleted user without a record.

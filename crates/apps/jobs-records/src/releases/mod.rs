@@ -5,6 +5,7 @@ pub mod archive;
 pub mod closed_ports;
 pub mod data_return;
 pub mod migrations;
+pub mod passwords;
 pub mod points;
 pub mod ports;
 pub mod probes;
@@ -23,6 +24,7 @@ pub use archive::{Archive, forget_releases, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use migrations::awaited_seeder;
+pub use passwords::{ReplacedPasswords, keep_passwords, settings_with_passwords};
 pub use points::{
     POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints, has_point,
     migration_warning, point_report,

@@ -131,6 +131,12 @@ impl Rollout {
         self.failed.as_ref().is_some_and(|failed| failed.version > self.version)
     }
 
+    /// Returns whether a rollback to a version, or by default, only abandons the update in progress.
+    pub fn is_abandoned_by(&self, target_version: Option<u64>) -> bool {
+        let before = self.previous.as_ref().filter(|_| self.in_progress);
+        before.is_some_and(|before| target_version.is_none_or(|number| number == before.number))
+    }
+
     /// Returns whether the last change was a rollback, by a user or by the scheduler.
     pub fn has_returned(&self) -> bool {
         self.is_rollback() || self.origin.as_ref().is_some_and(|origin| origin.is_revert)
@@ -254,9 +260,7 @@ impl JobRecord {
         let Rollout { version, in_progress: open, previous: before, past, .. } = &self.rollout;
         let name = &self.job.name;
         let before = before.as_ref().filter(|_| *open);
-        if before.is_some_and(|before| {
-            target_version.is_none_or(|target_version| target_version == before.number)
-        }) {
+        if self.rollout.is_abandoned_by(target_version) {
             let failed = RolloutFailure {
                 version: *version,
                 reason: "the version was reverted".into(),

@@ -2,7 +2,7 @@
 
 use crate::{Job, JobConstraint, JobSnapshot, NodeOffer};
 use synod_base::Version;
-use synod_oci::Content;
+use synod_oci::{Content, MountSource, VolumeSeed};
 
 /// The attribute by which a node advertises support for [`Job::is_attached`].
 pub const ATTACH_ATTRIBUTE: (&str, &str) = ("synod.attach", "1");
@@ -70,6 +70,20 @@ impl Job {
     pub fn upload(&self) -> Option<Content> {
         let json = self.env.get(UPLOAD_VARIABLE).filter(|_| self.image.is_none())?;
         serde_json::from_str(json).ok()
+    }
+
+    /// Returns where its tasks get the files that were deployed with it: an upload, mounts and `configs`.
+    pub fn deployed_paths(&self) -> Vec<&str> {
+        let mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+        let deployed = mounts.filter(|mount| {
+            matches!(
+                mount.source,
+                MountSource::Content(_)
+                    | MountSource::Volume(VolumeSeed::Content(_) | VolumeSeed::Project(_))
+            )
+        });
+        let upload = self.upload().map(|_| "its working directory");
+        upload.into_iter().chain(deployed.map(|mount| mount.path.as_str())).collect()
     }
 
     /// See [`Job::upload`].

@@ -157,6 +157,35 @@ fn slots(spec: &Value) -> Vec<Slot> {
     slots
 }
 
+/// A variable, or the private words of a command.
+pub(crate) struct PrivateSetting {
+    slot: Slot,
+    /// The name, if it is a variable.
+    pub variable: Option<String>,
+    pub words: Vec<String>,
+}
+
+impl PrivateSetting {
+    /// Returns its path, such as `env.PASSWORD`.
+    pub fn name(&self) -> String {
+        self.slot.name()
+    }
+
+    /// Replaces its words in the spec that it was read from.
+    pub fn write(&self, spec: &mut Value, words: Vec<String>) {
+        self.slot.set(spec, words.into_iter().map(Value::from).collect());
+    }
+}
+
+pub(crate) fn private_settings(spec: &Value) -> Vec<PrivateSetting> {
+    let read = |slot: Slot| {
+        let is_variable = spec.pointer(&slot.pointer).is_some_and(Value::is_string);
+        let variable = slot.pointer.rsplit('/').next().filter(|_| is_variable).map(str::to_owned);
+        PrivateSetting { variable, words: slot.texts(spec).map(str::to_owned).collect(), slot }
+    };
+    slots(spec).into_iter().map(read).collect()
+}
+
 fn find_specs<'a>(value: &'a mut Value, specs: &mut Vec<&'a mut Value>) {
     if value["name"].is_string() && value["command"].is_array() {
         return specs.push(value);

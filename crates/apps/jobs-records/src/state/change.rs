@@ -1,6 +1,6 @@
 //! User changes to jobs, and the writes that apply them.
 
-use crate::releases::keep_ports_closed;
+use crate::releases::{keep_passwords, keep_ports_closed};
 use crate::state::keys;
 use crate::state::records::encode;
 use crate::state::transaction::request_stop;
@@ -482,8 +482,17 @@ impl JobSnapshot {
 
         let live = &stored.record;
         let mut record = live.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
-        if !widen_access && let Some(spec) = keep_ports_closed(&live.serving_specs(), &record.job)?
-        {
+        let mut spec = record.job.clone();
+        if !widen_access {
+            spec = keep_ports_closed(&live.serving_specs(), &spec)?.unwrap_or(spec);
+        }
+
+        // An update that is abandoned takes its passwords with it.
+        if !live.rollout.is_abandoned_by(version) {
+            keep_passwords(&mut spec, self.settled_spec(live))?;
+        }
+
+        if spec != record.job {
             record = live.with_update(&spec, false, now_ms);
             record.rollout.mark_as_revert();
         }

@@ -49,7 +49,7 @@ fn parse<T: DeserializeOwned>(status: u16, text: String) -> CliResult<T> {
     match (status, text.trim_end()) {
         (200, json) => serde_json::from_str(json).map_err(|e| format!("invalid response: {e}")),
         (401 | 403, reason) => Err(format!("{reason}; this requires the root role")),
-        (404, _) => Err("this needs a node's client port, and not a cell's own port".into()),
+        (404, _) => Err("this is a cell's own port. All cells share their users, so pass the node's client port, such as 2379, in --endpoints".into()),
         (_, reason) => Err(reason.to_owned()),
     }
 }

@@ -457,6 +457,12 @@ pub(super) async fn revert(
             for port in synod_jobs_records::releases::withheld_ports(&[&after.record.job], spec) {
                 note(&format!("{port}; that needs a rollback with --widen-access"));
             }
+
+            let kept = synod_jobs_records::releases::keep_passwords(
+                &mut (*spec).clone(),
+                &after.record.job,
+            );
+            kept.iter().flatten().for_each(|notice| note(&synod_cli_base::printable(notice)));
         }
     }
 

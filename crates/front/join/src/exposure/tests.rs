@@ -105,6 +105,19 @@ fn root_leaves_its_descendants_later_passwords_and_every_secret() {
 }
 
 #[test]
+fn passwords_in_urls_and_arguments_and_deployed_files_are_named() {
+    let mut cluster = cluster();
+    let web = &mut cluster.jobs[0];
+    web.env = [("DATABASE_URL".to_owned(), "postgres://shop:sesame@db/shop".to_owned())].into();
+    web.command = ["serve", "--password", "sesame"].map(str::to_owned).into();
+    web.set_upload(&Default::default());
+
+    let all = leftovers(&Person { users: &users(), user: "tom", credential: None }, &cluster);
+    let kinds = Vec::from_iter(all.iter().map(|one| one.kind));
+    assert_eq!(kinds, [Kind::Secret, Kind::Variable, Kind::Argument, Kind::Upload]);
+}
+
+#[test]
 fn team_leaves_only_its_application_unless_it_was_unconfined() {
     assert_eq!(names("tom", None, &[]), ["secret shop/key", "variable DB_PASSWORD of shop/web"]);
 

@@ -19,7 +19,7 @@ pub(super) fn long_runs(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Tells a credential from the next word of a sentence, as in `bad token: expired`.
-fn is_opaque(word: &str) -> bool {
+pub(super) fn is_opaque(word: &str) -> bool {
     word.len() >= SECRET_BYTES_MIN && has_digit(word) || long_runs(word).next().is_some()
 }
 

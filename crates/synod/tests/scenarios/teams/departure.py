@@ -253,6 +253,23 @@ def team_member() -> None:
     assert synod("credential", "revoke", new_person("vic", "uploader")["id"]).count("\n") == 1
 
 
+def arguments_and_uploads() -> None:
+    cluster()
+    Path("site").mkdir()
+    Path("site/settings.ini").write_text("password = copied")
+    options = ["--application=wiki", "--upload", "--no-port", "--min-healthy-time=1s", "--env=DATABASE_URL=postgres://wiki:copied@db/wiki"]
+    synod("deploy", "web", *options, "--command", "sh", "-c", "exec sleep 900", "--password=copied", cwd="site")
+    synod("role", "add", "writers")
+    synod("role", "grant-application", "writers", "wiki")
+    new_person("will", "writers")
+
+    said = synod("user", "delete", "will")
+    for item in ("variable DATABASE_URL of wiki/web", "argument in command of wiki/web", "upload of wiki/web"):
+        assert item in said, said
+    assert "SYNOD_UPLOAD" not in said and "=copied" not in said, said
+    synod("application", "remove", "wiki", "--yes")
+
+
 def copy_everything(credential: str, name: str) -> Copies:
     copies = copy_own(credential) | copy_application(credential, "shop") | copy_application(credential, "blog")
     return copies | copy_as_root(credential, name) | copy_ticket(credential)
@@ -274,13 +291,19 @@ def without_authentication() -> None:
     node = start("plain", SYNOD, "server", "--name=plain", *urls, env={})
     wait_for("the node", lambda: synod("user", "add", "eve", "--no-password", env=plain))
 
+    synod("keyspace", "cell", "create", "events", "--prefix=/events/", "--port-offset=100", env=plain)
+    at_cell = {"SYNOD_ENDPOINTS": "127.0.0.5:2479"}
+    wait_for("the cell's port", lambda: synod("put", "a", "1", env=at_cell))
+    said = synod("user", "delete", "eve", env=at_cell, check=False)
+    assert "pass the node's client port" in said, said
+
     assert synod("user", "delete", "eve", env=plain) == "user eve was deleted\n"
     assert "user name not found" in synod("user", "delete", "eve", env=plain, check=False)
     node.terminate()
 
 
 def test() -> None:
-    run_cases(without_authentication, team_member, revoked_administrator, deleted_administrator)
+    run_cases(without_authentication, team_member, arguments_and_uploads, revoked_administrator, deleted_administrator)
 
 
 main(test)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from scenarios.harness.base import SYNOD, key_pair, main, run, start_cluster, synod, wait_for
-from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.cases import attempt, paste, run_cases
 from scenarios.harness.sealed import MARK, Cluster, assert_clean, assert_clean_files, enter_project, in_web, record
 
 JOB_API = "/synod/v1/job/"
@@ -22,6 +22,43 @@ MCP_HELLO = {
     "method": "initialize",
     "params": {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}},
 }
+BANK_FILE = """
+name: bank
+x-box: &box
+  image: box:1
+  pull_policy: never
+  mem_reservation: 16m
+  stop_grace_period: 1s
+  deploy: { update_config: { monitor: 1s } }
+services:
+  db:
+    <<: *box
+    command: [sh, -c, "exec sleep 900", --requirepass, "${PASSWORD}"]
+    secrets: [db_password]
+    volumes: ["data:/data"]
+  app:
+    <<: *box
+    command: [sh, -c, 'test "$$MODE" != broken && exec sleep 900']
+    environment: { MODE: "${MODE}", API_KEY: "key-${PASSWORD}", DATABASE_URL: "postgres://app:${PASSWORD}@db/${MODE}" }
+    secrets: [api_token]
+secrets:
+  db_password: { file: token }
+  api_token: { file: token }
+volumes:
+  data:
+"""
+KEYS_FILE = """
+name: keys
+services:
+  app:
+    image: box:1
+    pull_policy: never
+    mem_reservation: 16m
+    stop_grace_period: 1s
+    command: [sleep, "900"]
+    deploy: { update_config: { monitor: 1s } }
+    x-synod: { etcd: true }
+"""
 ALL_JOBS = {"key": base64.b64encode(b"synod/job/job/").decode(), "range_end": base64.b64encode(b"synod/job/job0").decode()}
 
 
@@ -217,6 +254,59 @@ def replaced_secret_stays_replaced() -> None:
     assert in_web("echo $BY_HAND; cat /run/secrets/token").split() == [f"{MARK}-by-hand", f"{MARK}-replaced"]
 
 
+def in_bank(*command: str) -> str:
+    has_succeeded, said = attempt(*command, "-p", "bank")
+    assert has_succeeded, said
+    return said
+
+
+def deploy_bank(password: str, mode: str) -> bool:
+    cluster()
+    Path("bank.yaml").write_text(BANK_FILE)
+    Path("bank.env").write_text(f"PASSWORD={MARK}-{password}\nMODE={mode}\n")
+    return attempt("deploy", "bank.yaml", "--env-file=bank.env")[0]
+
+
+def assert_bank_runs(password: str, mode: str, key: str = "") -> None:
+    seen = synod("exec", "bank/app", "sh", "-c", "echo $MODE $API_KEY $DATABASE_URL", input="").split()
+    assert seen == [mode, key or f"key-{MARK}-{password}", f"postgres://app:{MARK}-{password}@db/{mode}"], seen
+    assert f"{MARK}-{password}" in json.dumps(record("bank-db")["job"])
+
+
+def replaced_password_stays_replaced() -> None:
+    assert deploy_bank("leaked", "one") and deploy_bank("fresh", "two")
+    for said in (in_bank("rollback", "--dry-run"), in_bank("rollback")):
+        assert "bank-app: DATABASE_URL keeps its current password" in said, said
+        assert_clean("the plan", said)
+    assert_bank_runs("fresh", "one")
+    assert "leaked" not in json.dumps(record("bank-db")["job"])
+
+    assert not deploy_bank("mistyped", "broken")
+    assert "keeps its current password" not in in_bank("rollback")
+    assert_bank_runs("fresh", "one")
+
+    in_bank("env", "app", f"API_KEY={MARK}-by-hand", "MODE=three")
+    assert "API_KEY keeps its current password" in in_bank("rollback")
+    assert_bank_runs("fresh", "one", f"{MARK}-by-hand")
+
+    assert deploy_bank("newest", "four")
+    for said in (in_bank("rollback", "app", "--dry-run"), in_bank("rollback", "app")):
+        assert "bank-app: DATABASE_URL keeps its current password" in said, said
+    assert_bank_runs("newest", "one")
+
+
+def only_the_secrets_of_kept_data_stay() -> None:
+    assert deploy_bank("last", "five")
+    synod("secret", "set", "unused=1", "-p", "bank")
+    has_succeeded, said = attempt("application", "remove", "bank", "--yes")
+    assert has_succeeded and "secret api_token: delete" in said and "secret db_password. To delete" in said, said
+    left = synod("get", "--prefix", "--keys-only", "synod/file/")
+    assert [key.split("/bank/")[1] for key in left.split() if "/bank/secret" in key and "/03/" in key] == ["secrets/db_password"], left
+
+    assert paste(said.replace("--volumes`", "--volumes --yes`"), "application remove") == 1
+    assert "bank" not in synod("get", "--prefix", "--keys-only", "synod/file/")
+
+
 def backup_brings_values_back() -> None:
     location = [f"--key-file={cluster().work}/backup.key"]
     synod("backup", "key", cluster().work / "backup.key")
@@ -236,6 +326,25 @@ def nothing_is_stored_in_clear_text() -> None:
     for name in ("n1", "n3"):
         assert_clean_files(cluster().work / name, secret_key)
         assert_clean(f"the log of {name}", (cluster().work / f"{name}.log").read_bytes(), secret_key)
+
+
+def lent_certificate_ends_with_its_borrower() -> None:
+    cluster()
+    Path("keys.yaml").write_text(KEYS_FILE)
+    synod("deploy", "keys.yaml")
+    synod("user", "add", "leaver", "--no-password")
+    synod("user", "grant-role", "leaver", "root")
+    lent = cluster().work / "lent.pem"
+    lent.write_text(json.loads(call("leaver", JOB_API + "etcd-access?job=keys-app"))["identity"])
+
+    def works() -> bool:
+        return cluster().request(lent, "/v3/kv/range", {"key": base64.b64encode(b"/synod/applications/keys/a").decode()})[0] == 200
+
+    assert works()
+    # This is what `etcdctl user delete` calls.
+    call("root", "/v3/auth/user/delete", {"name": "leaver"})
+    assert not works() and "leaver" not in synod("user", "list")
+    synod("application", "remove", "keys", "--yes")
 
 
 def values_end_with_their_application() -> None:
@@ -276,8 +385,11 @@ main(
         etcd_api_serves_each_its_own,
         hidden_values_are_never_blanked,
         replaced_secret_stays_replaced,
+        replaced_password_stays_replaced,
+        only_the_secrets_of_kept_data_stay,
         backup_brings_values_back,
         nothing_is_stored_in_clear_text,
+        lent_certificate_ends_with_its_borrower,
         values_end_with_their_application,
         cluster_that_is_sealed_later,
     )

@@ -10,6 +10,7 @@
 //! - The submitter's rights are checked for the whole release, before anything is stored.
 //! - A release does not overwrite what someone has done to a job or a route since it was submitted.
 //! - A secret's file keeps its value until the release that changes it has succeeded.
+//! - A rollback brings back no secret or password that a successful change has replaced.
 //! - A service that a release leaves unchanged need only serve.
 //! - Siblings restart in turn.
 //! - A release that breaks a probe, or adds a route that does not work, fails.
@@ -37,8 +38,8 @@ mod turns;
 pub mod verdict;
 
 use synod_jobs_records::releases::{
-    access, archive, closed_ports, data_return, progress, record, request, secrets, standing,
-    status,
+    access, archive, closed_ports, data_return, passwords, progress, record, request, secrets,
+    standing, status,
 };
 
 pub use access::{RouteNote, compare_options};

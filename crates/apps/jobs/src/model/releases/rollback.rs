@@ -1,5 +1,7 @@
 //! Builds the release that returns an application to an earlier one.
 
+use super::data_return::TRIAL_ID;
+use super::passwords::ReplacedPasswords;
 use super::plan::runs_the_same;
 use super::points::has_point;
 use super::progress::has_completed;
@@ -12,7 +14,7 @@ use super::{
     Unrestricted,
 };
 use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Cluster<'_> {
     /// Adds the release that a rollback returns to by default. Nothing is offered after a rollback,
@@ -108,6 +110,7 @@ impl Draft<'_> {
             self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
         }
         self.keep_secrets((&mut content, &covered), number)?;
+        self.keep_passwords((&mut content, &covered), number)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
             let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
@@ -299,6 +302,52 @@ impl Draft<'_> {
             self.notice(format!("what {subject} has done to the data is not undone"));
         }
         covered
+    }
+
+    /// Returns the specs of the last release that has succeeded, with the changes by hand since.
+    fn settled_specs(&self) -> Result<BTreeMap<String, Job>, JobError> {
+        let mut specs = BTreeMap::new();
+        if let Some(number) = self.target.last_success() {
+            let services = self.archive.whole_release(number)?.content.services;
+            specs.extend(services.into_iter().map(|service| (service.job, service.spec)));
+        }
+
+        if self.has_drifted()? {
+            let settled = self.lasting_jobs().map(|live| self.cluster.jobs.settled_spec(live));
+            specs.extend(settled.map(|spec| (spec.name.clone(), spec.clone())));
+        }
+        Ok(specs)
+    }
+
+    /// Does for the passwords in variables and commands what [`Self::keep_secrets`] does for secrets.
+    fn keep_passwords(
+        &mut self,
+        (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
+        number: u64,
+    ) -> Result<(), JobError> {
+        let current = self.settled_specs()?;
+        let earlier = Vec::from_iter(content.services.iter().map(|service| &service.spec));
+        let mut replaced = ReplacedPasswords::between(&earlier, &Vec::from_iter(current.values()));
+
+        // A database checks the passwords that are in its data.
+        let has_earlier_data = self.id == TRIAL_ID
+            || self.target.last_return().is_some_and(|returned| returned.to == number);
+        for spec in earlier.into_iter().filter(|_| has_earlier_data) {
+            let is_database = spec.volumes.iter().any(|mount| spec.database_in(mount).is_some());
+            if is_database && replaced.return_with_data(spec) {
+                self.notice(format!(
+                    "{}: its earlier password returns with its data; replace it again if it has leaked",
+                    spec.name
+                ));
+            }
+        }
+
+        // Those without a step are recorded, and a later release may run them.
+        for Service { job, spec, .. } in &mut content.services {
+            let notices = replaced.keep(spec)?;
+            self.submission.plan.notices.extend(notices.into_iter().filter(|_| jobs.contains(job)));
+        }
+        Ok(())
     }
 
     /// Gives the jobs the value that each secret has now, because an earlier one may have leaked. A release

@@ -11,7 +11,9 @@ use synod_cli_base::input::{confirm, is_attended, require_yes};
 use synod_cli_base::{note, printable};
 use synod_jobs_records::Scope;
 use synod_jobs_records::history::changed_settings;
-use synod_jobs_records::releases::{self, Action, keep_ports_closed, opened_ports, withheld_ports};
+use synod_jobs_records::releases::{
+    self, Action, keep_passwords, keep_ports_closed, opened_ports, withheld_ports,
+};
 use synod_jobs_records::volumes::operations::{Command, DataRollback};
 use synod_operations::data_rollback;
 
@@ -123,6 +125,12 @@ impl RollbackArgs {
                 let narrow = keep_ports_closed(&serving, &spec).map_err(|e| e.to_string())?;
                 withheld_ports(&serving, &spec).iter().for_each(|port| note(&port.to_string()));
                 spec = narrow.unwrap_or(spec);
+            }
+
+            let current = job.view.settled_spec(job.record());
+            if !rollout.is_abandoned_by(number) {
+                let kept = keep_passwords(&mut spec, current).map_err(|e| e.to_string())?;
+                kept.iter().for_each(|notice| note(&printable(notice)));
             }
 
             for setting in changed_settings(job.spec(), &spec) {
