@@ -12,7 +12,8 @@ use synod_changes::progress::{Report, State};
 use synod_http::{Caller, Request, RequiredAccess, Router, respond};
 use synod_jobs::api::ReleasesRequest;
 use synod_jobs::model::releases::{
-    Cluster, Progress, RouteNote, RunKind, completion_progress, rollback_warning, rollout_progress,
+    Cluster, Progress, ReplacedPasswords, RouteNote, RunKind, completion_progress,
+    rollback_warning, rollout_progress,
 };
 use synod_jobs::model::volumes::operations::OperationQuery;
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
@@ -31,17 +32,17 @@ fn parameter<T: std::str::FromStr>(query: &Query, name: &str) -> Result<T, JobEr
 }
 
 fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<Value, JobError> {
-    let content = |side: &str| -> Result<_, JobError> {
+    let content = |number: u64| -> Result<_, JobError> {
         let application = parameter::<String>(query, "name")?;
-        let number = parameter::<u64>(query, side)?;
         let missing = JobError::Invalid(format!("{application} has no release {number}"));
         let request = ReleasesRequest { application, number: Some(number), with_source: false };
         let status = crate::releases::list(replica, &request, visibility)?.pop().ok_or(missing)?;
         Ok(status.release.content)
     };
-    let old = content("from")?;
-    let new = content("to")?;
-    let known = masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
+    let old = content(parameter(query, "from")?)?;
+    let mut new = content(parameter(query, "to")?)?;
+    let mut known =
+        masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
 
     // A rollback starts from the routes as they are, and does not restore all that differs.
     let is_rollback = query.contains_key("rollback") && parameter::<bool>(query, "rollback")?;
@@ -51,6 +52,27 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
         let jobs = replica.view(&Scope::Application(application.clone()), visibility)?;
         if let Some(text) = rollback_warning(&jobs, &application, parameter(query, "to")?) {
             by_setting.insert("data".into(), vec![json!({ "text": text, "widens": false })]);
+        }
+
+        if let Some(number) =
+            jobs.targets.get(&application).and_then(|one| one.record.last_success())
+        {
+            let settled = content(number)?;
+            let specs =
+                [&new, &settled].map(|it| Vec::from_iter(it.services.iter().map(|one| &one.spec)));
+            let replaced = ReplacedPasswords::between(&specs[0], &specs[1]);
+            known = masking::secrets_of(
+                specs.into_iter().flatten().chain(old.services.iter().map(|one| &one.spec)),
+            );
+
+            for service in &mut new.services {
+                for text in replaced.keep(&mut service.spec)? {
+                    by_setting
+                        .entry("passwords".into())
+                        .or_default()
+                        .push(json!({ "text": text, "widens": false }));
+                }
+            }
         }
 
         let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };

@@ -4,6 +4,7 @@
 //! It leaves a mark in the target, for which the leader submits an ordinary rollback. That restores routes
 //! and secrets, and awaits the services' health.
 
+use super::passwords::ReplacedPasswords;
 use super::record::{fingerprint, put_target};
 use super::{
     Action, Content, Intent, ReleaseRequest, RestorePoint, Run, RunState, Target, keep_ports_closed,
@@ -365,8 +366,31 @@ impl DataReturn {
             effects.extend(lines);
         }
 
+        effects.extend(self.replaced_passwords(view).1);
         effects.push("the replaced data is kept as orphans".into());
         effects
+    }
+
+    /// Returns the passwords that stay replaced, and a warning for each database whose password does not.
+    fn replaced_passwords(&self, view: &JobSnapshot) -> (ReplacedPasswords, Vec<String>) {
+        let earlier = Vec::from_iter(self.content.services.iter().map(|service| &service.spec));
+        let current = view.jobs_of(&self.application).map(|live| view.settled_spec(live));
+        let mut replaced = ReplacedPasswords::between(&earlier, &Vec::from_iter(current));
+
+        // A database checks the passwords that are in its data.
+        let mut warnings = Vec::new();
+        for spec in earlier {
+            let mut returning = spec.volumes.iter().filter(|mount| !self.is_kept(&mount.name));
+            if returning.any(|mount| spec.database_in(mount).is_some())
+                && replaced.return_with_data(spec)
+            {
+                warnings.push(format!(
+                    "warning: the earlier password of {} returns with its data; replace it again if it has leaked",
+                    spec.name
+                ));
+            }
+        }
+        (replaced, warnings)
     }
 
     /// Builds the part of the switch that changes the jobs and the target.
@@ -387,8 +411,9 @@ impl DataReturn {
 
         let mut target = target.clone();
         let mut write = JobWrite::default();
+        let (passwords, _) = self.replaced_passwords(view);
         for live in view.jobs_of(application).filter(|live| !live.job.is_temporary()) {
-            self.return_job(view, live, &mut target, &mut write, now_ms)?;
+            self.return_job(view, (live, &passwords), &mut target, &mut write, now_ms)?;
         }
 
         for run in target.release.iter_mut().chain(&mut target.operation) {
@@ -408,7 +433,7 @@ impl DataReturn {
     fn return_job(
         &self,
         view: &JobSnapshot,
-        live: &JobRecord,
+        (live, passwords): (&JobRecord, &ReplacedPasswords),
         target: &mut Target,
         write: &mut JobWrite,
         now_ms: u64,
@@ -423,6 +448,10 @@ impl DataReturn {
             }
             return Ok(());
         };
+
+        let mut spec = spec.clone();
+        passwords.keep(&mut spec).map_err(|e| e.to_string())?;
+        let spec = &spec;
 
         if fingerprint(spec) == fingerprint(&live.job) && live.rollout.previous.is_none() {
             return Ok(());

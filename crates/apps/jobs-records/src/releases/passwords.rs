@@ -244,3 +244,79 @@ impl ReplacedPasswords {
 pub fn keep_passwords(spec: &mut Job, current: &Job) -> Result<Vec<String>, JobError> {
     ReplacedPasswords::between(&[spec], &[current]).keep(spec)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Words such as `A=b` before the command are variables.
+    fn job(name: &str, line: &str) -> Job {
+        let (variables, command) = line.split_once(" -- ").unwrap_or((line, ""));
+        let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
+        Job {
+            env: pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            command: ["run"]
+                .into_iter()
+                .chain(command.split_whitespace())
+                .map(Into::into)
+                .collect(),
+            ..Job::service(name)
+        }
+    }
+
+    #[test]
+    fn passwords_stay_and_the_rest_returns() {
+        let cases = [
+            ["DB_PASSWORD=old A=1", "DB_PASSWORD=new A=2", "DB_PASSWORD=new A=1"],
+            ["URL=pg://a:old@db/x", "URL=pg://b:n%40w@db/y", "URL=pg://b:n%40w@db/x"],
+            ["URL=pg://a:old@db/x", "URL=pg://a:new@other/y", "URL=pg://a:new@other/y"],
+            ["URL=pg://a:old@db/x", "URL=pg://a:old@other/y", "URL=pg://a:old@db/x"],
+            [
+                "U=pg://db?password=old&a=1",
+                "U=pg://db?password=new&a=2",
+                "U=pg://db?password=new&a=1",
+            ],
+            ["PGUSER=a PGPASSWORD=old", "PGUSER=b PGPASSWORD=new", "PGUSER=b PGPASSWORD=new"],
+            ["PASS=postgres DB=postgres", "PASS=new DB=postgres", "PASS=new DB=postgres"],
+            [
+                "STRIPE=sk_0123456789abcdef",
+                "STRIPE=sk_fedcba9876543210",
+                "STRIPE=sk_fedcba9876543210",
+            ],
+            [" -- --password old -v", " -- -q --password new", " -- --password new -v"],
+            ["PASS=old -- -a old 1", "PASS=new -- -a new 2", "PASS=new -- -a new 1"],
+        ];
+        for [earlier, current, expected] in cases {
+            let mut spec = job("web", earlier);
+            let notices = keep_passwords(&mut spec, &job("web", current)).unwrap();
+            assert_eq!((spec, notices.is_empty()), (job("web", expected), earlier == expected));
+        }
+    }
+
+    #[test]
+    fn settings_that_only_sound_secret_return() {
+        let earlier = "USE_TOKEN=true MAX_TOKENS=100000 AUTH_STRATEGY=google JAVA_OPTS=-XX:+UseContainerSupport \
+                       GIT_HASH=0123456789abcdef01";
+        let current = "USE_TOKEN=false MAX_TOKENS=200000 AUTH_STRATEGY=github JAVA_OPTS=-XX:+ExitOnOutOfMemoryError \
+                       GIT_HASH=fedcba987654321001";
+        let mut spec = job("web", earlier);
+        assert!(keep_passwords(&mut spec, &job("web", current)).unwrap().is_empty());
+    }
+
+    #[test]
+    fn removed_service_gets_the_new_password_unless_the_data_returns() {
+        let database = job("db", "POSTGRES_PASSWORD=old");
+        let worker = job("worker", "URL=pg://a:old@db/x");
+        let current = job("db", "POSTGRES_PASSWORD=new");
+        let mut replaced = ReplacedPasswords::between(&[&database, &worker], &[&current]);
+
+        let mut spec = worker.clone();
+        replaced.keep(&mut spec).unwrap();
+        assert_eq!(spec, job("worker", "URL=pg://a:new@db/x"));
+
+        assert!(replaced.return_with_data(&database));
+        for mut spec in [database, worker] {
+            assert!(replaced.keep(&mut spec).unwrap().is_empty());
+        }
+    }
+}

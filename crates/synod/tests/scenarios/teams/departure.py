@@ -258,7 +258,8 @@ def arguments_and_uploads() -> None:
     Path("site").mkdir()
     Path("site/settings.ini").write_text("password = copied")
     options = ["--application=wiki", "--upload", "--no-port", "--min-healthy-time=1s", "--env=DATABASE_URL=postgres://wiki:copied@db/wiki"]
-    synod("deploy", "web", *options, "--command", "sh", "-c", "exec sleep 900", "--password=copied", cwd="site")
+    as_root = os.environ | {"SYNOD_CLUSTER_FILE": str(Path("cluster.pem").resolve())}
+    synod("deploy", "web", *options, "--command", "sh", "-c", "exec sleep 900", "--password=copied", cwd="site", env=as_root)
     synod("role", "add", "writers")
     synod("role", "grant-application", "writers", "wiki")
     new_person("will", "writers")

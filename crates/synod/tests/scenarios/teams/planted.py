@@ -275,6 +275,8 @@ def assert_bank_runs(password: str, mode: str, key: str = "") -> None:
 
 def replaced_password_stays_replaced() -> None:
     assert deploy_bank("leaked", "one") and deploy_bank("fresh", "two")
+    dialog = call("root", "/synod/applications/diff?name=bank&from=2&to=1&rollback=true")
+    assert "API_KEY keeps its current password" in dialog and "env.API_KEY" not in dialog, dialog
     for said in (in_bank("rollback", "--dry-run"), in_bank("rollback")):
         assert "bank-app: DATABASE_URL keeps its current password" in said, said
         assert_clean("the plan", said)
@@ -335,7 +337,7 @@ def lent_certificate_ends_with_its_borrower() -> None:
     synod("user", "add", "leaver", "--no-password")
     synod("user", "grant-role", "leaver", "root")
     lent = cluster().work / "lent.pem"
-    lent.write_text(json.loads(call("leaver", JOB_API + "etcd-access?job=keys-app"))["identity"])
+    lent.write_text(json.loads(call("leaver", "/synod/job/etcd-access?job=keys-app"))["identity"])
 
     def works() -> bool:
         return cluster().request(lent, "/v3/kv/range", {"key": base64.b64encode(b"/synod/applications/keys/a").decode()})[0] == 200

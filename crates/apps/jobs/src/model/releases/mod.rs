@@ -50,6 +50,7 @@ pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use finish::Chores;
 pub use migrations::awaited_seeder;
+pub use passwords::ReplacedPasswords;
 pub use points::{
     POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints, has_point,
     migration_warning, point_bytes, point_report, rollback_warning,

@@ -1,6 +1,5 @@
 //! Builds the release that returns an application to an earlier one.
 
-use super::data_return::TRIAL_ID;
 use super::passwords::ReplacedPasswords;
 use super::plan::runs_the_same;
 use super::points::has_point;
@@ -305,7 +304,13 @@ impl Draft<'_> {
     }
 
     /// Returns the specs of the last release that has succeeded, with the changes by hand since.
-    fn settled_specs(&self) -> Result<BTreeMap<String, Job>, JobError> {
+    fn settled_specs(&self, goal: u64) -> Result<BTreeMap<String, Job>, JobError> {
+        // The switch of a rollback with data has chosen the passwords that fit that data.
+        if self.target.last_return().is_some_and(|returned| returned.to == goal) {
+            let records = self.cluster.jobs.jobs_of(self.archive.application);
+            return Ok(records.map(|live| (live.job.name.clone(), live.job.clone())).collect());
+        }
+
         let mut specs = BTreeMap::new();
         if let Some(number) = self.target.last_success() {
             let services = self.archive.whole_release(number)?.content.services;
@@ -325,22 +330,9 @@ impl Draft<'_> {
         (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
         number: u64,
     ) -> Result<(), JobError> {
-        let current = self.settled_specs()?;
+        let current = self.settled_specs(number)?;
         let earlier = Vec::from_iter(content.services.iter().map(|service| &service.spec));
-        let mut replaced = ReplacedPasswords::between(&earlier, &Vec::from_iter(current.values()));
-
-        // A database checks the passwords that are in its data.
-        let has_earlier_data = self.id == TRIAL_ID
-            || self.target.last_return().is_some_and(|returned| returned.to == number);
-        for spec in earlier.into_iter().filter(|_| has_earlier_data) {
-            let is_database = spec.volumes.iter().any(|mount| spec.database_in(mount).is_some());
-            if is_database && replaced.return_with_data(spec) {
-                self.notice(format!(
-                    "{}: its earlier password returns with its data; replace it again if it has leaked",
-                    spec.name
-                ));
-            }
-        }
+        let replaced = ReplacedPasswords::between(&earlier, &Vec::from_iter(current.values()));
 
         // Those without a step are recorded, and a later release may run them.
         for Service { job, spec, .. } in &mut content.services {
