@@ -1,5 +1,6 @@
 //! Builds the release that returns an application to an earlier one.
 
+use super::passwords::ReplacedPasswords;
 use super::plan::runs_the_same;
 use super::points::has_point;
 use super::progress::has_completed;
@@ -12,7 +13,7 @@ use super::{
     Unrestricted,
 };
 use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Cluster<'_> {
     /// Adds the release that a rollback returns to by default. Nothing is offered after a rollback,
@@ -108,6 +109,7 @@ impl Draft<'_> {
             self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
         }
         self.keep_secrets((&mut content, &covered), number)?;
+        self.keep_passwords((&mut content, &covered), number)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
             let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
@@ -299,6 +301,45 @@ impl Draft<'_> {
             self.notice(format!("what {subject} has done to the data is not undone"));
         }
         covered
+    }
+
+    /// Returns the specs of the last release that has succeeded, with the changes by hand since.
+    fn settled_specs(&self, goal: u64) -> Result<BTreeMap<String, Job>, JobError> {
+        // The switch of a rollback with data has chosen the passwords that fit that data.
+        if self.target.last_return().is_some_and(|returned| returned.to == goal) {
+            let records = self.cluster.jobs.jobs_of(self.archive.application);
+            return Ok(records.map(|live| (live.job.name.clone(), live.job.clone())).collect());
+        }
+
+        let mut specs = BTreeMap::new();
+        if let Some(number) = self.target.last_success() {
+            let services = self.archive.whole_release(number)?.content.services;
+            specs.extend(services.into_iter().map(|service| (service.job, service.spec)));
+        }
+
+        if self.has_drifted()? {
+            let settled = self.lasting_jobs().map(|live| self.cluster.jobs.settled_spec(live));
+            specs.extend(settled.map(|spec| (spec.name.clone(), spec.clone())));
+        }
+        Ok(specs)
+    }
+
+    /// Does for the passwords in variables and commands what [`Self::keep_secrets`] does for secrets.
+    fn keep_passwords(
+        &mut self,
+        (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
+        number: u64,
+    ) -> Result<(), JobError> {
+        let current = self.settled_specs(number)?;
+        let earlier = Vec::from_iter(content.services.iter().map(|service| &service.spec));
+        let replaced = ReplacedPasswords::between(&earlier, &Vec::from_iter(current.values()));
+
+        // Those without a step are recorded, and a later release may run them.
+        for Service { job, spec, .. } in &mut content.services {
+            let notices = replaced.keep(spec)?;
+            self.submission.plan.notices.extend(notices.into_iter().filter(|_| jobs.contains(job)));
+        }
+        Ok(())
     }
 
     /// Gives the jobs the value that each secret has now, because an earlier one may have leaked. A release
