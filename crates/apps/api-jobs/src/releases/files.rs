@@ -127,12 +127,9 @@ pub(super) async fn finish(
         unused.extend(list(replica, &versions)?.into_iter().filter(|file| !kept.contains(file)));
         unused.extend(kept.is_empty().then_some(versions));
     }
-    let directory = secrets.trim_end_matches('/');
-    if let Some(kept) = &chores.kept_secrets {
-        unused.extend(list(replica, directory)?.into_iter().filter(|file| !kept.contains(file)));
-    }
-    if chores.kept_secrets.as_ref().is_some_and(|kept| kept.is_empty()) {
-        unused.push(directory.to_owned());
+    if chores.deletes_secrets {
+        let directory = secrets.trim_end_matches('/');
+        unused.extend(list(replica, directory)?.into_iter().chain([directory.to_owned()]));
         let is_directory =
             read(keyspace, replica, application)?.is_some_and(|own| own.value.is_empty());
         unused.extend(is_directory.then(|| application.to_owned()));

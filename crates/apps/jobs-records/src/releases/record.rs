@@ -251,9 +251,6 @@ pub enum RunKind {
         deletes_data: bool,
         /// The volumes to delete, each with the create revision of its record.
         volumes: Vec<(crate::VolumeKey, i64)>,
-        /// The files of the secrets that stay with the data. With `None`, all of them do.
-        #[serde(default, skip_serializing_if = "is_default")]
-        kept_secrets: Option<BTreeSet<String>>,
     },
 }
 

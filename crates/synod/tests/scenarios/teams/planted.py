@@ -297,13 +297,11 @@ def replaced_password_stays_replaced() -> None:
     assert_bank_runs("newest", "one")
 
 
-def only_the_secrets_of_kept_data_stay() -> None:
+def secrets_end_with_the_data_that_they_may_open() -> None:
     assert deploy_bank("last", "five")
-    synod("secret", "set", "unused=1", "-p", "bank")
     has_succeeded, said = attempt("application", "remove", "bank", "--yes")
-    assert has_succeeded and "secret api_token: delete" in said and "secret db_password. To delete" in said, said
-    left = synod("get", "--prefix", "--keys-only", "synod/file/")
-    assert [key.split("/bank/")[1] for key in left.split() if "/bank/secret" in key and "/03/" in key] == ["secrets/db_password"], left
+    assert has_succeeded and "its data stays: secrets" in said, said
+    assert "bank/secrets/api_token" in synod("get", "--prefix", "--keys-only", "synod/file/")
 
     assert paste(said.replace("--volumes`", "--volumes --yes`"), "application remove") == 1
     assert "bank" not in synod("get", "--prefix", "--keys-only", "synod/file/")
@@ -388,7 +386,7 @@ main(
         hidden_values_are_never_blanked,
         replaced_secret_stays_replaced,
         replaced_password_stays_replaced,
-        only_the_secrets_of_kept_data_stay,
+        secrets_end_with_the_data_that_they_may_open,
         backup_brings_values_back,
         nothing_is_stored_in_clear_text,
         lent_certificate_ends_with_its_borrower,

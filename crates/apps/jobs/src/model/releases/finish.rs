@@ -17,8 +17,8 @@ pub struct Chores {
     pub secrets: BTreeMap<String, String>,
     /// The files of the versions that are in use. With `None`, no version is deleted.
     pub kept_versions: Option<BTreeSet<String>>,
-    /// The files of the application's secrets that stay. With `None`, no secret is deleted.
-    pub kept_secrets: Option<BTreeSet<String>>,
+    /// Whether all of the application's secrets are deleted.
+    pub deletes_secrets: bool,
     /// The hosts whose certificates are deleted.
     pub retired_hosts: BTreeSet<String>,
     pub(super) removes_application: bool,
@@ -89,7 +89,7 @@ impl Round<'_> {
         target.retired_hosts.extend(routes::passed_through(&content.routes));
         target.routes = content.routes;
         let mut chores = Chores::default();
-        if let RunKind::Removal { deletes_data, ref kept_secrets, .. } = run.kind {
+        if let RunKind::Removal { deletes_data, .. } = run.kind {
             if !self.delete_jobs()? {
                 return Ok(None);
             }
@@ -97,7 +97,7 @@ impl Round<'_> {
             let kept_versions = Some(BTreeSet::new());
             chores = Chores {
                 kept_versions,
-                kept_secrets: deletes_data.then(BTreeSet::new).or_else(|| kept_secrets.clone()),
+                deletes_secrets: deletes_data,
                 removes_application: true,
                 ..chores
             };

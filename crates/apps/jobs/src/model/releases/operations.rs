@@ -5,16 +5,8 @@ use super::plan::{Steps, order};
 use super::submit::Draft;
 use super::{Action, PlannedStep, RunKind, RunState, secret_file};
 use crate::model::volumes::placement::check_volume_removal;
-use crate::{Job, JobChange, JobError, JobRecord, VolumeKey, volume_label};
+use crate::{JobChange, JobError, VolumeKey, volume_label};
 use std::collections::BTreeSet;
-
-fn has_data(job: &Job) -> bool {
-    !job.volumes.is_empty() || job.written_host_paths().count() > 0
-}
-
-fn files_of(job: &Job) -> impl Iterator<Item = &str> {
-    job.mounted_files().map(|(file, _)| file).chain(job.env_from.values().map(String::as_str))
-}
 
 impl Draft<'_> {
     /// Cancels the running release, or what was to follow its failure. Returns whether there is one.
@@ -129,10 +121,11 @@ impl Draft<'_> {
         let mut deletions = Vec::from_iter(
             view.jobs_of(application).map(|record| format!("job {}", record.job.name)),
         );
-        let directory = secret_file(application, "");
         let is_known =
             !deletions.is_empty() || !volumes.is_empty() || view.targets.contains_key(application);
+
         // An earlier removal may have left nothing but the secrets for the data in a host path.
+        let directory = secret_file(application, "");
         let has_secrets =
             || matches!((self.versions.read)(directory.trim_end_matches('/')), Ok(Some(_)));
         if !(is_known || deletes_volumes && has_secrets()) {
@@ -140,25 +133,23 @@ impl Draft<'_> {
                 "application {application:?} not found; see `synod application list`"
             )));
         }
-
-        let deletes_data = deletes_volumes
-            || volumes.is_empty() && !view.jobs_of(application).any(|one| has_data(&one.job));
-        let mut kept_secrets = None;
+        // Any secret may be the only way into the data that stays: a stateless service may have encrypted it.
+        let keeps_data =
+            |job: &crate::Job| !job.volumes.is_empty() || job.written_host_paths().count() > 0;
+        let has_data =
+            !volumes.is_empty() || view.jobs_of(application).any(|one| keeps_data(&one.job));
+        let deletes_data = deletes_volumes || !has_data;
         if deletes_data {
             self.check_data_removal(&volumes)?;
         } else {
-            kept_secrets = self.secrets_for_data(&volumes);
-            self.report_kept_data(&std::mem::take(&mut volumes), kept_secrets.as_ref());
+            let labels =
+                volumes.drain(..).map(|(key, _)| format!(", volume {}", volume_label(&key)));
+            let labels = String::from_iter(labels);
+            self.notice(format!(
+                "its data stays: secrets, etcd keys{labels}. To delete these too, run {}",
+                synod_advice::application_remove_with_volumes(application)
+            ));
         }
-
-        if let Some(kept) = &kept_secrets {
-            let used = view.jobs_of(application).flat_map(JobRecord::specs).flat_map(files_of);
-            let ending = BTreeSet::from_iter(used.filter(|file| !kept.contains(*file)));
-            let names = ending.into_iter().filter_map(|file| file.strip_prefix(&directory));
-            deletions.extend(names.map(|name| format!("secret {name}")));
-            deletions.push("the secrets that no job uses".into());
-        }
-
         let steps = self.stop_steps(&self.active_jobs())?;
         for route in self.cluster.routes_to(application)?.into_keys() {
             self.authority.check_route(&route)?;
@@ -169,52 +160,9 @@ impl Draft<'_> {
             .extend(deletes_data.then(|| "its secrets, and its containers' etcd keys".to_owned()));
         deletions.push("its releases, and the certificates of its hosts".into());
         self.cancel_release("because the application was removed");
-        self.operate(RunKind::Removal { deletes_data, volumes, kept_secrets }, steps.all);
+        self.operate(RunKind::Removal { deletes_data, volumes }, steps.all);
         self.submission.plan.deletions = deletions;
         Ok(())
-    }
-
-    /// Returns the secrets that may be the only way into the data that stays, and those that other
-    /// applications use. Returns `None` if all have to stay.
-    fn secrets_for_data(&self, volumes: &[(VolumeKey, i64)]) -> Option<BTreeSet<String>> {
-        let view = self.cluster.jobs;
-        let application = self.archive.application;
-        let directory = secret_file(application, "");
-        self.authority.check_file(directory.trim_end_matches('/')).ok()?;
-
-        let specs = Vec::from_iter(view.jobs.values().flat_map(|stored| stored.record.specs()));
-        let is_own = |spec: &Job| spec.application_name() == application;
-
-        // Nothing says which secrets a volume needs once its job is gone.
-        let has_job = |volume: &str| specs.iter().any(|spec| is_own(spec) && spec.mounts(volume));
-        if !volumes.iter().all(|((volume, _), _)| has_job(volume)) {
-            return None;
-        }
-
-        let needing = specs.iter().copied().filter(|spec| !is_own(spec) || has_data(spec));
-        let files = needing.flat_map(files_of).filter(|file| file.starts_with(&directory));
-        Some(files.map(str::to_owned).collect())
-    }
-
-    fn report_kept_data(
-        &mut self,
-        volumes: &[(VolumeKey, i64)],
-        secrets: Option<&BTreeSet<String>>,
-    ) {
-        let application = self.archive.application;
-        let directory = secret_file(application, "");
-
-        let mut kept = vec!["etcd keys".to_owned()];
-        kept.extend(volumes.iter().map(|(key, _)| format!("volume {}", volume_label(key))));
-        let names = secrets.into_iter().flatten().filter_map(|file| file.strip_prefix(&directory));
-        kept.extend(names.map(|name| format!("secret {name}")));
-        kept.extend(secrets.is_none().then(|| "all secrets".to_owned()));
-
-        self.notice(format!(
-            "its data stays, with the secrets that may be needed to open it: {}. To delete these too, run {}",
-            kept.join(", "),
-            synod_advice::application_remove_with_volumes(application)
-        ));
     }
 
     /// Checks that the submitter may delete the application's data, and that nothing else needs it.
@@ -228,9 +176,13 @@ impl Draft<'_> {
             .values()
             .map(|stored| &stored.record)
             .filter(|one| one.job.application_name() != application);
-        let may_run = |record: &&JobRecord| record.job.is_lasting() || !view.has_ended(record);
+        let may_run =
+            |record: &&crate::JobRecord| record.job.is_lasting() || !view.has_ended(record);
         for job in others.filter(may_run).map(|record| &record.job) {
-            let mut files = files_of(job);
+            let mut files = job
+                .mounted_files()
+                .map(|(file, _)| file)
+                .chain(job.env_from.values().map(String::as_str));
             let volume =
                 volumes.iter().map(|(key, _)| key.0.as_str()).find(|name| job.mounts(name));
             if let Some(used) = files.find(|file| file.starts_with(&secrets)).or(volume) {

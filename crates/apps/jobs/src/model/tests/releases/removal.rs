@@ -53,17 +53,13 @@ fn secrets_stay_with_data_in_a_directory_of_the_machine() {
     let mounts = &mut database.isolation.get_or_insert_default().container.mounts;
     mounts.push(Mount { path: "/data".into(), read_only: false, source });
     database.pin_to("n");
-    database.env_from.insert("PASSWORD".into(), secret());
     world.submit(Intent::Deploy(deployment.into()));
     world.settle();
-    let unused = crate::model::releases::secret_file(SHOP, "unused");
-    world.set_file(&unused, "value");
     let notices = world.submit(REMOVE).notices;
     assert!(notices.iter().any(|one| one.contains("its data stays")), "{notices:?}");
     world.settle();
     assert!(world.view.jobs.is_empty());
     assert_eq!(world.read_file(&secret()).unwrap().value, "first");
-    assert!(world.read_file(&unused).is_none());
 }
 
 #[test]

@@ -313,7 +313,7 @@ impl World {
             .filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix("file/"));
         let is_unused = |path: &&str| match path.starts_with(&version_directory(SHOP)) {
             true => chores.kept_versions.as_ref().is_some_and(|kept| !kept.contains(*path)),
-            false => chores.kept_secrets.as_ref().is_some_and(|kept| !kept.contains(*path)),
+            false => chores.deletes_secrets,
         };
         writes.extend(
             paths.filter(is_unused).map(|path| unconditional(Change::Delete(file_key(path)))),
