@@ -183,6 +183,8 @@ struct Scan {
 /// Scans the cluster's jobs while this node is the leader.
 #[derive(Clone)]
 pub struct JobScanner {
+    handle: MemberHandle,
+    backups: BackupPolicy,
     last_scan: Arc<Mutex<Scan>>,
     /// In-process connection to the APIs, set once the listeners are open.
     in_process: Arc<OnceLock<InProcess>>,
@@ -415,6 +417,7 @@ impl JobScanner {
         let weak_scan = Arc::downgrade(&last_scan);
         let in_process = Arc::<OnceLock<InProcess>>::default();
         let connection = in_process.clone();
+        let scanner = JobScanner { handle: handle.clone(), backups, last_scan, in_process };
         synod_task::spawn(async move {
             let mut due_ms: Option<u64> = None;
             let mut seen = None;
@@ -469,7 +472,7 @@ impl JobScanner {
                 tokio::time::sleep(interval).await;
             }
         });
-        JobScanner { last_scan, in_process }
+        scanner
     }
 
     /// Connects the scanner to the node's APIs, through which it maintains the records of workers.
@@ -479,6 +482,22 @@ impl JobScanner {
 
     fn last_scan(&self) -> Scan {
         self.last_scan.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Takes a backup into account before the next scan does, because scripts ask right after theirs.
+    fn refresh_uncopied(&self, scanned: Uncopied) -> Uncopied {
+        let replica = Replica::from_handle(&self.handle);
+        if !scanned.is_outdated(&replica) {
+            return scanned;
+        }
+
+        let view = read_production(&self.handle);
+        let Some(fresh) = view.and_then(|view| Uncopied::read(&replica, &view, self.backups))
+        else {
+            return scanned;
+        };
+        self.last_scan.lock().unwrap_or_else(PoisonError::into_inner).uncopied = fresh.clone();
+        fresh
     }
 
     /// Returns the job signals for the diagnosis.
@@ -506,6 +525,7 @@ impl JobScanner {
             original_nodes,
             ..
         } = self.last_scan();
+        let uncopied = self.refresh_uncopied(uncopied);
         let problems = network.iter().flat_map(NetworkStatus::problems).take(SIGNALLED_MAX);
         let absent =
             nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));

@@ -95,6 +95,21 @@ def declines() -> None:
     synod("backup", "verify", "--from", *BACKUP, "--load")
 
 
+def at_once() -> None:
+    """A script asks right after its backup."""
+    one_node("--backup-max-age-s=3600")
+    deploy({"web": box(IDLE, "data:/data")}, data={})
+    await_verdict("is in no backup", "No backup has volume shop_data/0")
+
+    for command, is_covered in (("decline", True), ("decline --undo", False), (f"create --to {' '.join(BACKUP)}", True)):
+        synod("backup", *command.split())
+        succeeded, said = attempt("doctor", "--output=json")
+        found = json.loads(said)
+        warnings = [one["what"] for one in found["warnings"]]
+        assert any("backup" in one for one in warnings) != is_covered, (command, warnings)
+        print(command, succeeded, found["summary"], warnings)
+
+
 def views() -> None:
     Path("backups").mkdir()
     target = [f"--backup-to={Path.cwd()}/backups", f"--backup-key-file={Path.cwd()}/backup.key"]
@@ -225,4 +240,4 @@ def versions() -> None:
 
 
 if __name__ == "__main__":
-    main({case.__name__: case for case in (declines, views, beside_dump, valkey, versions)}[sys.argv[3]])
+    main({case.__name__: case for case in (declines, at_once, views, beside_dump, valkey, versions)}[sys.argv[3]])
