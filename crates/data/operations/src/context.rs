@@ -53,6 +53,9 @@ pub trait Host: Send + Sync {
     /// Arranges that the locks in the target are removed if the process is interrupted.
     fn release_on_interrupt(&self, repository: &Repository) -> OpResult;
 
+    /// Replaces what the user is told about a sequence if the process is interrupted.
+    fn note_on_interrupt(&self, sequence: u64, notes: Vec<String>);
+
     /// Connects to a cell. Without a name, each key goes to the cell that owns it.
     fn open_cell(&self, runtime: &Runtime, cell: Option<String>) -> OpResult<CellConnection>;
 

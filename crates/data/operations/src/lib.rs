@@ -26,6 +26,7 @@ pub mod drain;
 pub mod dump;
 pub mod exec;
 pub mod fill;
+mod leftovers;
 mod load;
 mod location;
 pub mod objects;

@@ -3,7 +3,7 @@
 
 use crate::volume_move::delete_replaced;
 use crate::volume_transfer::Reseeder;
-use crate::{Context, OpResult, with_timeout};
+use crate::{Context, OpResult, leftovers, with_timeout};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 use synod_client::{Session, SessionOptions};
@@ -105,6 +105,15 @@ impl Runner {
         self.sequence.state().phase == Phase::Done
     }
 
+    fn leftovers(&self) -> Vec<String> {
+        leftovers::describe(self.sequence.state(), &self.view)
+    }
+
+    /// Names the orphans that the sequence has left.
+    pub fn note_leftovers(&self) {
+        self.leftovers().iter().for_each(|text| self.context.note(text));
+    }
+
     pub fn answer(&mut self, result: OpResult<Outcome>) {
         self.last = Some(result.unwrap_or_else(Outcome::Failed));
     }
@@ -179,6 +188,7 @@ impl Runner {
             if was_switching && self.sequence.state().phase >= Phase::Start {
                 self.note_arrival();
             }
+            self.context.host.note_on_interrupt(self.sequence.state().id, self.leftovers());
             if !matches!(step, Step::Kept | Step::Replan | Step::Failed(_)) {
                 self.store().await.map_err(|reason| self.sequence.abort(reason))?;
             }
@@ -423,9 +433,17 @@ impl Earlier {
                 _ => None,
             };
 
-            let mut runner = Runner::new(context, jobs, Sequence::resume(state));
+            let mut runner = Runner::new(context, jobs, Sequence::resume(state.clone()));
             runner.service = service.map(|spec| (*spec).clone());
-            match runner.complete().await {
+            let result = runner.complete().await;
+
+            // Without a snapshot, every directory would seem unused.
+            if !runner.view.volumes.is_empty() {
+                leftovers::describe(&state, &runner.view)
+                    .iter()
+                    .for_each(|text| context.note(text));
+            }
+            match result {
                 Ok(()) if runner.is_done() => {
                     context.note(&format!(
                         "volume {names}: an earlier attempt has put the data in place"

@@ -120,11 +120,9 @@ pub fn parse_key(view: &JobSnapshot, volume: &str) -> OpResult<VolumeKey> {
 }
 
 /// Says how to go back to a directory that has become an orphan.
-pub(super) fn orphan_advice(
-    key: &VolumeKey,
-    VolumeRecord { node, created_ms, .. }: &VolumeRecord,
-) -> String {
-    let label = volume_label(key);
+pub(super) fn orphan_advice(node: &str, orphan: &VolumeId) -> String {
+    let label = volume_label(&orphan.key());
+    let created_ms = orphan.created_ms;
     format!(
         "the old data is kept as an orphan: {} goes back to it, \
          and {} deletes it",
@@ -278,7 +276,7 @@ impl Import {
         context
             .report(json, vec![format!("imported {} into {label} on {node}", format_bytes(bytes))]);
         if let Some(old) = old.filter(|_| database.is_none()) {
-            context.advise(&orphan_advice(&key, old));
+            context.advise(&orphan_advice(&old.node, &VolumeId::new(&key, old)));
         }
 
         jobs.runtime.block_on(wait_for_services(context, &jobs.client, &[key]))

@@ -62,6 +62,14 @@ impl RunArgs {
             return Err("this operation cannot be confined to an application".into());
         }
 
+        let command = &operation.request.command;
+        if matches!(
+            command,
+            Command::BackupRecover(_) | Command::VolumeRestore(_) | Command::VolumeRecover(_)
+        ) {
+            host::name_orphans_on_interrupt()?;
+        }
+
         let backups = &self.location;
         match operation.request.command.clone() {
             Command::BackupCreate if operation.follows_release => {

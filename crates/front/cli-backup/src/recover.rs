@@ -156,6 +156,7 @@ impl RecoverArgs {
         }
 
         request.approval = if asks { Approval::Ask } else { Approval::Given };
+        host::name_orphans_on_interrupt()?;
         recover::run(context, &self.location, &request, None)
     }
 }
@@ -183,6 +184,7 @@ impl RestoreArgs {
             }
         }
 
+        host::name_orphans_on_interrupt()?;
         Restore::new(request, &self.location).run(&host::context(connect))
     }
 }
@@ -206,6 +208,7 @@ impl RecoverNodeArgs {
             return Ok(());
         }
 
+        host::name_orphans_on_interrupt()?;
         NodeRecovery { request, backups: &self.location }.run(&host::context(connect))
     }
 }

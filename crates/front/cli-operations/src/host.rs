@@ -27,6 +27,12 @@ pub fn without_cluster(output: OutputFormat) -> Context {
     Context::new(Vec::new(), 0, Default::default(), Arc::new(host))
 }
 
+/// Makes an interruption of this process name the orphans that it leaves. The command must not handle
+/// signals itself.
+pub fn name_orphans_on_interrupt() -> CliResult {
+    crate::interrupt::print_notes_on_signal()
+}
+
 impl Host for CommandHost {
     fn report(&self, event: Event<'_>) {
         let is_json = self.output == OutputFormat::Json;
@@ -54,6 +60,10 @@ impl Host for CommandHost {
 
     fn release_on_interrupt(&self, repository: &Repository) -> CliResult {
         crate::interrupt::release_locks_on_signal(repository)
+    }
+
+    fn note_on_interrupt(&self, sequence: u64, notes: Vec<String>) {
+        crate::interrupt::set_notes(sequence, notes);
     }
 
     fn open_cell(&self, runtime: &Runtime, cell: Option<String>) -> CliResult<CellConnection> {

@@ -209,7 +209,7 @@ impl<'a> Restore<'a> {
 
         let context = recovery.context;
         let mut runner = Runner::new(context, &loader.jobs, sequence.only_while_lost(lost));
-        runner.run(&recovery.runtime, &mut |effect, view| {
+        let result = runner.run(&recovery.runtime, &mut |effect, view| {
             // Each piece is authenticated on its way, so nothing is left to verify.
             if effect != Effect::Stage {
                 return Ok(());
@@ -219,7 +219,12 @@ impl<'a> Restore<'a> {
             let request = (VolumeOperation::Receive, switch.copies());
             let receiver = RemoteCommand::start_transfer(context, view, &switch.node, request)?;
             receiver.load(recovery.repository, self.copy.dump, &context.progress())
-        })
+        });
+
+        if !runner.is_done() && !runner.view.volumes.is_empty() {
+            runner.note_leftovers();
+        }
+        result
     }
 
     /// Counts the result. In a dry run, counts what the restore would do.

@@ -22,7 +22,9 @@ use synod_jobs_records::volumes::operations::{Step, VolumeRecover, VolumeRestore
 use synod_jobs_records::volumes::replicas::{database_with, reseedable_with};
 use synod_jobs_records::volumes::status::{lost_volumes, replica_records};
 use synod_jobs_records::volumes::switch::volume_group;
-use synod_jobs_records::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
+use synod_jobs_records::{
+    Job, JobSnapshot, LostVolume, VolumeCondition, VolumeId, VolumeKey, volume_label,
+};
 
 /// The restore of one volume, or of a replicated database.
 pub struct Restore<'a> {
@@ -284,7 +286,7 @@ impl<'a> Restore<'a> {
         if let Some(old) = view.volumes.get(&key).filter(|_| condition.has_data())
             && created_ms(&now) != created_ms(&view)
         {
-            context.note(&orphan_advice(&key, &old.record));
+            context.note(&orphan_advice(&old.record.node, &VolumeId::new(&key, &old.record)));
         }
         recovery.finish(&loader, counts, &[])
     }

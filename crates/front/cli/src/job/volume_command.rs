@@ -218,7 +218,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     }
     if !connect.is_json() && orphaned_volumes(view).next().is_some() {
         note(
-            "an orphan is data that a volume had before a restore, an import or a move. `synod volume adopt NODE \
+            "an orphan is data that a volume had before a restore, an import or a move, or the copy of one that was interrupted. `synod volume adopt NODE \
              VOLUME --created CREATED --replace` goes back to it, and `synod volume remove VOLUME --orphan \
              CREATED,...` deletes it",
         );
