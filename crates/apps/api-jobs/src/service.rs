@@ -195,6 +195,7 @@ impl JobApi {
             "open-saved" => json!(self.open_saved(parse(request)?, caller)?),
             "balancer-ports" => self.balancer_ports(caller).await?,
             "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
+            "probe-routes" => json!(self.probe_routes(parse(request)?, caller).await?),
             "masked-read" => self.masked_read(request, caller).await?,
             "masked-releases" => self.masked_releases(request, caller).await?,
             "masked-history" => self.masked_history(request, caller).await?,

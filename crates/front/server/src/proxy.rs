@@ -329,7 +329,9 @@ async fn serve(mut args: ProxyArgs) -> ServerResult {
         || AcmeSettings::new(args.acme_directory, args.acme_email, args.acme_cacert.as_deref());
     let acme = args.https_listen.is_some().then(acme).transpose()?;
     let https = start_https(args.https_listen.as_deref(), &catalog).await?;
-    let (prober, probes) = prepare_probes(&catalog, identity.as_ref(), [&public, &https])?;
+    let internal = serves_all.then(|| proxy.address());
+    let (prober, probes) =
+        prepare_probes(&catalog, identity.as_ref(), [&public, &https], internal)?;
     let exposed = exposed_address(proxy.address(), serves_all);
     if let Some(address) = exposed {
         tracing::warn!(
@@ -427,11 +429,13 @@ fn own_ports(identity: Option<&Identity>, listeners: [&Option<Proxy>; 2]) -> Por
     PortReport { machine, port_space, http, https, ..PortReport::default() }
 }
 
-/// Returns the prober of the public and the HTTPS listener, if there are any, and its first report.
+/// Returns the prober of the public and the HTTPS listener, or else of an `internal` one that serves routes,
+/// and its first report.
 fn prepare_probes(
     catalog: &Arc<Catalog>,
     identity: Option<&Identity>,
     listeners: [&Option<Proxy>; 2],
+    internal: Option<SocketAddr>,
 ) -> CliResult<(Option<Prober>, watch::Sender<ProbeReport>)> {
     let [public, https] = listeners.map(|listener| listener.as_ref().map(Proxy::address));
     let balancer = identity.map(|own| own.name.clone()).unwrap_or_else(|| {
@@ -439,8 +443,11 @@ fn prepare_probes(
         public.map_or(host.clone(), |address| format!("{host} ({address})"))
     });
     let report = ProbeReport { balancer, is_public: public.is_some(), ..ProbeReport::default() };
-    let prober = public.map(|public| Prober::new(catalog.clone(), public, https)).transpose()?;
-    Ok((prober, watch::Sender::new(report)))
+    let prober = match public {
+        Some(public) => Some(Prober::new(catalog.clone(), public, https)),
+        None => internal.map(|internal| Prober::internal(catalog.clone(), internal)),
+    };
+    Ok((prober.transpose()?, watch::Sender::new(report)))
 }
 
 async fn run_probes(prober: Option<Prober>, report: &watch::Sender<ProbeReport>) {

@@ -7,6 +7,7 @@ mod chain;
 pub(crate) mod files;
 mod leader;
 mod own_certificate;
+mod probes;
 
 pub(crate) use authority::on_behalf_of;
 pub(crate) use leader::Releaser;

@@ -28,6 +28,7 @@ pub use points::{
     migration_warning, point_report,
 };
 pub use ports::{BalancerPorts, balancer_user};
+pub use probes::{ProbeRequest, ProbeResults};
 pub use progress::{
     Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
 };

@@ -1,4 +1,4 @@
-//! The stored progress of a release's check of its routes.
+//! The stored progress of a release's check of its routes, and the same check outside a release.
 
 use super::Run;
 use serde::{Deserialize, Serialize};
@@ -38,6 +38,26 @@ impl Verification {
             && !self.routes.contains(route)
             && self.exempt.as_ref().is_some_and(|exempt| !exempt.contains(route))
     }
+}
+
+/// A request for the results of the probes of a service's routes.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ProbeRequest {
+    pub service: String,
+    /// Whether the balancers are to probe anew, so that no earlier result counts.
+    pub renews: bool,
+}
+
+/// The routes of a service that are not known to work.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct ProbeResults {
+    /// The routes whose probes fail, with the reason.
+    pub failing: BTreeMap<String, String>,
+    /// The routes that no balancer has probed yet.
+    pub unchecked: BTreeSet<String>,
+    /// How long after the renewal these results become final, ms.
+    pub deadline_ms: u64,
 }
 
 impl Run {

@@ -95,6 +95,9 @@ pub struct Deployment {
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(default)]
 pub struct Plan {
+    /// Says where a rollback leads, and why.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
     /// The run that carries it out, if there is anything to do.
     pub run: Option<RunId>,
     /// The release that the application has afterwards.

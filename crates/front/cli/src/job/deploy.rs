@@ -7,7 +7,7 @@ use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::{StartupLogs, watch_views};
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling, scaled};
 use super::spec_args::{ResourceArgs, parse_variable};
-use super::{jobspec, ready, show, upload, variables, volumes, with_timeout};
+use super::{jobspec, probes, ready, show, upload, variables, volumes, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, routes};
 use clap::Args;
@@ -274,7 +274,7 @@ impl DeployArgs {
         let version = with_timeout(&self.connect, jobs.deploy(&self.name, false, change)).await?;
         match self.detach {
             true => print_deployed(&self.connect, &self.name, version, &[]),
-            false => wait_healthy(&self.connect, &jobs, &self.name, version).await?,
+            false => wait_serving(&self.connect, &jobs, &self.name, version).await?,
         }
         Ok(())
     }
@@ -420,7 +420,7 @@ pub(super) async fn scale(
 ) -> CliResult {
     let change = |current: Option<&Job>| scaled(current.ok_or_else(|| not_a_service(name))?, count);
     let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
-    wait_healthy(connect, jobs, name, version).await
+    wait_serving(connect, jobs, name, version).await
 }
 
 /// Runs `synod job restart`: a rolling restart for a service, or a rerun for a batch job.
@@ -429,7 +429,7 @@ pub(super) async fn restart(connect: &ConnectArgs, jobs: &JobClient, name: &str)
         show::print_submitted(connect, name);
         return Ok(());
     };
-    wait_healthy(connect, jobs, name, version).await
+    wait_serving(connect, jobs, name, version).await
 }
 
 /// Runs `synod job revert`, which redeploys an earlier version at the current count.
@@ -460,7 +460,7 @@ pub(super) async fn revert(
         }
     }
 
-    let Err(error) = wait_healthy(connect, jobs, name, version).await else { return Ok(()) };
+    let Err(error) = wait_serving(connect, jobs, name, version).await else { return Ok(()) };
     Err(match after.record(name) {
         Some(record) => error + &advise_data(connect, jobs, record.job.application_name()).await,
         None => error,
@@ -526,6 +526,17 @@ pub(super) async fn wait_healthy(
         progress.show_migration(&view, &view.jobs[name].record, &mut logs).await;
         let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
     }
+}
+
+/// Like [`wait_healthy`], and then waits until the service's routes answer.
+pub(super) async fn wait_serving(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    version: u64,
+) -> CliResult {
+    wait_healthy(connect, jobs, name, version).await?;
+    probes::check(connect, jobs, name).await
 }
 
 /// Says why a change has failed, without the state in which that leaves the job.

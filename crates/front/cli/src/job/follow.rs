@@ -2,7 +2,7 @@
 
 use super::deploy::{POLL_INTERVAL, RolloutProgress, format_cause, format_failure, print_healthy};
 use super::logs::{StartupLogs, watch_views};
-use super::with_timeout;
+use super::{probes, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::json;
@@ -119,19 +119,8 @@ impl Application<'_> {
 
     /// Fails unless the routes have answered after a run that has succeeded.
     fn check_routes(&self, run: &Run) -> CliResult {
-        let broken = run.failing_routes().iter();
-        let broken = broken.map(|(route, reason)| format!("{route} does not work: {reason}"));
-        let unknown = run.unchecked_routes().map(|route| format!("no balancer has probed {route}"));
-        let faults = Vec::from_iter(broken.chain(unknown).map(|fault| printable(&fault)));
-        if faults.is_empty() {
-            return Ok(());
-        }
-
-        Err(format!(
-            "the services of {} run as you asked, but {}\n`synod explain` says why",
-            self.name,
-            faults.join(", and ")
-        ))
+        let subject = format!("the services of {} run", self.name);
+        probes::verdict(&subject, run.failing_routes(), run.unchecked_routes())
     }
 
     pub async fn follow_run(&self, run: &Run) -> CliResult {

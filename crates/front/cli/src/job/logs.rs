@@ -17,6 +17,7 @@ use synod_jobs_logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs_records::api::OFFSET_HEADER;
 use synod_jobs_records::{Job, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_supervisor::terminal::EXIT_INTERRUPTED;
+use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 
 /// Polling interval for new output.
@@ -502,15 +503,31 @@ impl JobFollower {
     }
 }
 
-/// Streams a job's output until all tasks have ended, and returns the exit code.
-pub(super) async fn follow_until_done(
+/// Like [`follow_until_done`], but stops the job at the first of the `interrupts`.
+pub(super) async fn follow_or_stop(
     connect: &ConnectArgs,
     jobs: &JobClient,
     name: &str,
+    mut interrupts: Signal,
 ) -> CliResult<i32> {
+    let mut follow = Box::pin(follow_until_done(connect, jobs, name));
+    tokio::select! {
+        code = &mut follow => return code,
+        _ = interrupts.recv() => {}
+    }
+
+    note("stopping the job; interrupt again to exit without waiting");
+    with_timeout(connect, jobs.stop(name)).await?;
+    tokio::select! {
+        code = follow => code.map(|_| EXIT_INTERRUPTED),
+        _ = interrupts.recv() => Ok(EXIT_INTERRUPTED),
+    }
+}
+
+/// Streams a job's output until all tasks have ended, and returns the exit code.
+async fn follow_until_done(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult<i32> {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut follower = JobFollower::new(connect, name, false);
-    let mut interrupted = false;
     loop {
         let view = views.borrow_and_update().clone();
         let stored = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
@@ -519,8 +536,7 @@ pub(super) async fn follow_until_done(
         follower.report(&view, stored);
         if has_ended {
             let lost: u64 = follower.readers.values().map(|reader| reader.lost_bytes).sum();
-            let code =
-                if interrupted { EXIT_INTERRUPTED } else { job_exit_code(&view, &stored.record) };
+            let code = job_exit_code(&view, &stored.record);
             if lost > 0 && code == 0 {
                 note(
                     "the job has finished, but some output was dropped because it arrived too \
@@ -533,14 +549,6 @@ pub(super) async fn follow_until_done(
         tokio::select! {
             _ = views.changed() => {}
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            _ = tokio::signal::ctrl_c() => {
-                if interrupted {
-                    return Ok(EXIT_INTERRUPTED);
-                }
-                interrupted = true;
-                note("stopping the job; interrupt again to exit without waiting");
-                with_timeout(connect, jobs.stop(name)).await?;
-            }
         }
     }
 }

@@ -22,6 +22,7 @@ mod node_list;
 mod nodes;
 pub(crate) mod output;
 mod placement_bench;
+mod probes;
 mod ready;
 mod remedies;
 mod scaling;
@@ -62,6 +63,7 @@ pub(crate) use synod_jobs_records::units::parse_bytes;
 use synod_jobs_records::{Job, JobError, JobRecord, JobSnapshot, QueueShare, Scope, Stored};
 use synod_join::messages::Revocation;
 use synod_supervisor::terminal;
+use tokio::signal::unix::{SignalKind, signal};
 pub use volume_command::{VolumeCommand, run as run_volume};
 
 pub use synod_jobs_records::TRIAL_VARIABLE;
@@ -295,16 +297,14 @@ impl JobArgs {
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let like = spec.like_name();
-                let job = submit(&connect, &jobs, *spec, force).await?;
-                schedule::describe_next_run(&job).iter().for_each(|text| note(text));
-                follow_job(&connect, &jobs, &job.name, detach || job.schedule.is_some()).await?;
+                let job = prepare(&connect, &jobs, *spec, force).await?;
+                run_job(&connect, &jobs, &job, detach || job.schedule.is_some()).await?;
                 // A slow pipe may have been silent when the job was submitted.
                 like.map_or(Ok(()), |service| spec_args::check_no_input(&service))
             }
             JobCommand::Trigger { job, detach } => {
                 let run = schedule::run_now(&view().await?, &job)?;
-                with_timeout(&connect, jobs.submit(&run)).await?;
-                follow_job(&connect, &jobs, &run.name, detach).await
+                run_job(&connect, &jobs, &run, detach).await
             }
             JobCommand::Plan(spec) => {
                 let job = locality::add_hints(spec.job(&view().await?)?).await;
@@ -364,23 +364,24 @@ impl JobArgs {
     }
 }
 
-/// Streams a submitted job's output and exits with the job's exit code. With `detach`, only prints
-/// its name.
-async fn follow_job(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    detach: bool,
-) -> CliResult {
-    if detach {
-        show::print_submitted(connect, name);
+/// Submits a job, streams its output and exits with its exit code. With `detach`, only prints its name.
+async fn run_job(connect: &ConnectArgs, jobs: &JobClient, job: &Job, detach: bool) -> CliResult {
+    // Once the job may exist, a Ctrl-C must stop it, and not only this process.
+    let interrupts = (!detach).then(|| signal(SignalKind::interrupt())).transpose();
+    let interrupts = interrupts.map_err(|e| format!("cannot listen for signals: {e}"))?;
+
+    with_timeout(connect, jobs.submit(job)).await?;
+    schedule::describe_next_run(job).iter().for_each(|text| note(text));
+
+    let Some(interrupts) = interrupts else {
+        show::print_submitted(connect, &job.name);
         return Ok(());
-    }
-    crate::exit_like(logs::follow_until_done(connect, jobs, name).await?)
+    };
+    crate::exit_like(logs::follow_or_stop(connect, jobs, &job.name, interrupts).await?)
 }
 
-/// Submits a job. Unless `force` is set, rejects a job that no node could run.
-async fn submit(
+/// Builds the job to submit. Unless `force` is set, rejects a job that no node could run.
+async fn prepare(
     connect: &ConnectArgs,
     jobs: &JobClient,
     spec: JobSpecArgs,
@@ -393,7 +394,6 @@ async fn submit(
         check_placeable(&ready::view_for_job(connect, jobs, &job).await?, &job)?;
     }
     volumes::warn_of_unmounted_volumes(connect, jobs, &job).await;
-    with_timeout(connect, jobs.submit(&job)).await?;
     Ok(job)
 }
 

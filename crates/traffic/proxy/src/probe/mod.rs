@@ -1,5 +1,5 @@
 //! Requests each route through this balancer's own public listeners, as a visitor would, so that a
-//! failure shows without visitors.
+//! failure shows without visitors. A balancer without such a listener uses its internal one.
 //!
 //! **Invariant**: a route whose key was written is probed at once, and the report's revision reaches that
 //! write only with a result from after it. Releases rely on this.
@@ -58,8 +58,9 @@ const NOT_IN_TARGETS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'
 /// Sends the probes of one balancer.
 pub struct Prober {
     catalog: Arc<Catalog>,
-    /// The public listeners without and with TLS.
+    /// The listeners without and with TLS.
     listeners: [Option<SocketAddr>; 2],
+    audience: Audience,
     tls: TlsConnector,
 }
 
@@ -179,7 +180,12 @@ impl Prober {
             None => [Some(public), https],
         };
         let listeners = listeners.map(|listener| listener.map(reachable));
-        Ok(Prober { catalog, listeners, tls: Arc::new(config).into() })
+        Ok(Prober { catalog, listeners, audience: Audience::Public, tls: Arc::new(config).into() })
+    }
+
+    /// Takes the address of the internal listener, for a balancer that has no other.
+    pub fn internal(catalog: Arc<Catalog>, listener: SocketAddr) -> Result<Prober, String> {
+        Ok(Prober { audience: Audience::Internal, ..Prober::new(catalog, listener, None)? })
     }
 
     /// Probes for as long as the future is polled, and keeps the results in `report`.
@@ -242,7 +248,10 @@ impl Prober {
             let answers = routes
                 .iter()
                 .filter_map(|(route, rule)| schedules.get(route)?.answer(&rule.target.service));
-            prober.catalog.probe_answers.send_replace(answers.collect());
+            // The diagnosis is about what visitors get.
+            if prober.audience == Audience::Public {
+                prober.catalog.probe_answers.send_replace(answers.collect());
+            }
             let failures = schedules
                 .iter()
                 .filter_map(|(route, one)| Some((route.clone(), one.reason.clone()?)))
@@ -282,11 +291,22 @@ impl Prober {
     fn is_own(&self, route: &str, host: &str, page: &Page) -> bool {
         let rules = self.catalog.rules();
         let probed = rules.iter().find(|(name, _)| *name == route);
-        let both = probed.zip(rules.find_raw(host, page.path(), Audience::Public));
+        let both = probed.zip(rules.find_raw(host, page.path(), self.audience));
         both.is_some_and(|((_, rule), found)| rule.target.service == found.rule.target.service)
     }
 
+    /// Returns whether an internal listener ignores a route.
+    fn is_only_public(&self, route: &str) -> bool {
+        let rules = self.catalog.rules();
+        let is_default =
+            rules.iter().any(|(name, rule)| name == route && rule.target.options.is_default);
+        is_default || RouteKind::of(route) != RouteKind::Http
+    }
+
     async fn probe(&self, route: &str, host: &str, target: String) -> Result<Outcome, String> {
+        if self.audience == Audience::Internal && self.is_only_public(route) {
+            return Err("it needs a balancer with --public-listen".into());
+        }
         if let RouteKind::Tcp(port) = RouteKind::of(host) {
             let failure = self.catalog.port_failures.borrow().get(&port).cloned();
             let failure = failure.or(self.catalog.lost_ports.borrow().get(&port).cloned());

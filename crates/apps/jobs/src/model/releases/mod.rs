@@ -19,6 +19,7 @@
 mod advance;
 mod closure;
 mod deployment;
+mod destination;
 mod finish;
 mod migrations;
 mod operations;
@@ -54,6 +55,7 @@ pub use points::{
     migration_warning, point_bytes, point_report, rollback_warning,
 };
 pub use ports::{BalancerPorts, PortReport, balancer_user};
+pub use probes::{ProbeRequest, ProbeResults};
 pub use progress::{
     Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
 };

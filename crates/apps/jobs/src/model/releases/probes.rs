@@ -3,12 +3,14 @@
 //! is recorded for the user.
 //!
 //! After the last step, the leader writes each such route again. The balancers then probe it, and report
-//! the revision that they have reached, so no result from before the release counts.
+//! the revision that they have reached, so no result from before the release counts. Commands that change a
+//! service without a release do the same.
 
 use super::advance::Round;
 use super::archive::{CHANGES_MAX, read_key, read_prefix};
 use super::{Cluster, Run, Target};
 use crate::JobError;
+use crate::model::scheduling::decide::Transaction;
 use crate::model::services::rollout::HEALTHY_DEADLINE_MS;
 use crate::model::state::keys;
 use crate::model::state::records::decode;
@@ -24,6 +26,9 @@ pub use synod_jobs_records::releases::probes::*;
 const DEADLINE_MS: u64 = 60_000;
 /// The same for a new route, whose database may still be creating its files.
 const FIRST_DEADLINE_MS: u64 = 120_000;
+/// How long a balancer that has just started may take to report.
+const ARRIVAL_MS: u64 = 5_000;
+const NO_BALANCER: &str = "the cluster has no load balancer (`synod proxy` starts one)";
 const UNAVAILABLE: u16 = 503;
 /// It shows that the program is up. Its tables may be missing, which many users create by hand.
 const OWN_ERROR: u16 = 500;
@@ -111,10 +116,66 @@ pub(super) enum Verdict {
 }
 
 impl Cluster<'_> {
+    /// Returns the reports of the public balancers. Without any, the internal ones serve the routes.
     fn reports(&self) -> Result<Vec<Report>, JobError> {
         let entries = read_prefix(self.read, &keys::load("probes/"))?;
         let reports = entries.values().filter_map(|entry| decode::<Report>(&entry.value));
-        Ok(reports.filter(|report| report.is_public).collect())
+        let (public, internal): (Vec<_>, Vec<_>) = reports.partition(|report| report.is_public);
+        Ok(if public.is_empty() { internal } else { public })
+    }
+
+    /// Adds the write that makes the balancers probe a route at once.
+    fn renew_probe(&self, route: &str, txn: &mut Transaction) -> Result<(), JobError> {
+        let key = format!("{ROUTES}{route}");
+        if let Some(entry) = read_key(self.read, &key)? {
+            txn.conditions.push(Condition::Modified(key.clone(), entry.modified));
+            txn.changes.push(Change::Put(key, entry.value, entry.session));
+        }
+        Ok(())
+    }
+
+    /// Returns a service's routes, if it is meant to answer.
+    fn routes_of(&self, service: &str) -> Result<Vec<String>, JobError> {
+        let Some(record) = self.jobs.record(service) else { return Ok(Vec::new()) };
+        let mut routes = self.serving_routes(record.job.application_name())?;
+        routes.retain(|_, own| own == service);
+        Ok(routes.into_keys().collect())
+    }
+
+    /// Returns the writes after which only new probes of a service's routes count. One that fails needs no
+    /// retry, because another write of its route has had the same effect.
+    pub fn renew_probes(&self, service: &str) -> Result<Vec<Transaction>, JobError> {
+        let renew = |route: &String| {
+            let mut txn =
+                Transaction { events: Vec::new(), conditions: Vec::new(), changes: Vec::new() };
+            self.renew_probe(route, &mut txn).map(|()| txn)
+        };
+        self.routes_of(service)?.iter().map(renew).collect()
+    }
+
+    /// Returns what the balancers have found since a service's routes were last written.
+    pub fn probe_results(&self, service: &str) -> Result<ProbeResults, JobError> {
+        let reports = self.reports()?;
+        let mut results = ProbeResults::default();
+        for route in self.routes_of(service)? {
+            let wait_ms = match self.finding(&route, &reports)? {
+                Some(Finding::Page | Finding::Refusal(_)) => 0,
+                Some(Finding::Fails { reason, status }) => {
+                    results.failing.insert(route, reason);
+                    deadline_ms(status, false)
+                }
+                None if reports.is_empty() => {
+                    results.failing.insert(route, NO_BALANCER.into());
+                    ARRIVAL_MS
+                }
+                None => {
+                    results.unchecked.insert(route);
+                    DEADLINE_MS
+                }
+            };
+            results.deadline_ms = results.deadline_ms.max(wait_ms);
+        }
+        Ok(results)
     }
 
     /// Returns the best finding since a route was last written. A failure through only some balancers is
@@ -135,11 +196,11 @@ impl Cluster<'_> {
         Ok(routes)
     }
 
-    /// Returns whether the last probe of one of an application's routes has failed.
-    pub(super) fn has_failing_route(&self, application: &str) -> Result<bool, JobError> {
+    /// Returns whether one of an application's routes has failed its last probe, or has had none.
+    pub(super) fn has_doubtful_route(&self, application: &str) -> Result<bool, JobError> {
         let reports = self.reports()?;
         for route in self.serving_routes(application)?.keys() {
-            if matches!(self.finding(route, &reports)?, Some(Finding::Fails { .. })) {
+            if matches!(self.finding(route, &reports)?, Some(Finding::Fails { .. }) | None) {
                 return Ok(true);
             }
         }
@@ -215,11 +276,7 @@ impl Round<'_> {
         }
 
         // All routes are written in one transaction.
-        let room = if reports.is_empty() {
-            0
-        } else {
-            CHANGES_MAX.saturating_sub(run.verification.routes.len())
-        };
+        let room = CHANGES_MAX.saturating_sub(run.verification.routes.len());
         let check = &run.verification;
         let further = content.routes.iter().filter(|(name, route)| {
             let is_deployed = check.exempt.is_some() && run.step(&route.service).is_some();
@@ -228,16 +285,16 @@ impl Round<'_> {
         let further = BTreeSet::from_iter(further.map(|(name, _)| name).take(room));
         routes.retain(|route, _| check.routes.contains(route) || further.contains(route));
         if routes.is_empty() || reports.is_empty() {
-            run.verification.failing.clear();
-            run.verification.unchecked = routes.into_keys().collect();
+            // The services are not at fault, and a balancer may come later, so only the command fails.
+            let unserved = routes.into_keys().map(|route| (route, NO_BALANCER.to_owned()));
+            run.verification.failing = unserved.collect();
+            run.verification.unchecked.clear();
             return Ok(Verdict::Pass);
         }
         let Some(asked_ms) = run.verification.asked_ms else {
             if self.txn.changes.is_empty() {
-                for key in routes.keys().map(|route| format!("{ROUTES}{route}")) {
-                    let Some(entry) = read_key(cluster.read, &key)? else { continue };
-                    self.txn.conditions.push(Condition::Modified(key.clone(), entry.modified));
-                    self.txn.changes.push(Change::Put(key, entry.value, entry.session));
+                for route in routes.keys() {
+                    cluster.renew_probe(route, self.txn)?;
                 }
                 run.verification.asked_ms = Some(cluster.now_ms);
             }

@@ -127,7 +127,13 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
-            Intent::Rollback { to, widen_access, .. } => self.rollback(*to, *widen_access)?,
+            Intent::Rollback { to, widen_access, .. } => {
+                let wanted = self.rollback(*to, *widen_access)?;
+                if let Some(Wanted { kind: ReleaseKind::Rollback(goal), .. }) = &wanted {
+                    self.submission.plan.destination = Some(self.destination(*goal, to.is_some()));
+                }
+                wanted
+            }
             Intent::Cancel => return self.cancel(),
             Intent::Start(jobs) => return self.start(RunKind::Start, jobs),
             Intent::Restart(jobs) => return self.start(RunKind::Restart, jobs),
@@ -355,7 +361,7 @@ impl<'a> Draft<'a> {
             // Its client still waits until all services are healthy, and learns of a broken page.
             Some(run) if is_same && is_idle && run.state == RunState::Succeeded => {
                 self.operate(RunKind::Start, steps);
-                if self.cluster.has_failing_route(self.archive.application)?
+                if self.cluster.has_doubtful_route(self.archive.application)?
                     && let Some(own) =
                         self.target.operation.as_mut().filter(|own| own.id == self.id)
                 {

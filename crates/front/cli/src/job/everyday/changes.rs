@@ -9,7 +9,7 @@ use crate::job::deploy::{self, POLL_INTERVAL};
 use crate::job::follow::{print_notices, print_state};
 use crate::job::logs::{wait_ended, watch_views};
 use crate::job::scaling::{InstanceCount, parse_count, scaled};
-use crate::job::with_timeout;
+use crate::job::{probes, with_timeout};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -78,11 +78,15 @@ async fn change_in_order(
 }
 
 /// Waits for the rollouts of services, and prints their instances.
-pub(super) async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
+async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
     for &(job, version) in rollouts {
         deploy::wait_healthy(&finder.connect, &finder.jobs, &job.name, version).await?;
     }
     Ok(())
+}
+
+fn service_names<'a>(jobs: impl IntoIterator<Item = &'a FoundJob>) -> Vec<String> {
+    jobs.into_iter().filter(|job| job.spec().is_service).map(|job| job.name.clone()).collect()
 }
 
 /// Waits until a stopped job has no tasks left.
@@ -166,10 +170,14 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
         if instances.len() < named.len() {
             return Err("name either instances or whole services, but not both".into());
         }
-        for (job, instance) in instances {
+        for &(job, instance) in &instances {
             restart_instance(&finder, job, instance).await?;
         }
-        return Ok(());
+
+        let mut services = service_names(instances.iter().map(|(job, _)| *job));
+        services.sort();
+        services.dedup();
+        return probes::check_all(&finder.connect, &finder.jobs, &services).await;
     }
     let is_running_service =
         |job: &FoundJob| lifecycle::restarts_with_application(&job.view, job.record());
@@ -177,6 +185,7 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     if jobs.is_empty() {
         return Err("no service is running: `synod start` starts the stopped ones".into());
     }
+    let services = service_names(&jobs);
     let jobs = change_in_order(&finder, jobs, releases::Intent::Restart).await?;
     let mut rollouts = Vec::new();
     for job in &jobs {
@@ -188,7 +197,8 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
             None => print_state(&finder.connect, &job.name, "submitted"),
         }
     }
-    wait_healthy(&finder, &rollouts).await
+    wait_healthy(&finder, &rollouts).await?;
+    probes::check_all(&finder.connect, &finder.jobs, &services).await
 }
 
 pub(super) async fn stop(args: ServicesArgs) -> CliResult {
@@ -255,12 +265,14 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
     if jobs.is_empty() {
         return Err("there is no service to start: `synod deploy` creates one".into());
     }
+    let services = service_names(&jobs);
     let jobs = change_in_order(&finder, jobs, releases::Intent::Start).await?;
     let mut rollouts = Vec::new();
     for job in &jobs {
         rollouts.extend(start_job(&finder, job).await?.map(|version| (job, version)));
     }
-    wait_healthy(&finder, &rollouts).await
+    wait_healthy(&finder, &rollouts).await?;
+    probes::check_all(&finder.connect, &finder.jobs, &services).await
 }
 
 /// Submits a service or a schedule if it is stopped. Returns the version of a service.

@@ -1,6 +1,6 @@
 //! `synod rollback`: returns an application to a release, or a service to a version.
 
-use super::changes::{find_running_service, wait_healthy};
+use super::changes::find_running_service;
 use super::releases::parse_version;
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
@@ -101,7 +101,8 @@ impl RollbackArgs {
                 note(DRY_RUN);
                 return Ok(());
             }
-            return wait_healthy(&finder, &[(&job, rollout.version)]).await;
+            return deploy::wait_serving(&finder.connect, &finder.jobs, &job.name, rollout.version)
+                .await;
         }
         let number = to.or(rollout.previous_version());
         if let Some(number) = number.filter(|_| to.is_none()) {
@@ -226,6 +227,7 @@ impl RollbackArgs {
         }
 
         let plan = application.submit(intent(!approved.is_empty()), self.dry_run).await?;
+        plan.destination.iter().for_each(|destination| note(&printable(destination)));
         if plan.widenings != approved {
             print_widenings(&plan);
         }

@@ -518,7 +518,7 @@ fn volume_that_makes_way_for_a_load_is_not_listed_as_removed() {
 }
 
 const READING_METHODS: &str = "ping read get list output plan image applications releases operations \
-    history remedies balancer-ports lagging-balancers routes open-saved";
+    history remedies balancer-ports lagging-balancers probe-routes routes open-saved";
 /// An unreadable record names no application.
 const CLUSTER_METHODS: &str =
     "drain forget-node set-queue set-licences discard-record pause-remedies";

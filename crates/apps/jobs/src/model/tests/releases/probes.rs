@@ -3,7 +3,7 @@
 use super::world::{File, SHOP, World, file};
 use super::{ROLLBACK, deployed, states, whole};
 use crate::model::releases::RunState::{Failed, Succeeded};
-use crate::model::releases::{Run, unfinished_release};
+use crate::model::releases::{ProbeResults, Run, unfinished_release};
 use crate::model::state::keys;
 use serde_json::json;
 use synod_client::Change;
@@ -146,4 +146,54 @@ fn rollback_and_unchanged_deployment_report_a_page_that_stays_broken() {
     settle(&mut world, "db 0");
     assert_eq!((states(&world), world.running()), (vec![Succeeded; 3], whole(1)));
     assert_eq!(failing(&world.target().release), ["shop.test"]);
+}
+
+#[test]
+fn deployment_without_a_balancer_succeeds_and_reports_its_routes_each_time() {
+    let mut world = deployed(&[file(1)]);
+    assert_eq!(states(&world), [Succeeded]);
+    assert_eq!(failing(&world.target().release), ["shop.test"]);
+
+    world.deploy(&file(1));
+    world.settle();
+    assert_eq!(failing(&world.target().operation), ["shop.test"]);
+}
+
+#[test]
+fn check_of_one_service_counts_only_new_probes() {
+    let mut world = deployed(&[file(1)]);
+    let results = |world: &World, service: &str| {
+        world.with_cluster(|cluster| cluster.probe_results(service)).unwrap()
+    };
+    assert!(results(&world, "shop-web").failing["shop.test"].contains("no load balancer"));
+
+    probe(&mut world, "");
+    assert_eq!(results(&world, "shop-web"), ProbeResults::default());
+
+    for txn in world.with_cluster(|cluster| cluster.renew_probes("shop-web")).unwrap() {
+        assert!(world.write(&txn.conditions, txn.changes));
+    }
+    assert!(results(&world, "shop-web").unchecked.contains("shop.test"));
+
+    probe(&mut world, "web 1");
+    assert_eq!(results(&world, "shop-web").failing["shop.test"], "GET / loops");
+    assert_eq!(results(&world, "shop-worker"), ProbeResults::default());
+}
+
+#[test]
+fn rollback_says_where_it_leads_and_why() {
+    let mut world = deployed(&[file(1), file(4)]);
+    let destination = |world: &mut World| world.plan(ROLLBACK).unwrap().0.destination.unwrap();
+    assert_eq!(
+        destination(&mut world),
+        "shop returns to release 1, the last success before release 2"
+    );
+
+    probe(&mut world, "");
+    release(&mut world, &file(3), "web 3");
+    release(&mut world, &file(3), "web 3");
+    assert_eq!(
+        destination(&mut world),
+        "shop returns to release 2, the last one that has succeeded. It skips release 4 (failed), release 3 (failed)"
+    );
 }
