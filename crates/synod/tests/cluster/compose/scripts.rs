@@ -332,6 +332,16 @@ fn deployment_succeeds_only_with_a_page_and_with_migrated_data() {
 }
 
 #[test]
+fn commands_succeed_only_if_their_pages_answer() {
+    releases("pages private_balancer");
+}
+
+#[test]
+fn early_interrupt_stops_a_job() {
+    releases("interrupted_job");
+}
+
+#[test]
 fn failed_release_is_reported_and_undone() {
     releases("failed secrets plan");
 }
@@ -556,6 +566,16 @@ fn databases_in_other_setups_get_dumps_that_load() {
 #[test]
 fn data_without_a_backup_is_a_failure_unless_it_is_declined() {
     run("data.coverage", &["deb/busybox-static"], &["declines".into()]);
+}
+
+#[test]
+fn doctor_knows_of_a_backup_at_once() {
+    run("data.coverage", &["deb/busybox-static"], &["at_once".into()]);
+}
+
+#[test]
+fn unfinished_restores_copies_and_recoveries_say_what_is_left() {
+    run("data.unfinished", &["deb/busybox-static"], &[]);
 }
 
 #[test]

@@ -9,13 +9,15 @@ import socket
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from scenarios.harness import pebble
-from scenarios.harness.base import ROOT, SYNOD, Machine, get, key_pair, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.base import ROOT, SCALE, SYNOD, Machine, get, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, after, box, check, push_box, serve
 
 BALANCER = "127.0.1.1"
@@ -26,6 +28,13 @@ printf '#!/bin/sh\\necho $QUERY_STRING >>/data/notes; echo\\n' >/www/cgi-bin/not
 # It ends when the test lets it, so that no case depends on timing.
 MIGRATE = 'until wget -qO- "http://db/cgi-bin/note?$V"; do sleep 1; done; while wget -qO- http://db/hold; do sleep 0.3; done'
 LOGIN = 'test "$(cat /run/secrets/password)" != typo || { echo wrong password >&2; exit 1; }; '
+BROKEN_SERVER = """
+import http.server, os
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_error(500)
+http.server.HTTPServer(("", int(os.environ["PORT"])), Handler).serve_forever()
+"""
 CASES: dict[str, Callable[["Shop"], None]] = {}
 MACHINES: list[Machine] = []
 BALANCERS: list[subprocess.Popen[bytes]] = []
@@ -255,6 +264,83 @@ def without_tables(shop: Shop) -> None:
     assert shop.states() == ["succeeded"]
 
 
+def save_switched(shop: Shop, *names: str) -> None:
+    """Each of these sites answers 500 while the service `switch` has the file /broken."""
+    page = "wget -qO- switch/broken && printf 'Status: 500 Oops\\r\\n\\r\\n' || printf 'Status: 200 OK\\r\\n\\r\\n1\\n'"
+    script = f'mkdir -p /www/cgi-bin; echo "$PAGE" >/www/cgi-bin/index.cgi; chmod +x /www/cgi-bin/index.cgi; {serve("/www")}'
+    site = box(script, environment={"PAGE": f"#!/bin/sh\n{page}"})
+    sites = {name: site | {"x-synod": {"hosts": [f"{name}.{shop.host}"], "port": 80}} for name in names}
+    shop.save(sites | {"switch": box(serve("/"))})
+
+
+def all_fail(reason: str, *commands: str) -> None:
+    """Runs the commands at once, because each gives its page a minute."""
+    with ThreadPoolExecutor(len(commands)) as pool:
+        print(*pool.map(lambda command: fails(reason, *command.split()), commands), sep="")
+
+
+@case
+def pages(shop: Shop) -> None:
+    """Commands that make no release check the pages of their own services."""
+    save_switched(shop, "a", "b", "c", "d", "e", "f")
+    for command in ("deploy", "restart a", "scale c=2", "stop a e f", "start a"):
+        synod(*command.split())
+    assert "was changed" not in said("history")
+
+    shop.exec("switch", "touch /broken")
+    all_fail("does not work: GET http://", "start e f", "restart a", "restart b/0", "scale c=1", f"job restart {shop.name}-d")
+    synod("start", "switch")
+
+    # No earlier result counts.
+    shop.exec("switch", "rm /broken")
+    assert "waiting for" not in said("start")
+
+
+@case
+def private_balancer(shop: Shop) -> None:
+    """The cluster has no balancer at first, and then one like that of `synod up`."""
+    BALANCERS.pop().terminate()
+    wait_for("its report's end", lambda: not synod("get", "--prefix", "synod/job/load/probes/", AS_ROOT).strip(), 60)
+    save_switched(shop, "a", "b")
+    for command in ("deploy", "deploy", "restart a"):
+        fails("the cluster has no load balancer", *command.split())
+    assert shop.states() == ["succeeded"]
+
+    BALANCERS.append(start("balancer", SYNOD, "proxy", f"--listen={BALANCER}:8080", AS_ROOT))
+    wait_for("the site", lambda: get(f"{BALANCER}:8080", "/", f"a.{shop.host}") == "1\n")
+    synod("deploy")
+    synod("restart", "a")
+
+    Path("broken.py").write_text(BROKEN_SERVER)
+    single = f"deploy lone --host=lone.example {AS_ROOT} --command {sys.executable} {Path('broken.py').resolve()}"
+    shop.exec("switch", "touch /broken")
+    save_switched(shop, "a", "b", "new")
+    all_fail("gets the status 500", "deploy", "restart b", single)
+    synod("job", "stop", "lone", AS_ROOT)
+    start_balancer()
+
+
+@case
+def interrupted_job(shop: Shop) -> None:
+    """A Ctrl-C stops a job that exists, however early it comes."""
+    shop.save({"web": box(IDLE)})
+    synod("deploy")
+
+    found = 0
+    for step in range(25):
+        name = f"early-{step}"
+        client = start(name, SYNOD, "job", "run", f"--name={name}", "--cores=0.1", AS_ROOT, "--command", "sleep", "600")
+        time.sleep(0.02 * 1.25**step)
+        client.send_signal(signal.SIGINT)
+        assert client.wait(30 * SCALE) in (130, -signal.SIGINT), Path(f"{name}.log").read_text()
+
+        if name in synod("job", "list", AS_ROOT).split():
+            found += 1
+            [status] = objects("job", "status", name, AS_ROOT)
+            assert (status["running"], status["waiting"]) == (0, 0), status
+    assert found
+
+
 @case
 def killed(shop: Shop) -> None:
     shop.deploy(1)
@@ -279,6 +365,7 @@ def failed(shop: Shop) -> None:
     assert "which no rollback undoes" in message and "partly deployed" in said("ps"), message
     assert shop.versions() == [3, 2, 3]
     wait_for("the diagnosis", shop.is_reported)
+    assert "returns to release 2, the last one that has succeeded. It skips release 3 (failed)" in said("rollback", "--dry-run")
     paste(message, "rollback")
     for _ in range(2):
         assert shop.versions() == [2, 2, 2] and not is_routed(f"new.{shop.host}")

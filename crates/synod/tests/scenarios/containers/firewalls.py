@@ -11,6 +11,7 @@ from scenarios.harness.base import STOP_AT_EXIT, SYNOD, key_pair, main, run, sta
 from scenarios.harness.boxes import box, push_box, serve
 from scenarios.harness.judge import OUTSIDE
 from scenarios.harness.sockets import HERE, listen, namespace_of, try_connect
+from scenarios.harness.unserved import unserved
 
 PORTS = ("2379/tcp", "2380/tcp", "9000/tcp", "2380/udp")
 BUS = """<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen>
@@ -28,7 +29,7 @@ def test() -> None:
         services[machine.name] = box(serve("/"), image="box:1", pull_policy="never", deploy=placement)
         services[machine.name]["x-synod"] = {"hosts": [f"{machine.name}.example"], "port": 80}
     Path("compose.yaml").write_text(json.dumps({"name": "app", "services": services}))
-    synod("deploy", "--min-healthy-time=1s")
+    unserved("deploy", "--min-healthy-time=1s")
     containers, listener = [namespace_of(f"app-{name}") for name in services], listen(HERE, (OUTSIDE, 7000))
     ufw, firewalld, docker = (machine.enter for machine in machines)
 

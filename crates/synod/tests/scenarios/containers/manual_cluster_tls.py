@@ -9,6 +9,7 @@ from pathlib import Path
 from scenarios.harness.base import SCALE, SYNOD, get, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import box, push_box, serve
 from scenarios.harness.capture import Capture
+from scenarios.harness.unserved import unserved
 
 PAGE = "marker-of-the-page"
 
@@ -30,7 +31,7 @@ def test() -> None:
     web["deploy"] = {"placement": placement, "update_config": {"monitor": "1s"}}
     web["x-synod"] = {"hosts": ["shop.example"], "port": 80}
     Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
-    synod("deploy", "compose.yaml")
+    unserved("deploy", "compose.yaml")
     record = json.loads(synod("get", "synod/service/shop-web/", "--prefix", "--print-value-only"))
 
     # Without WireGuard's port, calls take the relays.

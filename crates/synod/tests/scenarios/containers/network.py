@@ -22,6 +22,7 @@ from scenarios.harness.capture import Capture
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.judge import OUTSIDE
 from scenarios.harness.sockets import HERE, connect, error_of, listen, namespace_of, socket_in, try_connect
+from scenarios.harness.unserved import unserved
 
 #: A mock on the script's side of the bridge. It is not the address of any cloud's metadata service.
 LINK_LOCAL = "169.254.77.7"
@@ -51,7 +52,7 @@ def on(node: str, script: str = serve("/"), **settings: object) -> Service:
 
 def deploy(name: str, services: dict[str, Service], *options: str, **top: object) -> None:
     Path(f"{name}.yaml").write_text(json.dumps({"name": name, "services": services} | top))
-    synod("deploy", f"{name}.yaml", "--min-healthy-time=1s", *options)
+    unserved("deploy", f"{name}.yaml", "--min-healthy-time=1s", *options)
 
 
 def status() -> dict[str, Any]:

@@ -13,6 +13,7 @@ from scenarios.data.volumes import refused
 from scenarios.harness.base import ROOT, SYNOD, key_pair, main, run, start_cluster, synod
 from scenarios.harness.boxes import IDLE, after, box, push_box, serve
 from scenarios.harness.judge import build_images
+from scenarios.harness.unserved import unserved
 
 ARCHIVES = build_images("postgres", "patroni")
 HOST = "shop.example"
@@ -50,7 +51,7 @@ def write(is_replicated: bool, version: int = 1) -> None:
 def deploy(*options: str) -> None:
     """No balancer orders the certificate, for which the command would wait."""
     synod("deploy", "--no-build", "--min-healthy-time=1s", "--detach", *options)
-    synod("release", "follow")
+    unserved("release", "follow")
 
 
 def sql(text: str) -> str:
@@ -104,7 +105,7 @@ def test() -> None:
     write(is_replicated=True, version=2)
     deploy()
     sql("DELETE FROM words")
-    synod("rollback", "--with-data", "--yes")
+    unserved("rollback", "--with-data", "--yes")
     assert sql(SORTED) == "aBzä"
 
 

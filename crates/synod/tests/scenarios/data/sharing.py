@@ -3,10 +3,10 @@
 import json
 import sys
 from pathlib import Path
-from typing import Any
 
 from scenarios.harness.base import main, run, start_cluster, synod, wait_for
 from scenarios.harness.judge import REFERENCE, build_images
+from scenarios.harness.unserved import unserved
 
 ARCHIVES = [archive for archive in build_images() if "redis" in archive]
 BACKUP = ["backups", "--key-file=backup.key"]
@@ -19,7 +19,7 @@ def service(script: str, *volumes: str, **settings: object) -> dict[str, object]
     return image | {"command": [script], "volumes": list(volumes), "tmpfs": ["/data"]} | settings
 
 
-def deploy(*options: str, writer: str = "app", release: int = 1, **run_options: Any) -> str:
+def deploy(*options: str, writer: str = "app", release: int = 1, check: bool = True) -> str:
     after_setup = {"setup": {"condition": "service_completed_successfully"}}
     services = {
         # It starts first, on an empty volume, and must see the files that the image of `seed` brings.
@@ -38,7 +38,8 @@ def deploy(*options: str, writer: str = "app", release: int = 1, **run_options: 
     }
     project = {"name": "site", "services": services, "volumes": {"html": {}, "logs": {}, "cache": {}}}
     Path("compose.yaml").write_text(json.dumps(project))
-    return synod("deploy", "compose.yaml", "--min-healthy-time=1s", *options, **run_options)
+    command = ["deploy", "compose.yaml", "--min-healthy-time=1s", *options]
+    return unserved(*command) if check else synod(*command, check=False)
 
 
 def shell(name: str, script: str) -> str:

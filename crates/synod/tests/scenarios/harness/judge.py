@@ -24,6 +24,7 @@ from scenarios.harness.base import (
     synod,
     wait_for,
 )
+from scenarios.harness.unserved import unserved
 
 REFERENCE = TESTS / "reference"
 # The script's own address on the bridge to Synod's machine.
@@ -109,7 +110,7 @@ class Synod(Site):
 
     def compose(self, *args: str) -> str:
         environment = os.environ | self.environment
-        return synod("deploy", "compose.yaml", *args, cwd=self.directory, env=environment)
+        return unserved("deploy", "compose.yaml", *args, cwd=self.directory, env=environment)
 
     def apply(self) -> None:
         # Docker runs a project of the same name.

@@ -65,7 +65,7 @@ def test() -> None:
     balancers = [start_balancer(1), start_balancer(2, "--https-listen=127.0.0.2:443", "--acme-directory=https://127.0.0.1:1/")]
     wait_until_probed("2 routes", 2)
 
-    deploy_site("blog", "--env=LOOP=1")
+    deploy_site("blog", "--env=LOOP=1", "--detach")
     message = chat.wait("job/blog-web", "in a loop", NOTICE_SECONDS)
     assert "All is well" not in synod("explain") and "blog" not in synod("query", "synod_service_requests_total > 0")
     assert paste(message.text, "rollback") == 1

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from scenarios.harness.base import synod, wait_for
 from scenarios.harness.laptop import WEBHOOK, start_webhook
+from scenarios.harness.unserved import unserved
 
 #: `/order` raises an exception while the file `BROKEN` exists. With `LOOP`, the first page redirects to itself.
 SERVER = """
@@ -38,7 +39,7 @@ SMALL = ("--cores=0.1", "--min-healthy-time=1s")
 
 def deploy_site(application: str, *options: str) -> None:
     settings = [f"--application={application}", f"--host={application}.example", f"--env=BROKEN={Path.cwd()}/{application}.broken"]
-    synod("deploy", "web", *SMALL, *settings, *options, "--command", sys.executable, "-c", SERVER)
+    unserved("deploy", "web", *SMALL, *settings, *options, "--command", sys.executable, "-c", SERVER)
 
 
 @dataclass(frozen=True)

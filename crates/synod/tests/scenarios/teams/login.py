@@ -174,5 +174,9 @@ def test() -> None:
     fails("logout --forget prod", "logout")
     assert contexts() == {"prod": True}
 
+    # Nor is one that could not be tried.
+    fails("the context late is stored, but this computer cannot reach the cluster", "login", "-", "--context=late", stdin=first)
+    assert "late" in contexts()
+
 
 main(test)

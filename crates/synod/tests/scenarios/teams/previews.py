@@ -7,6 +7,7 @@ from pathlib import Path
 
 from scenarios.harness.base import STOP_AT_EXIT, SYNOD, build_image, main, start, start_docker, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, box
+from scenarios.harness.unserved import unserved
 
 ADDRESS = "127.0.0.2"
 ROOT = {"SYNOD_ENDPOINTS": f"{ADDRESS}:2379", "SYNOD_CLUSTER_FILE": "../cluster.pem"}
@@ -87,7 +88,7 @@ def ci_deploys_previews(team: Variables) -> None:
     call(ROOT, "role", "grant-application", "other", "shop-pr-9")
     ci = grant("ci", "shop-pr-*", "--host=*.preview.example.com")
     write("4", "pr-1.preview.example.com")
-    call(ci, *deploy("shop-pr-1"))
+    unserved(*deploy("shop-pr-1"), env=os.environ | ci, cwd="project")
     runs(ci, "shop-pr-1", "4")
     assert "pr-1.preview.example.com" in call(ci, "route", "list")
     listed = call(ci, "application", "list")
