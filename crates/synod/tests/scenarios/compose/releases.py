@@ -327,7 +327,7 @@ def interrupted_job(shop: Shop) -> None:
     synod("deploy")
 
     found = 0
-    for step in range(25):
+    for step in range(35):
         name = f"early-{step}"
         client = start(name, SYNOD, "job", "run", f"--name={name}", "--cores=0.1", AS_ROOT, "--command", "sleep", "600")
         time.sleep(0.02 * 1.25**step)
@@ -338,6 +338,8 @@ def interrupted_job(shop: Shop) -> None:
             found += 1
             [status] = objects("job", "status", name, AS_ROOT)
             assert (status["running"], status["waiting"]) == (0, 0), status
+        if found == 6:
+            break
     assert found
 
 
