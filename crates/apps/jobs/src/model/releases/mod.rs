@@ -20,6 +20,7 @@
 mod advance;
 mod closure;
 mod deployment;
+mod destination;
 mod finish;
 mod migrations;
 mod operations;
@@ -56,6 +57,7 @@ pub use points::{
     migration_warning, point_bytes, point_report, rollback_warning,
 };
 pub use ports::{BalancerPorts, PortReport, balancer_user};
+pub use probes::{ProbeRequest, ProbeResults};
 pub use progress::{
     Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
 };
