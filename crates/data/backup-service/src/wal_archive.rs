@@ -35,6 +35,8 @@ use synod_kv_state::KeyPermission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const PATH: &str = "/synod-archive";
+/// The variable of `deploy/postgres.yaml` that has `POSTGRES_ARCHIVE_DAYS`.
+const DAYS_VARIABLE: &str = "ARCHIVE_DAYS";
 /// Tells a database that this node reads tails and editions. Version 0.4 answers with an empty object.
 const ENROLLED: &str = r#"{"append_only":true}"#;
 /// A database sends this header once all nodes have given that answer.
@@ -117,6 +119,16 @@ impl Gateway {
                 .map_err(|_| denied())?;
         }
         Ok(application)
+    }
+
+    /// Returns how far back a database's user wants to restore, or 0 if the service does not say.
+    fn archive_days(&self, service: &str) -> Result<u32, BackupError> {
+        let record = lag::database(self.keyspace.handle(), service).map_err(BackupError::Local)?;
+        let record = record.ok_or_else(|| BackupError::Local(format!("{service} is gone")))?;
+
+        // A value that cannot be read keeps everything.
+        let days = record.job.env.get(DAYS_VARIABLE);
+        Ok(days.map_or(0, |days| days.trim().parse().unwrap_or(u32::MAX)))
     }
 
     /// Refuses the series of an earlier service with this name, which may have been another team's. A
@@ -242,7 +254,11 @@ impl Gateway {
                 }
                 match &call.operation {
                     Operation::Report(mark) => {
-                        let done = report(series, *mark, gateway.lost_base(&call.service), turn);
+                        let lost_base = gateway.lost_base(&call.service);
+                        let done = gateway
+                            .archive_days(&call.service)
+                            .and_then(|days| series.set_retention(days))
+                            .and_then(|()| report(series, *mark, lost_base, turn));
                         gateway.set_anchor(&call, done.as_ref().ok().and_then(|(_, ms)| *ms));
                         done
                     }

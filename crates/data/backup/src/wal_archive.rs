@@ -11,6 +11,7 @@ mod check;
 mod copy;
 mod expired;
 mod receipts;
+mod retention;
 mod store;
 mod tail;
 #[cfg(test)]

@@ -16,8 +16,6 @@ pub(super) const ARCHIVE_INFO: &str = "archive/db/archive.info";
 pub(crate) const MARKS: &str = "marks.json";
 const BASE_INTERVAL_MS: u64 = DAY_MS;
 const FULL_INTERVAL_MS: u64 = 7 * DAY_MS;
-/// How long a series is kept after its successor's first base backup.
-const REPLACED_RETENTION_MS: u64 = 7 * DAY_MS;
 /// The lengths of a segment's name, and of the part of it that names its directory.
 const SEGMENT_NAME_BYTES: usize = 24;
 const DIR_NAME_BYTES: usize = 16;
@@ -254,7 +252,8 @@ impl Series {
     }
 
     pub(super) fn has_outlasted_predecessors(&self, now_ms: u64) -> Result<bool> {
-        let is_old = |window: &Window| window.start_ms() + REPLACED_RETENTION_MS < now_ms;
+        let retention_ms = self.archive.retention_ms()?;
+        let is_old = |window: &Window| window.start_ms() + retention_ms < now_ms;
         Ok(self.windows()?.iter().any(is_old))
     }
 

@@ -78,6 +78,11 @@ impl PendingCopy {
 
     /// Makes the new moments appear.
     fn publish(self) -> Result<()> {
+        // A damaged setting must not stop the copy. The database's next report replaces it.
+        if let Some(days) = unless_damaged(self.source.retention_days().map(Some))? {
+            self.series.set_retention(days)?;
+        }
+
         // If the new list lacks the base backups of the old marks, the new marks must be there first.
         let mut interim = unless_damaged(self.series.marks())?;
         let is_listed = |label: &String| self.windows.iter().any(|window| window.label() == label);

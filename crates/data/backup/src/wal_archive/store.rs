@@ -1,6 +1,7 @@
 //! The files of an archive. Each is sealed with its full name, so none can pass for another's.
 
 use super::catalog::{BACKUP_INFO, MARKS};
+use super::retention::RETENTION;
 use crate::key::random;
 use crate::manifest::hex;
 use crate::target::if_exists;
@@ -60,7 +61,7 @@ fn check_name(name: &str, depth_max: usize) -> Result<()> {
 
 /// Returns whether pgBackRest or the gateway may write a file again, with other content.
 pub(super) fn is_mutable(name: &str) -> bool {
-    let endings = [MARKS, BACKUP_INFO, ".copy", ".manifest", ".history"];
+    let endings = [MARKS, RETENTION, BACKUP_INFO, ".copy", ".manifest", ".history"];
     endings.iter().any(|ending| name.ends_with(ending))
 }
 

@@ -106,6 +106,27 @@ fn window_follows_a_failover_and_ignores_the_old_primary() {
 }
 
 #[test]
+fn replaced_series_lasts_as_long_as_the_latest_setting_says() {
+    let (_dir, archive, oldest) = open();
+    let [old, new] = ["10-7", "11-7"].map(|name| archive.series(name).unwrap());
+    for (number, series) in (1..).zip([&oldest, &old, &new]) {
+        set_bases(series, &[number]);
+        push(series, 1, number);
+    }
+    let count_after = |days| {
+        expired::prune(&archive.repository, None, days * DAY_MS).unwrap();
+        archive.all_series().unwrap().len()
+    };
+
+    new.put(retention::RETENTION, b"?".into()).unwrap();
+    assert_eq!(count_after(400), 3);
+    new.set_retention(1).unwrap();
+    assert_eq!(count_after(6), 3);
+    new.set_retention(30).unwrap();
+    assert_eq!([count_after(8), count_after(29), count_after(31)], [3, 3, 1]);
+}
+
+#[test]
 fn series_expires_only_after_its_successor_was_restorable_for_a_week() {
     let (_dir, archive, old) = open();
     let new = archive.series("10-7").unwrap();

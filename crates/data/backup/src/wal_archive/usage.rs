@@ -5,6 +5,7 @@
 use super::WalArchive;
 use super::receipts::receipt_path;
 use super::store::walk;
+use crate::error::unless_damaged;
 use crate::{BackupError, Result};
 use std::collections::BTreeSet;
 
@@ -50,7 +51,7 @@ impl WalArchive {
                 dirs => dirs?,
             };
             paths.extend(dirs.iter().map(|dir| format!("{root}/{dir}")));
-            is_replaced = series.has_outlasted_predecessors(now_ms)?;
+            is_replaced = unless_damaged(series.has_outlasted_predecessors(now_ms))?;
         }
         Ok(paths)
     }
