@@ -8,7 +8,7 @@ use crate::records::{RecordWriter, is_boundary, read_catalog};
 use crate::sorter::Sorter;
 use crate::upload::{Upload, Uploader};
 use crate::{BackupError, Repository, Result};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use synod_s3_client::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
 
 /// Blobs of at least this size get chunks of their own.
@@ -85,6 +85,8 @@ struct Copier<'a> {
     pack_bytes: u64,
     /// The chunk that was most recently found in the target, and the length of its file.
     confirmed: Option<(ChunkId, u64)>,
+    /// The files that audits have found damaged, whose lengths prove nothing.
+    suspects: BTreeSet<String>,
     done_bytes: u64,
     unreadable: Vec<UnreadableBlob>,
 }
@@ -115,12 +117,20 @@ impl Copier<'_> {
         Ok(())
     }
 
+    fn is_reusable(&self, id: ChunkId, length: u64) -> Result<bool> {
+        let name = id.file_name();
+        match self.suspects.contains(&name) {
+            true => self.repository.is_intact(&name),
+            false => self.repository.has_chunk(id, length),
+        }
+    }
+
     /// Returns whether the extents' chunks exist and have the recorded lengths.
     fn target_has(&mut self, extents: &[Extent]) -> Result<bool> {
         for extent in extents {
             let Some(stored) = extent.stored else { return Ok(false) };
             let expected = Some((extent.chunk, stored));
-            if self.confirmed != expected && !self.repository.has_chunk(extent.chunk, stored)? {
+            if self.confirmed != expected && !self.is_reusable(extent.chunk, stored)? {
                 return Ok(false);
             }
             self.confirmed = expected;
@@ -256,6 +266,7 @@ pub(crate) fn copy_blobs(
         uploading: VecDeque::new(),
         pack_bytes: 0,
         confirmed: None,
+        suspects: repository.findings()?,
         done_bytes: 0,
         unreadable: Vec::new(),
     };

@@ -136,8 +136,10 @@ impl PackedWriter {
         let rounds = if is_spare { usize::MAX } else { CHECK_ROUNDS };
         let reach = check_reach(packed.next_check, packs, rounds);
         let listed = list_lengths(repository, packs)?;
+        let suspects = repository.findings()?;
         let check = |id: &ChunkId| {
-            let is_checked = distance(packed.next_check, *id) <= reach;
+            let is_checked =
+                distance(packed.next_check, *id) <= reach || suspects.contains(&id.file_name());
             match listed.get(id) {
                 Some(length) if !is_checked => Ok(*length),
                 _ => repository.chunk_length(*id, is_checked),

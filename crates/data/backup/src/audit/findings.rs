@@ -1,5 +1,5 @@
-//! Passes the files that audits have found altered on to `synod backup list`, which has no memory of
-//! earlier listings, and cannot download everything.
+//! Passes the files that audits have found altered on to `synod backup list` and to new backups, which have no
+//! memory of earlier listings, and cannot download everything.
 //!
 //! **Invariant**: a note only says where to look. Its reader authenticates the file, so a note that is
 //! outdated or uploaded again raises no alarm.

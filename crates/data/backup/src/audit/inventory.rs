@@ -1,11 +1,13 @@
 //! Compares listings of the target with all manifests, and with the chunks of the cluster's backups.
 //!
-//! An audit lists the manifests and one page of chunks.
+//! An audit lists the manifests and one page of chunks. Rot shows in no listing, so some audits also reread a
+//! few chunks, each in its turn.
 //!
 //! **Invariant**: a chunk counts as intact only up to the time of a write that an audit has authenticated.
 
 use super::Audit;
 use super::copies::{self, Contents, VolumeStock};
+use crate::error::unless_damaged;
 use crate::first_look::FirstLooks;
 use crate::prune::{needed_chunks, pruned_ids};
 use crate::repository::{MANIFESTS, is_manifest};
@@ -19,6 +21,11 @@ const DOWNLOADS_MAX: usize = 64;
 const CATCH_UP_MAX: usize = 5;
 /// The number of the newest backups whose IDs the cluster remembers.
 const REMEMBERED_MAX: usize = 100;
+/// Rereading stops at the first of these limits, and goes on an hour later, or a day after the last chunk.
+const REREAD_BYTES_MAX: u64 = 8 << 20;
+const REREAD_CHUNKS_MAX: usize = 64;
+const REREAD_INTERVAL_MS: u64 = 3_600_000;
+const REREAD_PAUSE_MS: u64 = 24 * REREAD_INTERVAL_MS;
 
 /// The cluster's good backups in the target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -45,6 +52,9 @@ pub struct Stock {
     is_behind: bool,
     /// A chunk that was missing or damaged. A new backup may reuse it unread.
     damaged_chunk: Option<String>,
+    /// The chunk after which rereading continues, and when it has stopped there.
+    reread_cursor: String,
+    reread_ms: Option<u64>,
 }
 
 /// A good or an extra backup of the cluster.
@@ -259,6 +269,39 @@ impl Inventory {
         stock.cursor = page.next.unwrap_or_default();
         Ok(None)
     }
+
+    /// Downloads the next chunks of `latest`, if that is due. Returns one that is missing or damaged.
+    fn reread(
+        &self,
+        repository: &Repository,
+        latest: &String,
+        stock: &mut Stock,
+        now_ms: u64,
+    ) -> Result<Option<String>> {
+        let pause_ms =
+            if stock.reread_cursor.is_empty() { REREAD_PAUSE_MS } else { REREAD_INTERVAL_MS };
+        if now_ms.abs_diff(*stock.reread_ms.get_or_insert(now_ms)) < pause_ms {
+            return Ok(None);
+        }
+        stock.reread_ms = Some(now_ms);
+
+        let cursor = std::mem::take(&mut stock.reread_cursor);
+        let waiting = self.chunks.iter();
+        let waiting = waiting
+            .filter(|(name, chunk)| **name > cursor && chunk.backups & self.bits[latest] != 0);
+
+        let mut bytes = 0;
+        for (count, (name, _)) in (1..).zip(waiting) {
+            let length = unless_damaged(repository.authenticate(name))?;
+            bytes += length.unwrap_or(0);
+
+            if length.is_none() || bytes >= REREAD_BYTES_MAX || count == REREAD_CHUNKS_MAX {
+                stock.reread_cursor.clone_from(name);
+                return Ok(length.is_none().then(|| name.clone()));
+            }
+        }
+        Ok(None)
+    }
 }
 
 impl Stock {
@@ -329,7 +372,10 @@ impl Audit {
         let expected = holding.expected.clone().filter(|id| good.contains_key(id));
         let latest = expected.as_ref().or(good.keys().next_back());
         stock.damaged_chunk = match latest {
-            Some(id) => inventory.sweep(repository, &own, id, &mut stock)?,
+            Some(id) => match inventory.sweep(repository, &own, id, &mut stock)? {
+                None => inventory.reread(repository, id, &mut stock, now_ms)?,
+                damaged => damaged,
+            },
             None => None,
         };
 

@@ -105,6 +105,41 @@ fn chunk_that_is_overwritten_before_a_restart_is_noticed() {
 }
 
 #[test]
+fn rot_in_an_unchanged_object_is_found_in_turn_and_repaired() {
+    let (store, repository) = Store::start(Policy::Open);
+    let mut cluster = small_cluster();
+    let mut backup = cluster.back_up(&repository).unwrap();
+    let VolumeData::Dump(dump) = &mut backup.volumes[0].data else { unreachable!() };
+    dump.chunks.extend((0..100).map(|number| repository.put_chunk(&[number]).unwrap().0));
+    commit_again(&repository, &backup);
+
+    let mut audit = Audit::default();
+    let mut is_lost_at = |hour: u64, id: &str| {
+        audit.backup.expect_backup(id);
+        let inventory = &mut Inventory::default();
+        audit.audit_backups(&repository, inventory, "0", false, hour * 3_600_000).unwrap();
+        audit.backup.open_loss().is_some()
+    };
+    let mut downloads_at = |hour| {
+        store.state().downloaded.clear();
+        assert!(!is_lost_at(hour, &backup.id));
+        store.state().downloaded.len()
+    };
+    let [_, idle, first, second, resting] = [0, 1, 24, 25, 26].map(&mut downloads_at);
+    assert!(first == idle + 64 && (idle + 37..first).contains(&second) && resting == idle);
+
+    // The file keeps its length, its time and its sum.
+    let entry = crate::records::read_catalog(&repository, &backup.catalog).next().unwrap();
+    let name = entry.unwrap().extents[0].chunk.file_name();
+    store.state().files.get_mut(&name).unwrap().1[20] ^= 1;
+    assert!(!is_lost_at(27, &backup.id));
+    assert!(is_lost_at(49, &backup.id) || is_lost_at(50, &backup.id));
+
+    let next = cluster.back_up(&repository).unwrap();
+    assert!(!is_lost_at(51, &next.id) && repository.is_intact(&name).unwrap());
+}
+
+#[test]
 fn earlier_backup_that_has_lost_a_chunk_no_longer_counts() {
     for content in [None, Some(b"forged".to_vec())] {
         let (store, repository) = Store::start(Policy::Open);
