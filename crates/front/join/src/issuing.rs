@@ -141,7 +141,9 @@ impl JoinService {
             origin: self.origin_of(principal)?,
             users_revision: is_upgraded.then_some(users.revision),
         };
-        let deletions = expired.iter().take(DELETIONS_MAX);
+        let expiry_time_ms = synod_clock::expiry_time_ms(TTL_MAX_DAYS * 86_400_000);
+        let deletions =
+            expired.iter().filter(|one| one.expires_ms <= expiry_time_ms).take(DELETIONS_MAX);
         let deletions = deletions.map(|one| delete(single_key(credential_key(&one.id))));
         let changes = deletions.chain([put(key.clone(), json!(info).to_string(), 0)]).collect();
         self.commit(change_if(vec![mod_revision_eq(key, 0)], changes)).await?;

@@ -249,8 +249,10 @@ impl JoinService {
         let record =
             TokenRecord { hash, info: info.clone(), creator, origin: self.origin_of(caller)? };
         let key = token_key(&token.id);
+        let expiry_time_ms = synod_clock::expiry_time_ms(TTL_MAX_S * 1_000);
         let deletions = expired
             .iter()
+            .filter(|existing| existing.expires_ms <= expiry_time_ms)
             .take(TOKENS_MAX)
             .map(|existing| delete(single_key(token_key(&existing.id))));
         let changes = deletions.chain([put(key.clone(), json!(record).to_string(), 0)]).collect();

@@ -77,6 +77,12 @@ struct SampleHistory {
     large_lost: BTreeSet<String>,
 }
 
+/// Returns how long the node refuses samples because its clock is behind an earlier reading.
+fn awaited_ms(highest_ms: u64, now_ms: u64) -> u64 {
+    let back_ms = highest_ms.saturating_sub(now_ms);
+    if back_ms <= synod_clock::CATCH_UP_MAX_MS { back_ms } else { 0 }
+}
+
 /// Collects this node's signals.
 #[derive(Clone)]
 pub(crate) struct SignalSampler {
@@ -179,10 +185,9 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let sampled_at = Instant::now();
     history.memory = machine.memory;
     let now_ms = unix_ms(SystemTime::now());
-    if history
-        .max_clock
-        .is_none_or(|(ms, seen_at)| now_ms >= ms || sampled_at - seen_at > CLOCK_JUMP_TTL)
-    {
+    if history.max_clock.is_none_or(|(ms, seen_at)| {
+        awaited_ms(ms, now_ms) == 0 || sampled_at - seen_at > CLOCK_JUMP_TTL
+    }) {
         history.max_clock = Some((now_ms, sampled_at));
     }
     history.samples.push_back(CounterSample {
@@ -419,7 +424,7 @@ impl SignalSampler {
             peers: self.peers(&history),
             memory: history.memory.map(|(total, free)| (free, total)),
             clock_ms: unix_ms(clock),
-            clock_back_ms: history.max_clock.map_or(0, |(ms, _)| ms.saturating_sub(unix_ms(clock))),
+            clock_back_ms: history.max_clock.map_or(0, |(ms, _)| awaited_ms(ms, unix_ms(clock))),
             started_ms: unix_ms(handle.started_at()),
             new_settings: self.new_settings.get().cloned().unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").into(),

@@ -224,10 +224,8 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
 
 /// Returns the nodes whose clocks went backwards, and by how many seconds.
 fn clocks_set_back(nodes: &[Node]) -> Vec<(&str, u64)> {
-    // After a longer jump, the monitor goes on at the new time.
-    let refusing_ms = CLOCK_SKEW_MS.unsigned_abs()..=11 * 60_000;
-    let set_back =
-        reporting(nodes).filter(|(_, signals)| refusing_ms.contains(&signals.clock_back_ms));
+    let set_back = reporting(nodes)
+        .filter(|(_, signals)| signals.clock_back_ms >= CLOCK_SKEW_MS.unsigned_abs());
     set_back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
 }
 

@@ -50,7 +50,7 @@ pub struct Signals {
     pub memory_wait: f64,
     /// The wall clock as Unix time, ms; 0 if not reported.
     pub clock_ms: u64,
-    /// The wall clock's lag behind its highest earlier reading, ms.
+    /// The wall clock's lag behind its highest earlier reading while the node waits for it, ms.
     pub clock_back_ms: u64,
     /// The process's start as Unix time, ms; 0 if not reported.
     pub started_ms: u64,

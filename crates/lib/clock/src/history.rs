@@ -27,6 +27,16 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Reads a stored history.
+    pub fn decode(json: &[u8]) -> Option<History> {
+        serde_json::from_slice(json).ok().filter(|history: &History| !history.steps.is_empty())
+    }
+
+    /// Returns the stand-in for a history that was lost. The clock may have jumped by any amount.
+    pub fn lost() -> History {
+        History { steps: vec![Step { offset_ms: 0, until_ms: 0 }] }
+    }
+
     /// Returns the running time at the last observation.
     pub fn running_ms(&self) -> u64 {
         self.steps.last().map_or(0, |step| step.until_ms)
@@ -95,6 +105,20 @@ mod tests {
         assert_eq!(then((2 * HOUR_MS, error)).jump_ms(HOUR_MS), 0);
         assert_eq!(then((2 * HOUR_MS, error)).jump_ms(DAY_MS), 400 * DAY_MS);
         assert_eq!(then((PROBATION_MAX_MS + 1_000, error)).jump_ms(u64::MAX), 0);
+    }
+
+    #[test]
+    fn nothing_expires_after_a_loss_until_the_node_has_run_for_the_period() {
+        for damaged in ["", "{", "{}", r#"{"steps":[]}"#] {
+            assert!(History::decode(damaged.as_bytes()).is_none(), "{damaged}");
+        }
+
+        let mut history = History::lost();
+        history.observe(START_MS, 0);
+        let mut history = History::decode(&serde_json::to_vec(&history).unwrap()).unwrap();
+        history.observe(START_MS + 2 * HOUR_MS, 2 * HOUR_MS);
+
+        assert_eq!([HOUR_MS, DAY_MS].map(|period_ms| history.jump_ms(period_ms)), [0, START_MS]);
     }
 
     #[test]

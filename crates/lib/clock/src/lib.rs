@@ -19,6 +19,10 @@ use std::path::Path;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+/// After the clock is set back by up to this much, a node waits for it to catch up. After a longer step, the
+/// node goes on at the new time.
+pub const CATCH_UP_MAX_MS: u64 = 11 * 60_000;
+
 /// The history's file in a data directory.
 const FILE: &str = "clock.json";
 /// Carries the history to a child process.
@@ -28,7 +32,8 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(10);
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
 static CLOCK: LazyLock<Mutex<Clock>> = LazyLock::new(|| {
-    let inherited = std::env::var(VARIABLE).ok().and_then(|text| serde_json::from_str(&text).ok());
+    let inherited = std::env::var_os(VARIABLE)
+        .map(|json| History::decode(json.as_encoded_bytes()).unwrap_or_else(History::lost));
     Mutex::new(Clock::resume(inherited.unwrap_or_default()))
 });
 
@@ -84,10 +89,11 @@ pub fn child_variable() -> (&'static str, String) {
 /// Call it once, before anything is deleted.
 pub fn keep_history(data_dir: &Path) -> io::Result<()> {
     let file = data_dir.join(FILE);
-    match fs::read(&file).map(|json| serde_json::from_slice(&json)) {
-        Ok(Ok(history)) => *clock() = Clock::resume(history),
-        Ok(Err(error)) => {
-            tracing::warn!(%error, file = %file.display(), "the clock's history is damaged; starting a new one");
+    match fs::read(&file).map(|json| History::decode(&json)) {
+        Ok(Some(history)) => *clock() = Clock::resume(history),
+        Ok(None) => {
+            tracing::warn!(file = %file.display(), "the clock's history is damaged; the age of all data counts from now");
+            *clock() = Clock::resume(History::lost());
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) => return Err(io::Error::new(e.kind(), format!("{}: {e}", file.display()))),

@@ -310,11 +310,14 @@ struct LogWriter<'a> {
     log: Option<SeriesLog<FileDisk>>,
     backlog: Vec<LogBatch>,
     failed_at: Instant,
+    /// Whether samples ahead of the clock have been reported.
+    is_ahead: bool,
 }
 
 /// Writes gathered samples to the log until `stop` is closed.
 pub(crate) fn write_loop(shared: &Shared, log: Option<SeriesLog<FileDisk>>, stop: &Receiver<()>) {
-    let mut writer = LogWriter { shared, log, backlog: Vec::new(), failed_at: Instant::now() };
+    let mut writer =
+        LogWriter { shared, log, backlog: Vec::new(), failed_at: Instant::now(), is_ahead: false };
     let mut started = Instant::now();
     loop {
         // A crash may lose at most one interval, so the write time counts towards it.

@@ -1,4 +1,4 @@
-"""clocks.py SYNOD PEERS: a clock that is far off, and then corrected, deletes nothing and stops nothing."""
+"""clocks.py SYNOD PEERS [CASE...]: a clock that is far off, and then corrected, deletes nothing and stops nothing."""
 
 import json
 import os
@@ -9,7 +9,8 @@ import urllib.request
 from functools import partial
 from pathlib import Path
 
-from scenarios.harness.base import TESTS, Machine, main, run, start_cluster, synod, wait_for
+from scenarios.harness.base import SYNOD, TESTS, Machine, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.cases import run_cases
 
 DAY = 86_400
 FAULTS = Path("faults")
@@ -18,15 +19,17 @@ API = "http://127.0.0.1:2379"
 PRUNING_S = 65
 
 
-def set_clock(days: int) -> None:
+def set_clock(days: int, seconds: int = 0) -> None:
     with FAULTS.open("r+b") as file:
-        file.write(struct.pack("iii", 0, 0, days * DAY))
+        file.write(struct.pack("iii", 0, 0, days * DAY + seconds))
+
+
+def preload() -> dict[str, str]:
+    return {"LD_PRELOAD": str(Path("faults.so").resolve()), "FAULTS": str(FAULTS.resolve())}
 
 
 def start_node() -> Machine:
-    FAULTS.write_bytes(bytes(12))
-    run("cc", "-shared", "-fPIC", "-o", "faults.so", TESTS / "cluster/common/faults.c", "-ldl")
-    os.environ.update(LD_PRELOAD=str(Path("faults.so").resolve()), FAULTS=str(FAULTS.resolve()))
+    os.environ.update(preload())
     [machine] = start_cluster(1, "--jobs", "--monitor-sync-ms=500")
     # Clients have the right time.
     machine.server = ["env", *(f"{name}={os.environ.pop(name)}" for name in ("LD_PRELOAD", "FAULTS")), *machine.server]
@@ -56,7 +59,43 @@ def assert_past_is_kept(times: list[float]) -> None:
     assert "an early line" in synod("job", "logs", "early", "--grep=early")
 
 
-def test() -> None:
+def credentials() -> None:
+    """The certificates last for years, so they also work by the wrong clock."""
+    urls = ["--listen-client-urls=https://127.0.0.2:12379", "--listen-peer-urls=https://127.0.0.2:12380", "--listen-http-urls="]
+    server = [str(SYNOD), "server", "--name=secure", "--data-dir=secure", "--cluster-file=cluster.pem", *urls]
+
+    def as_root(command: str) -> str:
+        return synod(*command.split(), "--cluster-file=cluster.pem", "--endpoints=127.0.0.2:12379")
+
+    def create(ttl: str = "1h") -> set[str]:
+        """Creates a credential and a token, and returns the keys of all."""
+        wait_for("the cluster", lambda: as_root("credential list"))
+        as_root(f"credential create laptop --ttl={ttl}")
+        as_root(f"admin join-token create --ttl={ttl}")
+        return {key for kind in ("credential", "token") for key in as_root(f"get --prefix --keys-only synod/join/{kind}/").split()}
+
+    node = start("secure", *server, env=os.environ | preload())
+    try:
+        brief = create("1s")
+        time.sleep(1.5)
+        keys = create()
+        assert len(keys) == 2 and not keys & brief, (brief, keys)
+
+        set_clock(2)
+        assert keys < create()
+
+        node.kill()
+        node.wait()
+        Path("secure/clock.json").write_text("{")
+        node = start("secure", *server, env=os.environ | preload())
+        assert keys < create()
+    finally:
+        node.kill()
+        node.wait()
+        set_clock(0)
+
+
+def metrics_and_logs() -> None:
     machine = start_node()
     synod("job", "run", "--name=early", "--command", "echo", "an early line")
     synod("job", "run", "--name=tick", "--schedule=@every 10s", "--command", "true")
@@ -85,6 +124,20 @@ def test() -> None:
     machine.crash()
     assert_past_is_kept(times)
     wait_for_new_sample()
+
+    # The node waits out a short step, and says so.
+    log = Path(f"{machine.name}.log")
+    seen = len(log.read_text())
+    set_clock(0, -300)
+    wait_for("the diagnosis", lambda: "went back" in synod("doctor", check=False))
+    wait_for("the warning", lambda: "refuse new ones until it has caught up" in log.read_text()[seen:])
+    set_clock(0)
+
+
+def test() -> None:
+    FAULTS.write_bytes(bytes(12))
+    run("cc", "-shared", "-fPIC", "-o", "faults.so", TESTS / "cluster/common/faults.c", "-ldl")
+    run_cases(credentials, metrics_and_logs)
 
 
 if __name__ == "__main__":

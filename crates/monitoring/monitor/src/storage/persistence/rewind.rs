@@ -12,8 +12,11 @@ use std::time::Instant;
 use std::{fs, io};
 use synod_tsdb::{BlockError, BlockSet};
 
-/// Clients may push samples that are nearly this far ahead.
-const AHEAD_MS_MAX: i64 = FUTURE_MS_MAX + 60_000;
+const AHEAD_MS_MAX: i64 = synod_clock::CATCH_UP_MAX_MS as i64;
+// The samples that clients may push must not look like a clock that was set back.
+const _: () = assert!(FUTURE_MS_MAX < AHEAD_MS_MAX);
+/// Shorter gaps end before the next scrape.
+const REPORTED_MS_MIN: i64 = 15_000;
 
 impl LogWriter<'_> {
     pub(super) fn follow_clock_back(&mut self) {
@@ -22,6 +25,16 @@ impl LogWriter<'_> {
         let head = shared.head.read().unwrap_or_else(PoisonError::into_inner);
         let ahead_ms = head.newest().max(head.floor()) - now_ms();
         drop(head);
+
+        // Unlike the diagnosis, this also knows of a step that came before the node's start.
+        let is_waiting = (REPORTED_MS_MIN..=AHEAD_MS_MAX).contains(&ahead_ms);
+        if is_waiting && !self.is_ahead {
+            tracing::warn!(
+                seconds = ahead_ms / 1_000,
+                "stored samples are ahead of the clock; their series refuse new ones until it has caught up"
+            );
+        }
+        self.is_ahead = is_waiting || self.is_ahead && ahead_ms > 0;
 
         let has_just_failed = lock_ignoring_poison(&shared.storage.blocks_error).is_some()
             && self.failed_at.elapsed() < shared.retry_delay();
