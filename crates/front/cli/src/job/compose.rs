@@ -8,6 +8,7 @@ mod context_digest;
 mod directories;
 pub(super) mod discover;
 mod docker_data;
+mod docker_signs;
 mod edits;
 mod https;
 mod images;

@@ -1,12 +1,9 @@
 //! Asks this computer's Docker whether it has data for a deployment's new volumes.
 
-use super::ComposeArgs;
 use super::adopt::{PROJECT_LABEL, SERVICE_LABEL};
+use super::{ComposeArgs, docker_signs};
 use crate::CliResult;
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use synod_cli_base::printable;
@@ -14,20 +11,15 @@ use synod_compose::{DockerData, Project};
 use synod_jobs_records::JobSnapshot;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The socket of the machine's own engine, and its volumes.
-const SYSTEM_SOCKET: &str = "/var/run/docker.sock";
-const SYSTEM_VOLUMES: &str = "/var/lib/docker/volumes";
 
-/// Returns the lines that Docker's client prints. A computer without the client has none.
+/// Returns the lines that Docker's client prints.
 async fn docker(args: &[&str]) -> CliResult<BTreeSet<String>> {
     let mut command = tokio::process::Command::new("docker");
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
 
     let output = tokio::time::timeout(TIMEOUT, command.output()).await;
-    let output = match output.map_err(|_| "Docker does not answer")? {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        output => output.map_err(|error| format!("cannot run docker: {error}"))?,
-    };
+    let output = output.map_err(|_| "Docker does not answer")?;
+    let output = output.map_err(|error| format!("cannot run docker: {error}"))?;
 
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
@@ -36,20 +28,18 @@ async fn docker(args: &[&str]) -> CliResult<BTreeSet<String>> {
     Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect())
 }
 
-/// Returns whether the client belongs to an engine, although that has not answered. Many computers have only
-/// the client.
-async fn has_engine() -> bool {
+/// Returns the address or a file of an engine, although it has not answered. Many computers have only the
+/// client.
+async fn find_engine() -> Option<String> {
     let hosts = docker(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"]).await;
-    let Some(host) = hosts.ok().and_then(|mut hosts| hosts.pop_first()) else { return false };
-    let Some(socket) = host.strip_prefix("unix://") else { return host.contains("://") };
-
-    match UnixStream::connect(socket).map_err(|error| error.kind()) {
-        Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-            // The user may have stopped the engine to free its ports.
-            socket == SYSTEM_SOCKET && !matches!(Path::new(SYSTEM_VOLUMES).try_exists(), Ok(false))
-        }
-        _ => true,
+    let host = hosts.ok().and_then(|mut hosts| hosts.pop_first()).filter(|it| it.contains("://"));
+    if host.as_ref().is_some_and(|host| !host.starts_with("unix://")) {
+        return host;
     }
+
+    let host = host.or_else(|| std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()));
+    let sign = docker_signs::find(host.as_deref(), std::env::home_dir().as_deref())?;
+    Some(sign.display().to_string())
 }
 
 async fn read(project: &str, has_anonymous: bool) -> CliResult<DockerData> {
@@ -72,8 +62,12 @@ pub(super) async fn check(project: &mut Project, view: &JobSnapshot, args: &Comp
     }
 
     let has_anonymous = new.iter().any(|(_, service)| service.is_some());
-    let docker = read(&project.name, has_anonymous).await;
-    if docker.is_ok() || has_engine().await {
-        project.check_docker_data(docker, view);
-    }
+    let docker = match read(&project.name, has_anonymous).await {
+        Ok(data) => Ok(data),
+        Err(reason) => match find_engine().await {
+            Some(sign) => Err(format!("{reason} (an engine has {})", printable(&sign))),
+            None => return,
+        },
+    };
+    project.check_docker_data(docker, view);
 }
