@@ -48,7 +48,8 @@ pub(super) fn print(connect: &ConnectArgs, copies: &[ListedCopy]) {
             copy.instance.to_string(),
             copy.kind.to_owned(),
             format_bytes(copy.dump_bytes),
+            if copy.namesake { "another volume of this name" } else { "this volume" }.to_owned(),
         ]
     };
-    table::print(["BACKUP", "AGE", "INSTANCE", "KIND", "SIZE"], copies.iter().map(row));
+    table::print(["BACKUP", "AGE", "INSTANCE", "KIND", "SIZE", "COPY OF"], copies.iter().map(row));
 }
