@@ -3,24 +3,28 @@
 //! SQLite creates and deletes its logs beside the database, where they would be in the container's own layer
 //! and end with it. It resolves links first, so behind one it keeps them in the volume, and thus in backups.
 //!
-//! **Invariant**: the link is a mount point, so that, like a mounted file, it cannot be replaced.
+//! The volume is mounted beside the link, so that an entrypoint's `chown -R`, which follows no link, reaches it.
+//!
+//! **Invariants**
+//! - The link and the database are mount points, so that, like a mounted file, they cannot be replaced.
+//! - The database keeps its owner and its mode.
 
-use crate::ContainerTask;
+use crate::{ContainerTask, file_mounts};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Component, Path, PathBuf};
 use synod_oci::project_files::database;
 use synod_oci::{Mount, RuntimeMount, User};
 
 /// The directory in the bundle that describes each [`Link`].
 const DIR: &str = "links";
-/// The directory in the container that has the volumes of the databases.
-const VOLUMES_DIR: &str = "/.volumes";
+/// Followed by a number, the name of the directory beside a link that has its volume.
+const VOLUME_PREFIX: &str = ".volume-";
 /// The mounts that each container has.
 const SYSTEM_DIRS: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// Linux's limit on the links in one path.
@@ -93,34 +97,49 @@ fn open_database(path: &Path, target: &str) -> io::Result<Option<File>> {
     Ok(database::is_possible(target, &start).then_some(file))
 }
 
-/// Returns the mount that replaces that of a volume's single file, if the file may be a database.
+/// Opens a volume to those who may write its database or, in the image, the directory around it. Whoever can
+/// create a log can change the database.
+fn admit_writers(volume: &Path, file: &Metadata, around: &Path, user: &User) -> io::Result<()> {
+    let around = fs::metadata(around).ok();
+
+    // An entrypoint that runs as root may be about to give the database to that directory's owner.
+    let is_settled = file.uid() != 0 && fs::metadata(volume)?.uid() == file.uid();
+    let heir = around.as_ref().map(Metadata::uid);
+    let heir = heir.filter(|uid| *uid != 0 && user.uid == 0 && !is_settled);
+    chown(volume, Some(heir.unwrap_or(file.uid())), Some(file.gid()))?;
+
+    let is_public = file.mode() & 0o002 != 0 || around.is_some_and(|dir| dir.mode() & 0o002 != 0);
+    let mode = if is_public { 0o777 } else { 0o755 | file.mode() & 0o020 };
+    fs::set_permissions(volume, Permissions::from_mode(mode))
+}
+
+/// Returns the mounts that replace that of a volume's single file, if the file may be a database.
 pub(crate) fn prepare(
     image: &Path,
     task: &ContainerTask,
     user: &User,
     (number, volume): (usize, &Path),
     mount: &Mount,
-) -> io::Result<Option<RuntimeMount>> {
+) -> io::Result<Option<[RuntimeMount; 2]>> {
     // A reader could not create the index of the log in a read-only directory.
     let Some(name) = mount.volume_file().filter(|_| !mount.read_only) else { return Ok(None) };
     let Some(file) = open_database(&volume.join(name), &mount.path)? else { return Ok(None) };
     let Some(path) = place_in_layer(image, task, &mount.path)? else { return Ok(None) };
 
-    // Any user of the container may be the one who creates the logs.
-    fs::set_permissions(volume, Permissions::from_mode(0o777))?;
+    let around = path.parent().unwrap_or(Path::new("/"));
+    admit_writers(volume, &file.metadata()?, &below(image, around), user)?;
 
-    // Many entrypoints hand the database to another user with `chown -R`, which does not follow the link.
-    let mode = file.metadata()?.permissions().mode() & 0o777;
-    if user.uid == 0 && mode & 0o004 != 0 {
-        file.set_permissions(Permissions::from_mode(mode | 0o666))?;
-    }
-
-    let inside = format!("{VOLUMES_DIR}/{number}");
-    let link = Link { path, target: Path::new(&inside).join(name) };
+    let inside = around.join(format!("{VOLUME_PREFIX}{number}"));
+    let link = Link { path, target: inside.join(name) };
     let dir = task.bundle_dir.join(DIR);
     fs::create_dir_all(&dir)?;
     fs::write(dir.join(number.to_string()), serde_json::to_vec(&link)?)?;
-    Ok(Some(RuntimeMount::bind(volume.display().to_string(), &inside, false)))
+
+    let placeholder = file_mounts::prepare(&task.bundle_dir, number, &volume.join(name))?;
+    let bind = |source: &Path, target: &Path| {
+        RuntimeMount::bind(source.display().to_string(), &target.to_string_lossy(), false)
+    };
+    Ok(Some([bind(volume, &inside), bind(&placeholder, &link.target)]))
 }
 
 /// Creates the links in the container's `root`. The caller has mounted that directory, and so has a private

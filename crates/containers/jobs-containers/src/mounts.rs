@@ -65,7 +65,7 @@ pub(crate) fn prepare(
         }
         let linked = database_links::prepare(image, task, user, (number, dir), mount);
         if let Some(linked) = linked.map_err(failed)? {
-            mounts.push(linked);
+            mounts.extend(linked);
             continue;
         }
 
