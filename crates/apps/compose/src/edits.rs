@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use synod_jobs_records::JobSnapshot;
 use synod_oci::project_files::{
-    Change, Comparison, Marker, Merge, Preferences, ProjectFiles, Proposal, Tree, has_same_files,
+    Change, Comparison, Listing, Marker, Merge, Preferences, ProjectFiles, Proposal, Tree,
+    has_same_files,
 };
 
 /// The files that a message names.
@@ -31,6 +32,8 @@ pub struct Edits<'a> {
     pub touched: BTreeSet<String>,
     /// The mount's entries. Of a directory that is not uploaded, only the touched files.
     pub tree: Tree,
+    /// The directories in which the user may have deleted something that no merge would notice.
+    pub listing: Listing,
 }
 
 /// A node's comparison, or why it has failed.
@@ -88,10 +91,10 @@ impl Project {
     ) -> Option<Proposal> {
         let volume = edits.volume;
         let answers = &mut Answers(answers.iter());
-        let decision = match volume.proposal() {
+        let decision = edits.refuse_deletions(answers).and_then(|()| match volume.proposal() {
             Some(files) => edits.decide(files, answers),
             None => edits.decide_without_upload(answers),
-        };
+        });
 
         match decision {
             Err(Interruption::Ask(proposal)) => return Some(*proposal),
@@ -128,6 +131,35 @@ impl Project {
 }
 
 impl Edits<'_> {
+    /// Refuses the deletions that no merge applies. Times are too weak a proof to delete the volume's files.
+    fn refuse_deletions(&self, answers: &mut Answers<'_>) -> Result<(), Interruption> {
+        if self.listing.directories.is_empty() {
+            return Ok(());
+        }
+
+        let files = ProjectFiles { preferences: self.preferences.clone(), ..Default::default() };
+        let listing = Some(self.listing.clone());
+        let proposal = Proposal { files, tree: Tree::new(), is_partial: true, listing };
+        let deleted = answers.to(&proposal)??.merge.changes;
+        if deleted.is_empty() {
+            return Ok(());
+        }
+
+        let places = match deleted.len() {
+            ..=ADVISED_MAX => Vec::from_iter(deleted.keys().map(String::as_str)),
+            _ => vec![""],
+        };
+        let flags = places.iter().map(|it| format!("--prefer-volume {}", self.argument_of(it)));
+        Err(Interruption::Refuse(format!(
+            "volume {} still has {}, which the directory here no longer has. Deletions cannot be merged \
+             into a volume that was streamed, imported or adopted, or whose directory exceeds 256 MiB. \
+             Delete the files with `synod exec`, or keep them: {}",
+            self.volume.name,
+            list(deleted.keys()),
+            Vec::from_iter(flags).join(" ")
+        )))
+    }
+
     fn decide(
         &self,
         files: ProjectFiles,
@@ -150,7 +182,7 @@ impl Edits<'_> {
             && volume.deployed.iter().all(is_deployed);
 
         let files = ProjectFiles { preferences: asked.clone(), ..files };
-        let mut proposal = Proposal { files, tree: self.tree.clone(), is_partial: false };
+        let mut proposal = Proposal { files, tree: self.tree.clone(), ..Proposal::default() };
         let mut comparison = match answers.to(&proposal)? {
             Ok(comparison) => comparison,
             // A machine that is down must not hold up a deployment that has nothing for its volume.
@@ -234,7 +266,7 @@ impl Edits<'_> {
         }
 
         let files = ProjectFiles { preferences: self.preferences.clone(), ..Default::default() };
-        let proposal = Proposal { files, tree: self.tree.clone(), is_partial: true };
+        let proposal = Proposal { files, tree: self.tree.clone(), is_partial: true, listing: None };
         let Merge { changes, conflicts } = answers.to(&proposal)??.merge;
         self.refuse_unless_empty(&Vec::from_iter(changes.into_keys().chain(conflicts)), cause)
     }

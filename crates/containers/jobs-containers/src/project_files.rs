@@ -16,11 +16,12 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 use synod_jobs_images::{Archive, Registry};
 use synod_oci::Content;
 use synod_oci::project_files::{
-    Change, Comparison, Entry, EntryKind, Marker, Merge, ProjectFiles, Proposal, Step, Tree,
-    has_same_files, merge, paths_to_read,
+    Change, Comparison, Entry, EntryKind, Listing, Marker, Merge, ProjectFiles, Proposal, Step,
+    Tree, has_same_files, merge, paths_to_read,
 };
 
 /// The extended attribute of a volume's directory that holds its [`Marker`]. Backups, moves and
@@ -72,12 +73,21 @@ fn read_base(
 /// Says what a merge would do to the volume in `dir`, and changes nothing.
 pub fn compare_project_files(
     dir: &Path,
-    Proposal { files, tree, is_partial }: &Proposal,
+    Proposal { files, tree, is_partial, listing }: &Proposal,
     registry: &Registry,
 ) -> io::Result<Comparison> {
     let volume = Volume::open(dir)?;
     let marker = volume.marker()?;
     let base = marker.as_ref().map_or(&files.seed, |marker| &marker.content).as_ref();
+    if let Some(listing) = listing {
+        let base = read_base(Some(registry), base, None)?;
+        let mut deleted = volume.find_deleted(listing, &base)?;
+        deleted.retain(|path| !files.preferences.leaves_out(path));
+
+        let changes = deleted.into_iter().map(|path| (path, Change::Remove)).collect();
+        return Ok(Comparison { marker, merge: Merge { changes, ..Merge::default() } });
+    }
+
     let takes_local = !files.preferences.local.is_empty();
     if !is_partial && !takes_local && has_same_files(base, files.content.as_ref()) {
         return Ok(Comparison { marker, merge: Merge::default() });
@@ -155,6 +165,44 @@ impl Volume<'_> {
             found.insert(path, entry);
         }
         Ok(found)
+    }
+
+    /// Returns the entries that have come from the project, and that its directories no longer have.
+    fn find_deleted(&self, listing: &Listing, base: &Tree) -> io::Result<Vec<String>> {
+        let unix_ms = |time: SystemTime| {
+            time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+        };
+
+        let mut deleted = Vec::new();
+        for (dir, names) in &listing.directories {
+            let Some(handle) = self.find(if dir.is_empty() { "." } else { dir })? else { continue };
+            if !handle.metadata()?.is_dir() {
+                continue;
+            }
+
+            for entry in fs::read_dir(path_in(&handle, "."))? {
+                let entry = entry?;
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if names.contains(&name) || name == ".git" {
+                    continue;
+                }
+
+                let found = match entry.metadata() {
+                    Err(e) if e.kind() == ErrorKind::NotFound => continue,
+                    found => found?,
+                };
+                let path = Path::new(dir).join(name).to_string_lossy().into_owned();
+                let created_ms = found.created().ok().map(unix_ms);
+                let is_original = base.contains_key(&path)
+                    || listing.is_original(created_ms, unix_ms(found.modified()?));
+
+                // Sockets and pipes come and go with their programs.
+                if is_original && (found.is_file() || found.is_dir() || found.is_symlink()) {
+                    deleted.push(path);
+                }
+            }
+        }
+        Ok(deleted)
     }
 
     /// Brings the volume up to date for a container that mounts it at `target`.

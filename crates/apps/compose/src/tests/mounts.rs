@@ -180,6 +180,7 @@ impl World {
                 preferences: preferences.clone(),
                 touched: BTreeSet::new(),
                 tree: self.local.clone(),
+                listing: Default::default(),
             };
             let mut answers = Vec::new();
             while let Some(proposal) = project.apply_edits(&edits, &answers, &self.view) {
@@ -349,6 +350,7 @@ fn directory_that_is_not_uploaded_deploys_unless_it_has_edits() {
             preferences: Preferences { local, ..Preferences::default() },
             touched: tree.keys().cloned().collect(),
             tree,
+            listing: Default::default(),
         };
 
         let mut answers = Vec::new();

@@ -11,11 +11,13 @@
 
 pub mod database;
 mod left_out;
+mod listing;
 mod merge;
 #[cfg(test)]
 mod tests;
 
 pub use left_out::LeftOut;
+pub use listing::Listing;
 pub use merge::{Change, Entry, EntryKind, Merge, Preferences, Tree, merge, paths_to_read};
 
 use crate::Content;
@@ -84,6 +86,9 @@ pub struct Proposal {
     pub tree: Tree,
     /// Whether `tree` has only some of the directory's files, so that no base applies.
     pub is_partial: bool,
+    /// Asks for the entries that the user has deleted, as removals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing: Option<Listing>,
 }
 
 /// The answer to a [`Proposal`].

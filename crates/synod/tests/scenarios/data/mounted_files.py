@@ -178,7 +178,7 @@ def database() -> None:
 
 
 def large_directory() -> None:
-    enter("media", {"data/table": "first"})
+    enter("media", {"data/table": "first", "data/album/photo": "first"})
     with Path("data/video").open("wb") as video:
         video.truncate(280 << 20)
     services = {"web": box(IDLE, "./data:/data")}
@@ -193,7 +193,100 @@ def large_directory() -> None:
     deploy(services, "--prefer-volume", "./data")
     synod("cp", "data/settings", "web:/data")
     assert "media-web: unchanged" in deploy(services)
+
+    # A container's new files are no deletions, and its write to an old one hides none.
+    inside("web", "echo theirs | tee /data/upload /data/album/upload")
+    Path("data/table").unlink()
+    Path("data/album/photo").unlink()
+    advice = "--prefer-volume ./data/album/photo --prefer-volume ./data/table"
+    refused(services, "still has album/photo, table, which", advice)
+    deploy(services, *advice.split())
+    inside("web", "rm /data/table /data/album/photo")
+    assert "media-web: unchanged" in deploy(services)
+
+    # This deletion makes the directory small enough for an upload.
+    Path("data/video").unlink()
+    refused(services, "still has video, which")
+    inside("web", "rm /data/video")
+    deploy(services)
+    assert inside("web", "cat /data/upload") == "theirs"
     synod("application", "remove", "media", "--volumes", "--yes")
+
+
+def grown_directory() -> None:
+    enter("gallery", {"data/first": "1"})
+    services = {"web": box(IDLE, "./data:/data")}
+    deploy(services)
+    write({"data/later": "1"})
+    deploy(services)
+
+    with Path("data/video").open("wb") as video:
+        video.truncate(280 << 20)
+    Path("data/later").unlink()
+    succeeded, said = try_deploy(services, "--prefer-volume", "data/video")
+    assert not succeeded and "still has later, which" in said, said
+
+
+def database_rights() -> None:
+    """As under Docker, a user can change a database only after the entrypoint has handed it over."""
+    enter("vault", {"app.db": "", "passwd": "root:x:0:0::/:/bin/sh\napp:x:70:70::/:/bin/sh\nguest:x:71:71::/:/bin/sh\n"})
+    Path("app.db").chmod(0o644)
+    deploy({"app": box(IDLE, "./app.db:/app/app.db", "./passwd:/etc/passwd:ro", image="box:data")})
+
+    def succeeds(user: str, script: str) -> bool:
+        return attempt("exec", "-T", "app", "su", user, "-c", script)[0]
+
+    create = "/bin/sqlite3 /app/app.db 'CREATE TABLE t(n)'"
+    assert inside("app", "stat -Lc %a /app/app.db") == "644" and not succeeds("app", create)
+    inside("app", "chown -R app /app")
+    assert succeeds("app", create) and succeeds("guest", "cat /app/app.db")
+
+    real = inside("app", "readlink /app/app.db")
+    for script in ("echo >>/app/app.db", f"touch {real}-journal", f"rm -f {real}"):
+        assert not succeeds("guest", script), script
+    assert not succeeds("root", f"rm -f {real}")
+
+    synod("restart", "app")
+    assert succeeds("app", "/bin/sqlite3 /app/app.db 'INSERT INTO t VALUES (1)'")
+
+    # The machine's other users do not get as far as the volume.
+    [stored] = WORK.glob("**/volumes/vault*/**/app.db")
+    assert any(above.stat().st_mode & 0o077 == 0 for above in stored.parents if WORK in above.parents)
+
+
+def namesake() -> None:
+    enter("again", {"data/table": "1"})
+    services = {"web": box(IDLE, "./data:/data")}
+    deploy(services)
+    [volume] = volumes()
+    backups = back_up()
+
+    def marks() -> list[bool]:
+        listed = synod("volume", "backups", volume, "--from", *backups, "--output=json")
+        return [json.loads(line)["namesake"] for line in listed.splitlines()]
+
+    move()
+    assert marks() == [False]
+    synod("application", "remove", "again", "--volumes", "--yes")
+    wait_for("the removal", lambda: not volumes())
+    deploy(services)
+    assert marks() == [True]
+    synod("backup", "create", "--to", *backups)
+    assert marks() == [True, False]
+    assert synod("volume", "backups", volume, "--from", *backups).count("another volume of this name") == 1
+
+
+def stopped_docker() -> None:
+    """An engine that cannot be asked may have data, with or without its client."""
+    enter("unasked", {"compose.yaml": json.dumps({"services": {"db": BOX | box(IDLE, "data:/data")}, "volumes": {"data": {}}})})
+    signs = [".local/share/docker/volumes/unasked_data", ".docker/desktop/vms/0"]
+    for number, sign in enumerate(["Documents", ".local/share/docker/volumes", *signs]):
+        home = Path(f"home{number}").resolve()
+        (home / sign).mkdir(parents=True)
+        for path in (os.environ["PATH"], str(home)):
+            succeeded, said = attempt("deploy", "--dry-run", HOME=str(home), PATH=path)
+            assert succeeded == (sign not in signs), said
+            assert succeeded or "unknown whether Docker has data" in said and str(home) in said, said
 
 
 def run_with_preferences() -> None:
@@ -287,7 +380,8 @@ def test() -> None:
     machines = start_cluster(2, "--jobs")
     push_box(f"{machines[0].address}:9000", key_pair())
     push_box(f"{machines[0].address}:9000", key_pair(), program=SQLITE, volume="data")
-    run_cases(directory, single_file, database, large_directory, run_with_preferences, replicas, imported, one_off, image_volume, first_check)
+    mounts = (directory, single_file, database, database_rights, large_directory, grown_directory, run_with_preferences, replicas, imported)
+    run_cases(*mounts, one_off, image_volume, first_check, namesake, stopped_docker)
 
 
 main(test)

@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
 use synod_compose::{Answer, BindVolume, Edits, Project};
 use synod_jobs_records::{Archive, JobSnapshot, VolumeKey};
-use synod_oci::project_files::{Comparison, Entry, Preferences, Proposal, Tree};
+use synod_oci::project_files::{Comparison, Entry, Listing, Preferences, Proposal, Tree};
 use synod_operations::volume_transfer::compare_project_files;
 
 /// Decides which files each volume gets, and refuses the edits that would overwrite a container's writes.
@@ -123,10 +124,18 @@ fn read_edits<'a>(
         },
         touched: BTreeSet::new(),
         tree: trees.get(&volume.source).cloned().unwrap_or_default(),
+        listing: Listing { filled_ms, directories: BTreeMap::new() },
     };
     if volume.needs_times() {
         edits.touched = touched_files(source, file, filled_ms);
         edits.touched.retain(|path| !edits.preferences.leaves_out(path));
+    }
+
+    // A later checkout has never had the data of a small directory.
+    let is_later = volume.files.is_some() && is_created_after(source, filled_ms);
+    if volume.needs_times() && file.is_none() && !is_later {
+        edits.listing.directories = touched_directories(source, filled_ms);
+        edits.listing.directories.retain(|path, _| !edits.preferences.leaves_out(path));
     }
 
     for path in edits.touched.iter().filter(|_| volume.files.is_none()) {
@@ -139,13 +148,40 @@ fn read_edits<'a>(
     Ok(edits)
 }
 
+fn is_created_after(path: &Path, since_ms: u64) -> bool {
+    let created = path.metadata().and_then(|metadata| metadata.created());
+    created.is_ok_and(|time| time > UNIX_EPOCH + Duration::from_millis(since_ms))
+}
+
+fn has_changed(metadata: &Metadata, since_ms: u64) -> bool {
+    // Unlike the time of modification, `cp -p` and `tar` cannot set this one.
+    let changed_ms = metadata.ctime().saturating_mul(1_000) + metadata.ctime_nsec() / 1_000_000;
+    changed_ms > since_ms as i64
+}
+
+/// Returns the names in each readable directory of a mount that may have lost an entry since a time.
+fn touched_directories(source: &Path, since_ms: u64) -> BTreeMap<String, BTreeSet<String>> {
+    let mut directories = BTreeMap::new();
+    let mut visit = |path: &Path, metadata: &Metadata| {
+        if metadata.is_dir() && has_changed(metadata, since_ms) {
+            let names = std::fs::read_dir(source.join(path)).and_then(|entries| {
+                entries.map(|it| Ok(it?.file_name().to_string_lossy().into_owned())).collect()
+            });
+            directories.extend(names.map(|names| (path.to_string_lossy().into_owned(), names)));
+        }
+        false
+    };
+
+    if let Ok(metadata) = source.metadata() {
+        visit(Path::new(""), &metadata);
+        let _ = any_entry(source, &mut visit);
+    }
+    directories
+}
+
 /// Returns the files of a mount that may have changed since a time. `file` names a single file.
 fn touched_files(source: &Path, file: Option<&String>, since_ms: u64) -> BTreeSet<String> {
-    let is_touched = |metadata: &Metadata| {
-        // Unlike the time of modification, `cp -p` and `tar` cannot set this one.
-        let changed_ms = metadata.ctime().saturating_mul(1_000) + metadata.ctime_nsec() / 1_000_000;
-        metadata.is_file() && changed_ms > since_ms as i64
-    };
+    let is_touched = |metadata: &Metadata| metadata.is_file() && has_changed(metadata, since_ms);
     if let Some(name) = file {
         let is_old = source.metadata().is_ok_and(|metadata| !is_touched(&metadata));
         return BTreeSet::from_iter((!is_old).then(|| name.clone()));
