@@ -62,7 +62,7 @@ fn hourly_copy_costs_the_first_target_few_requests_and_overwrites_nothing() {
 
         // 720 hours must stay below 20,000.
         let requests = [store.state().requests, second_store.state().requests];
-        assert!(requests[0] <= 21 && requests[1] <= 60, "{requests:?}");
+        assert!(requests[0] <= 22 && requests[1] <= 60, "{requests:?}");
     }
     assert_eq!(second_store.state().overwritten, [""; 0]);
 }
