@@ -69,7 +69,7 @@ def credentials() -> None:
 
     def create(ttl: str = "1h") -> set[str]:
         """Creates a credential and a token, and returns the keys of all."""
-        wait_for("the cluster", lambda: as_root("credential list"))
+        wait_for("the cluster", lambda: as_root("put ready 1"))
         as_root(f"credential create laptop --ttl={ttl}")
         as_root(f"admin join-token create --ttl={ttl}")
         return {key for kind in ("credential", "token") for key in as_root(f"get --prefix --keys-only synod/join/{kind}/").split()}

@@ -239,7 +239,7 @@ def database_rights() -> None:
     create = "/bin/sqlite3 /app/app.db 'CREATE TABLE t(n)'"
     assert inside("app", "stat -Lc %a /app/app.db") == "644" and not succeeds("app", create)
     inside("app", "chown -R app /app")
-    assert succeeds("app", create) and succeeds("guest", "cat /app/app.db")
+    assert succeeds("app", create) and succeeds("guest", "cat /app/app.db >/dev/null")
 
     real = inside("app", "readlink /app/app.db")
     for script in ("echo >>/app/app.db", f"touch {real}-journal", f"rm -f {real}"):
