@@ -9,211 +9,88 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Each crate's layer, and the crates in the same layer that it may depend on.
-const LAYERS: &[(&str, u8, &[&str])] = &[
-    ("synod-base", 0, &[]),
-    ("synod-advice", 0, &[]),
-    ("synod-facts", 0, &["synod-advice", "synod-base"]),
-    ("synod-task", 0, &[]),
-    ("synod-consensus", 1, &[]),
-    ("synod-kv-state", 1, &[]),
-    ("synod-kv-coordination", 1, &["synod-kv-state"]),
-    ("synod-promql", 1, &[]),
-    ("synod-monitor-rules", 1, &["synod-promql"]),
-    ("synod-wal", 2, &[]),
-    ("synod-tsdb", 2, &["synod-wal"]),
-    ("synod-kv-store", 2, &["synod-disk"]),
-    ("synod-api-proto", 2, &[]),
-    ("synod-kv-replica", 3, &[]),
-    ("synod-kv-runtime", 3, &["synod-kv-replica"]),
-    ("synod-kv-services", 3, &["synod-kv-replica", "synod-kv-runtime"]),
-    ("synod-forecast", 1, &[]),
-    ("synod-diagnose", 1, &["synod-forecast"]),
-    ("synod-remedies", 4, &["synod-client", "synod-jobs"]),
-    (
-        "synod-forecast-service",
-        4,
-        &[
-            "synod-client",
-            "synod-diagnose-collector",
-            "synod-jobs",
-            "synod-monitor",
-            "synod-remedies",
-        ],
-    ),
-    ("synod-diagnose-databases", 1, &["synod-call-parser"]),
-    ("synod-diagnose-ranker", 1, &["synod-diagnose"]),
-    ("synod-disk", 2, &[]),
-    ("synod-clock", 2, &[]),
-    ("synod-diagnose-recorder", 2, &["synod-disk"]),
-    ("synod-monitor-config", 2, &[]),
-    ("synod-tls", 2, &[]),
-    ("synod-http-client", 2, &["synod-tls"]),
-    ("synod-metrics", 2, &[]),
-    ("synod-process", 2, &[]),
-    ("synod-volume-archive", 2, &[]),
-    ("synod-http", 3, &[]),
-    ("synod-health", 3, &[]),
-    ("synod-jobs-network", 1, &[]),
-    ("synod-jobs-relay", 3, &[]),
-    ("synod-jobs-router", 3, &[]),
-    ("synod-api-etcd", 4, &[]),
-    ("synod-api-records", 4, &["synod-client", "synod-s3-client"]),
-    ("synod-monitor", 4, &[]),
-    ("synod-api-zookeeper", 4, &[]),
-    ("synod-api-consul", 4, &["synod-cli-base", "synod-client", "synod-supervisor"]),
-    ("synod-sim", 4, &[]),
-    ("synod-testkit", 4, &[]),
-    ("synod-client", 4, &[]),
-    ("synod-jobs-placement", 1, &[]),
-    ("synod-jobs-images", 4, &["synod-client", "synod-s3-client"]),
-    ("synod-jobs-containers", 4, &["synod-client", "synod-jobs-images"]),
-    (
-        "synod-changes",
-        4,
-        &[
-            "synod-api-records",
-            "synod-client",
-            "synod-compose",
-            "synod-jobs-client",
-            "synod-jobs-records",
-        ],
-    ),
-    ("synod-adoption", 4, &["synod-compose", "synod-jobs-records"]),
-    ("synod-compose", 4, &["synod-jobs-records"]),
-    ("synod-jobs-records", 4, &["synod-client", "synod-jobs-images", "synod-s3-client"]),
-    ("synod-jobs-client", 4, &["synod-client", "synod-jobs-records", "synod-s3-client"]),
-    ("synod-jobs", 4, &["synod-client", "synod-jobs-client", "synod-jobs-records"]),
-    (
-        "synod-jobs-agent",
-        4,
-        &[
-            "synod-client",
-            "synod-jobs",
-            "synod-jobs-containers",
-            "synod-jobs-images",
-            "synod-jobs-output",
-        ],
-    ),
-    (
-        "synod-api-jobs",
-        4,
-        &[
-            "synod-backup",
-            "synod-changes",
-            "synod-client",
-            "synod-api-records",
-            "synod-jobs",
-            "synod-jobs-output",
-            "synod-jobs-secrets",
-            "synod-migrations",
-            "synod-remedies",
-            "synod-s3",
-            "synod-s3-client",
-        ],
-    ),
-    ("synod-jobs-logs", 1, &["synod-notify"]),
-    ("synod-jobs-output", 4, &[]),
-    (
-        "synod-join",
-        4,
-        &[
-            "synod-api-records",
-            "synod-client",
-            "synod-jobs-client",
-            "synod-jobs-records",
-            "synod-s3-client",
-            "synod-cli-base",
-        ],
-    ),
-    (
-        "synod-diagnose-services",
-        4,
-        &["synod-api-records", "synod-diagnose-collector", "synod-jobs", "synod-monitor"],
-    ),
-    ("synod-diagnose-collector", 4, &["synod-client", "synod-jobs"]),
-    (
-        "synod-console",
-        4,
-        &[
-            "synod-api-records",
-            "synod-changes",
-            "synod-client",
-            "synod-diagnose-collector",
-            "synod-jobs-client",
-            "synod-jobs-records",
-            "synod-jobs-secrets",
-        ],
-    ),
-    ("synod-notify", 1, &[]),
-    ("synod-jobs-secrets", 4, &["synod-client", "synod-jobs-records"]),
-    (
-        "synod-notify-service",
-        4,
-        &["synod-diagnose-collector", "synod-jobs", "synod-jobs-secrets", "synod-remedies"],
-    ),
-    ("synod-proxy-balance", 1, &[]),
-    ("synod-public-dns", 1, &[]),
-    ("synod-public-dns-service", 4, &["synod-client", "synod-s3-client"]),
-    ("synod-call-parser", 1, &[]),
-    ("synod-proxy", 4, &["synod-api-records", "synod-client"]),
-    ("synod-kv-twophase", 1, &["synod-kv-state"]),
-    ("synod-s3-placement", 1, &[]),
-    ("synod-s3-md5", 1, &[]),
-    ("synod-oci", 1, &[]),
-    ("synod-s3-client", 4, &["synod-client"]),
-    ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
-    ("synod-migrations", 4, &["synod-api-records", "synod-jobs-records"]),
-    ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
-    (
-        "synod-backup-service",
-        4,
-        &[
-            "synod-backup",
-            "synod-client",
-            "synod-jobs-client",
-            "synod-jobs-records",
-            "synod-s3-client",
-        ],
-    ),
-    (
-        "synod-operations",
-        4,
-        &[
-            "synod-api-records",
-            "synod-backup",
-            "synod-client",
-            "synod-jobs-client",
-            "synod-jobs-records",
-            "synod-s3-client",
-        ],
-    ),
-    ("synod-mapreduce", 1, &[]),
-    ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
-    ("synod-cli-base", 4, &["synod-client"]),
-    ("synod-supervisor", 4, &["synod-cli-base", "synod-client"]),
-    ("synod-server", 5, &[]),
-    ("synod-cli-operations", 5, &[]),
-    ("synod-cli", 5, &["synod-cli-operations"]),
-    ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
-    ("synod-cli-backup", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-setup"]),
-    ("synod-mcp", 5, &[]),
-    ("synod-bench", 5, &[]),
-    ("synod-setup", 5, &["synod-cli-operations"]),
-    (
+/// The layers from the bottom up, with their crates. A crate may depend on those of any earlier layer.
+#[rustfmt::skip]
+const LAYERS: &[(&str, &[&str])] = &[
+    // Libraries that all others may use.
+    ("0", &[
+        "advice", "base", "facts", "formats", "masking", "task",
+    ]),
+    // Pure cores.
+    ("1", &[
+        "call-parser", "consensus", "diagnose", "diagnose-databases", "diagnose-ranker", "forecast",
+        "jobs-logs", "jobs-network", "jobs-placement", "kv-coordination", "kv-state", "kv-twophase",
+        "mapreduce", "monitor-rules", "notify", "oci", "promql", "proxy-balance", "public-dns",
+        "s3-md5", "s3-placement",
+    ]),
+    // Storage, formats and the machine.
+    ("2", &[
+        "api-proto", "clock", "diagnose-recorder", "disk", "http-client", "kv-store", "metrics",
+        "monitor-config", "process", "s3-records", "tls", "tsdb", "volume-archive", "wal",
+    ]),
+    // The replicated keyspace, the HTTP server, and the clients of the keyspace and of S3.
+    ("3", &[
+        "client", "health", "http", "jobs-relay", "jobs-router", "kv-replica", "kv-runtime",
+        "kv-services", "s3-client",
+    ]),
+    // Records: what commands and nodes exchange. They call nothing.
+    ("4a", &[
+        "api-records", "jobs-records",
+    ]),
+    // Clients: they call a cluster, and decide nothing.
+    ("4b", &[
+        "cli-base", "jobs-client", "jobs-images",
+    ]),
+    // Decisions: pure code that turns records into writes.
+    ("4c", &[
+        "adoption", "compose", "jobs", "remedies", "sim",
+    ]),
+    // Parts: stores and work that services use.
+    ("4d", &[
+        "backup", "changes", "diagnose-collector", "jobs-containers", "jobs-output", "jobs-secrets",
+        "migrations", "monitor", "s3", "supervisor",
+    ]),
+    // Services: APIs, loops and operations. Only programs use them.
+    ("4e", &[
+        "api-consul", "api-etcd", "api-jobs", "api-zookeeper", "backup-service", "console",
+        "diagnose-services", "forecast-service", "jobs-agent", "join", "mapreduce-runner",
+        "notify-service", "operations", "proxy", "public-dns-service", "testkit",
+    ]),
+    // Programs: commands, and the wiring of a node.
+    ("5", &[
+        "bench", "cli", "cli-backup", "cli-operations", "cli-tools", "mcp", "server", "setup",
         "synod",
-        5,
-        &[
-            "synod-server",
-            "synod-cli",
-            "synod-cli-backup",
-            "synod-cli-tools",
-            "synod-bench",
-            "synod-mcp",
-            "synod-setup",
-        ],
-    ),
-    ("xtask", 6, &[]),
+    ]),
+    // The automation.
+    ("6", &[
+        "xtask",
+    ]),
+];
+
+/// The dependencies within one layer.
+const WITHIN_LAYERS: &[(&str, &[&str])] = &[
+    ("facts", &["advice", "base"]),
+    ("diagnose", &["forecast"]),
+    ("diagnose-databases", &["call-parser"]),
+    ("diagnose-ranker", &["diagnose"]),
+    ("kv-coordination", &["kv-state"]),
+    ("kv-twophase", &["kv-state"]),
+    ("monitor-rules", &["promql"]),
+    ("diagnose-recorder", &["disk"]),
+    ("http-client", &["tls"]),
+    ("kv-store", &["disk"]),
+    ("s3-records", &["clock"]),
+    ("tsdb", &["wal"]),
+    ("kv-runtime", &["kv-replica"]),
+    ("kv-services", &["kv-replica", "kv-runtime"]),
+    ("adoption", &["compose"]),
+    ("remedies", &["jobs"]),
+    ("backup", &["s3"]),
+    ("cli", &["cli-operations"]),
+    ("cli-backup", &["cli", "cli-tools", "server", "setup"]),
+    ("cli-tools", &["cli", "server"]),
+    ("setup", &["cli-operations"]),
+    ("synod", &["bench", "cli", "cli-backup", "cli-tools", "mcp", "server", "setup"]),
 ];
 
 /// Crates that use no clock, entropy, socket, file or thread.
@@ -221,6 +98,7 @@ pub const PURE: &[&str] = &[
     "base",
     "advice",
     "facts",
+    "masking",
     "consensus",
     "kv-state",
     "kv-coordination",
@@ -373,8 +251,6 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
         .map_err(|e| format!("cannot run cargo metadata: {e}"))?;
     let meta: serde_json::Value = serde_json::from_slice(&out.stdout)
         .map_err(|e| format!("cargo metadata: {e}: {}", String::from_utf8_lossy(&out.stderr)))?;
-    let known: BTreeMap<&str, (u8, &[&str])> =
-        LAYERS.iter().map(|(n, l, same)| (*n, (*l, *same))).collect();
     let crates = crate_dirs(root)?;
     for name in PURE.iter().filter(|name| !crates.contains_key(**name)) {
         findings.push(format!("xtask/src/tidy.rs calls {name} pure, which does not exist"));
@@ -385,21 +261,41 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
         findings.push(format!("`cargo run`, as the README has it, would run {run:?}: not synod"));
     }
     for package in packages() {
+        let dependencies = package["dependencies"].as_array().into_iter().flatten();
+        let dependencies: Vec<&str> = dependencies
+            .filter(|dependency| dependency["kind"].as_str() != Some("dev"))
+            .filter_map(|dependency| dependency["name"].as_str()?.strip_prefix("synod-"))
+            .collect();
         let name = package["name"].as_str().unwrap_or("");
-        let Some((layer, same)) = known.get(name) else {
-            findings.push(format!("crate {name} has no layer in xtask/src/tidy.rs"));
-            continue;
-        };
-        for dep in package["dependencies"].as_array().into_iter().flatten() {
-            let to = dep["name"].as_str().unwrap_or("");
-            let Some((below, _)) = known.get(to) else { continue };
-            let dev = dep["kind"].as_str() == Some("dev");
-            if below >= layer && !same.contains(&to) && !dev {
-                findings.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
-            }
-        }
+        check_dependencies(name.strip_prefix("synod-").unwrap_or(name), &dependencies, findings);
     }
     Ok(())
+}
+
+/// Returns the height and the name of a crate's layer.
+fn layer_of(name: &str) -> Option<(usize, &'static str)> {
+    let height = LAYERS.iter().position(|(_, crates)| crates.contains(&name))?;
+    Some((height, LAYERS[height].0))
+}
+
+fn check_dependencies(name: &str, dependencies: &[&str], findings: &mut Vec<String>) {
+    let Some((height, layer)) = layer_of(name) else {
+        findings.push(format!("crate {name} has no layer in xtask/src/tidy.rs"));
+        return;
+    };
+    let listed = WITHIN_LAYERS.iter().find(|(from, _)| *from == name);
+    let listed: &[&str] = listed.map_or(&[], |(_, to)| to);
+
+    for to in dependencies {
+        let Some((its_height, its_layer)) = layer_of(to) else { continue };
+        if its_height > height || its_height == height && !listed.contains(to) {
+            findings.push(format!("{name} (layer {layer}) must not depend on {to} (layer {its_layer})"));
+        }
+    }
+
+    for to in listed.iter().filter(|to| !dependencies.contains(to)) {
+        findings.push(format!("{name} does not depend on {to}: remove that from xtask/src/tidy.rs"));
+    }
 }
 
 /// Returns a line for each crate of a build, with its name, version and features.
@@ -566,7 +462,7 @@ mod tests {
             ("jobs/src/model/x", "use crate::{\n    Job, JobClient,\n};", 1),
             ("jobs/src/model/x", "let now = crate::now_ms();", 1),
             ("jobs/src/model/x", "use super::super::exec::SOCKET;", 1),
-            ("jobs/src/model/x", "use synod_jobs_client::pin_image;", 1),
+            ("jobs/src/model/x", "use synod_jobs_client::dry_run;", 1),
             ("jobs/src/model/x", "use tracing::Level;\nuse tokio::sync;", 2),
             ("jobs-records/src/x", "use tracing::Level;\nuse tokio::sync;", 2),
             ("jobs-records/src/event_log", "use tracing::Level;\nuse tokio::sync;", 1),
@@ -577,6 +473,23 @@ mod tests {
             super::check_banned(&name, text, &mut findings);
             super::check_jobs_imports(&name, text, lib, &mut findings);
             assert_eq!(findings.len(), expected, "{text}: {findings:?}");
+        }
+    }
+
+    #[test]
+    fn dependencies_lead_down_unless_they_are_listed() {
+        let cases: [(&str, &[&str], usize); 6] = [
+            ("jobs-client", &["client", "jobs-records"], 0),
+            ("jobs-records", &["jobs-client"], 1),
+            ("console", &["api-jobs"], 1),
+            ("remedies", &["jobs"], 0),
+            ("remedies", &[], 1),
+            ("unknown", &[], 1),
+        ];
+        for (name, dependencies, expected) in cases {
+            let mut findings = Vec::new();
+            super::check_dependencies(name, dependencies, &mut findings);
+            assert_eq!(findings.len(), expected, "{name}: {findings:?}");
         }
     }
 

@@ -24,7 +24,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Connects to the first of a host's addresses that accepts in time.
 pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    if let Some(connecting) = crate::detour::connect(address) {
+    if let Some(connecting) = synod_http_client::detour::connect(address) {
         return connecting.await;
     }
     let mut error = io::Error::other("the host has no address");

@@ -1,7 +1,7 @@
 //! Client errors.
 
 use std::fmt;
-use synod_facts::{ErrorKind, KIND_HEADER};
+use synod_facts::{ErrorKind, KIND_HEADER, KeyspaceError};
 use tonic::{Code, Status};
 
 /// An error from a client call.
@@ -99,6 +99,15 @@ impl Error {
 impl From<Error> for synod_facts::Error {
     fn from(error: Error) -> synod_facts::Error {
         synod_facts::Error::new(error.kind(), error.to_string())
+    }
+}
+
+impl From<Error> for KeyspaceError {
+    fn from(error: Error) -> KeyspaceError {
+        match error {
+            Error::Unavailable(reason) => KeyspaceError::Unavailable(reason),
+            other => KeyspaceError::Failed(other.into()),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Local mirrors of key ranges, and conditional writes.
 
+use synod_facts::{Change, Condition, Entry};
 use crate::{Client, Error, Sequencer, fenced};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -22,45 +23,10 @@ const KEYS_PAGE_SIZE: i64 = 1_000;
 /// Maximum response size in bytes, sized for a page of maximum-size values.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
-/// A key's value and metadata.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// The stored value.
-    pub value: Bytes,
-    /// Creation revision, usable as a fencing token.
-    pub created: i64,
-    /// Revision of the last write.
-    pub modified: i64,
-    /// Session that the key is attached to, or 0.
-    pub session: i64,
-}
-
-impl Entry {
-    pub(crate) fn from_kv(kv: KeyValue) -> (Bytes, Entry) {
-        let created = kv.create_revision;
-        let modified = kv.mod_revision;
-        (kv.key, Entry { value: kv.value, created, modified, session: kv.lease })
-    }
-}
-
-/// A precondition checked when a write commits.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Condition {
-    /// The key was created at this revision; 0 means it does not exist.
-    Created(String, i64),
-    /// The key was last written at this revision; 0 means it does not exist.
-    Modified(String, i64),
-}
-
-/// One operation in a write.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
-    /// Writes a key and value, attached to a session (0 for none).
-    Put(String, Bytes, i64),
-    /// Deletes a key.
-    Delete(String),
-    /// Deletes all keys with this prefix.
-    DeleteAll(String),
+pub(crate) fn entry_of(kv: KeyValue) -> (Bytes, Entry) {
+    let created = kv.create_revision;
+    let modified = kv.mod_revision;
+    (kv.key, Entry { value: kv.value, created, modified, session: kv.lease })
 }
 
 fn range_end(prefix: &str) -> Bytes {
@@ -195,7 +161,7 @@ impl Client {
                 }
                 // The next possible key is the last key plus a zero byte.
                 let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
-                pairs.extend(found.kvs.into_iter().map(Entry::from_kv));
+                pairs.extend(found.kvs.into_iter().map(entry_of));
                 match last {
                     Some(last) if found.more => key = last.into(),
                     _ => return Ok((revision, pairs)),
@@ -296,7 +262,7 @@ impl Mirror {
             if deleted {
                 drop(self.entries.remove(&kv.key))
             } else {
-                self.entries.extend([Entry::from_kv(kv)])
+                self.entries.extend([entry_of(kv)])
             }
         }
         keys

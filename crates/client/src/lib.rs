@@ -30,8 +30,7 @@
 //!   `backoff.rs` has the retry delays.
 //! - `session.rs`, `lock.rs`, `election.rs`, `services.rs`, `files.rs`: one for each feature.
 //! - `claim.rs`: the claim to work that only one process may do.
-//! - `access.rs`: certificates, passwords and tokens. `detour.rs` lets a process reroute its
-//!   connections.
+//! - `access.rs`: certificates, passwords and tokens.
 //!
 //! **Must not know**: how the cluster reaches consensus.
 
@@ -42,8 +41,6 @@ mod backoff;
 #[doc(hidden)]
 pub mod claim;
 mod client;
-#[doc(hidden)]
-pub mod detour;
 mod election;
 mod endpoints;
 mod error;
@@ -71,7 +68,7 @@ pub use external_txn::{Outside, outside_key, outside_mark, outside_mark_of, outs
 pub use files::{Events, Files, SetOptions};
 pub use http::{Page, read_page};
 pub use instance_watch::InstanceFollower;
-pub use keys::{Change, Condition, Entry, Mirror, MirrorUpdate};
+pub use keys::{Mirror, MirrorUpdate};
 pub use lock::{Lock, LockOptions, Wait};
 pub use post::Reply;
 pub use resources::{Grant, ResourceOptions};
@@ -81,7 +78,7 @@ pub use synod_api_proto::synod::v1::file_event::Kind as FileEventKind;
 pub use synod_api_proto::synod::v1::{
     FileEvent, GpuNeeds, GpuShare, NodeConstraint, ResourceGrant, ResourceNeeds,
 };
-pub use synod_facts::ErrorKind;
+pub use synod_facts::{Change, Condition, Entry, ErrorKind};
 pub use synod_kv_coordination::file::{CacheLimits, CacheStats, Child, Expect, Node};
 pub use synod_kv_coordination::{
     Instance, InstanceRecord, Mode, Newest, Sequencer, ServiceMode, SessionState,

@@ -1,5 +1,6 @@
 //! Transactions over arbitrary keys, across cells.
 
+use crate::keys::entry_of;
 use crate::keys::{compare, operation};
 use crate::{Change, Client, Condition, Entry, Error};
 use std::collections::BTreeMap;
@@ -85,6 +86,6 @@ fn entries(response: v1::TransactionResponse) -> BTreeMap<String, Entry> {
         Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
         _ => None,
     });
-    let entries = responses.map(Entry::from_kv);
+    let entries = responses.map(entry_of);
     entries.map(|(key, entry)| (String::from_utf8_lossy(&key).into_owned(), entry)).collect()
 }

@@ -326,7 +326,7 @@ impl Permissions<'_> {
 
     /// Returns whether the caller may read the registry's bucket, and so every image.
     pub fn reads_all_images(&self) -> bool {
-        let bucket = format!("synod/s3/{}/", synod_s3_client::cluster::IMAGES);
+        let bucket = format!("synod/s3/{}/", synod_s3_records::cluster::IMAGES);
         self.has_permission(&prefix_range(bucket.as_bytes()), KeyPermission::Read)
     }
 

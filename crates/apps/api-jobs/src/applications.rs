@@ -19,7 +19,7 @@ use synod_kv_services::Keyspace;
 use synod_kv_services::file::{QuotaCheck, directory_bytes};
 use synod_kv_services::key_quota::application_bytes;
 use synod_kv_state::AuthStore;
-use synod_s3_client::cluster::IMAGES;
+use synod_s3_records::cluster::IMAGES;
 
 /// The largest write of keys that an unknown quota admits. A database gives up its primary if it
 /// cannot write its state.

@@ -6,7 +6,8 @@
 use crate::access::Permissions;
 use crate::service::JobApi;
 use synod_http::Caller;
-use synod_jobs::{Digest, ImageReference, Job, JobError, Registry, Scope};
+use synod_jobs::{Digest, ImageReference, Job, JobError, Scope};
+use synod_jobs_images::Registry;
 
 /// Content that a spec names by its digest.
 #[derive(PartialEq, Eq)]

@@ -33,6 +33,7 @@ mod log_archive;
 mod log_search;
 mod log_view;
 mod logs;
+mod images;
 mod masking;
 mod operations;
 mod original_nodes;

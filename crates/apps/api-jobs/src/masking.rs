@@ -15,7 +15,7 @@ use synod_jobs::logs::{LogFilter, LogPage, LoggedError, Matches, group_errors, p
 use synod_jobs::masking::MaskedLogs;
 use synod_jobs::model::state::keys;
 use synod_jobs_secrets::{KnownSecrets, mask_prose};
-use synod_notify::{mask, mask_line};
+use synod_masking::{mask, mask_line};
 
 impl JobApi {
     async fn with_secrets(

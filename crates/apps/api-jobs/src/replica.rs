@@ -1,5 +1,6 @@
 //! Reads job state from this node's replica.
 
+use synod_facts::KeyspaceError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -104,5 +105,5 @@ impl Replica {
 
 /// Creates an error that makes the client try another node.
 pub(super) fn unavailable(reason: String) -> JobError {
-    JobError::Cluster(synod_client::Error::Unavailable(reason))
+    JobError::Cluster(KeyspaceError::Unavailable(reason))
 }

@@ -1,5 +1,6 @@
 //! The job API: `POST /synod/v1/job/METHOD`, with JSON in both directions.
 
+use synod_facts::{KeyspaceError, ErrorKind};
 use crate::Config;
 use crate::access::{self, Permissions};
 use crate::replica::{Replica, unavailable};
@@ -10,7 +11,6 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
-use synod_facts::ErrorKind;
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
@@ -59,7 +59,7 @@ pub(super) fn parse<T: DeserializeOwned>(request: Value) -> Result<T, JobError> 
 }
 
 pub(super) fn error_response(error: &JobError) -> Response<Body> {
-    if let JobError::Cluster(synod_client::Error::Unavailable(reason)) = error {
+    if let JobError::Cluster(KeyspaceError::Unavailable(reason)) = error {
         return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{reason}\n"));
     }
     let (status, body) = ErrorResponse::new(error);

@@ -8,10 +8,8 @@ use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
 use synod_jobs::api::{ChangeResponse, ForgetRequest, ImageRequest, ImageResponse};
 use synod_jobs::model::releases::forget_releases;
-use synod_jobs::{
-    ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility,
-    ZoneLookup, now_ms, pin_image,
-};
+use synod_jobs::{ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility, ZoneLookup, now_ms};
+use crate::images::pin_image;
 use synod_kv_coordination::{JOBS, prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::{Error, WriteCredentials};
@@ -82,7 +80,7 @@ impl JobApi {
         let Some(image) = self.pin(job).await?.image else { return Ok(Value::Null) };
         let client = self.own_client().await?;
         let ca = self.registry_ca.as_deref();
-        let volumes = synod_jobs::image_volumes(&client, image.clone(), ca).await?;
+        let volumes = crate::images::image_volumes(&client, image.clone(), ca).await?;
         Ok(json!(ImageResponse { image, volumes }))
     }
 

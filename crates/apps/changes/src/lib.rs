@@ -9,6 +9,7 @@
 //!
 //! **Must not know**: terminals, or any server.
 
+pub mod dashboard_store;
 pub mod differences;
 pub mod dns;
 pub mod lifecycle;

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Client, InstanceRecord, Mirror};
 use synod_jobs::api::RELAY_SECRET_PATH;
-use synod_jobs::model::services::applications::{Applications, applications};
+use synod_jobs::model::services::names::{Applications, applications};
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::decode;
 use synod_jobs::{Entries, Job, JobRecord};

@@ -5,6 +5,7 @@
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
+use synod_jobs::spec::lifecycle::DEFAULT_GRACE;
 use crate::hooks::{Failure, HookSpec, Lifecycle, Runner};
 use crate::main_process::Supervised;
 use crate::run_as::RunAs;
@@ -27,7 +28,7 @@ use synod_jobs_containers::{Network, NetworkSpec};
 use synod_jobs_output::files::OutputWriter;
 use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 use synod_process::{
-    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, GroupGuard, Program, Tracking, exit_code_of,
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of,
     serve_forks,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -166,7 +167,7 @@ impl LaunchSpec {
     }
 
     pub(crate) fn grace_period(&self) -> Duration {
-        self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
+        self.grace_ms.map_or(DEFAULT_GRACE, Duration::from_millis)
     }
 }
 

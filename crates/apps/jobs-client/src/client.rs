@@ -2,7 +2,7 @@
 //!
 //! It calls the nodes' job API. Only a snapshot of all jobs is read from the keys themselves.
 
-use crate::images::pin_image;
+use synod_facts::{KeyspaceError, ErrorKind};
 use crate::now_ms;
 use crate::{ZoneLookup, masking};
 use serde::Serialize;
@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror, Reply};
-use synod_facts::ErrorKind;
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_jobs_records::api::{
     ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
@@ -214,10 +213,6 @@ impl JobClient {
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
             *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
-            // If the user may not read the registry, the node pins the image instead.
-            if let Ok(pinned) = pin_image(&self.client, job.clone(), None).await {
-                *job = pinned;
-            }
         }
 
         // A change is serialized as an object with one field, which is named after its method.
@@ -406,7 +401,7 @@ impl JobClient {
         loop {
             // Its ID keeps a repetition from taking effect twice.
             match self.call_once("release", &request).await {
-                Err(JobError::Cluster(Error::Unavailable(_))) if attempts.next().is_some() => {}
+                Err(JobError::Cluster(KeyspaceError::Unavailable(_))) if attempts.next().is_some() => {}
                 done => return done,
             }
         }

@@ -7,14 +7,12 @@
 //! - `exec.rs`: the messages of `synod job exec`.
 //! - `journal.rs`: stores the steps of an operation.
 //! - `masking.rs`: asks for responses without secrets.
-//! - `images.rs`, `time_zones.rs`: complete a spec from the registry and from this machine.
+//! - `time_zones.rs`: completes a spec from this machine.
 //!
 //! **Must not know**: the scheduler's rounds, how a release advances, how a task runs.
 
 mod client;
-mod clock;
 pub mod exec;
-mod images;
 mod journal;
 pub mod masking;
 mod node_records;
@@ -24,7 +22,6 @@ mod watch;
 pub use client::{
     ATTEMPTS_MAX, JobClient, dry_run, explain_pending, explain_unplaceable, publish_load,
 };
-pub use clock::now_ms;
-pub use images::{image_volumes, pin_image};
+pub use synod_clock::now_ms;
 pub use journal::Journal;
 pub use time_zones::ZoneLookup;

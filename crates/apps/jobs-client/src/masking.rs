@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Once;
 use synod_jobs_logs::{ErrorGroup, LogPage};
 
-pub use synod_notify::without_cut_word;
+pub use synod_masking::without_cut_word;
 
 /// `synod mcp` sets this variable for its commands.
 pub const VARIABLE: &str = "SYNOD_MASKED";

@@ -1,8 +1,9 @@
 //! Watches the jobs in a scope.
 
+use synod_facts::KeyspaceError;
 use crate::JobClient;
 use std::time::Duration;
-use synod_client::{Error, Mirror};
+use synod_client::Mirror;
 use synod_jobs_records::api::{ReadRequest, ReadResponse};
 use synod_jobs_records::{Entries, JobError, JobSnapshot, Scope};
 use tokio::sync::watch;
@@ -77,7 +78,7 @@ impl JobClient {
         };
         let first = loop {
             match watcher.next().await {
-                Err(JobError::Cluster(Error::Unavailable(_))) => {
+                Err(JobError::Cluster(KeyspaceError::Unavailable(_))) => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 first => break first?,

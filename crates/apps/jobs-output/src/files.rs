@@ -316,7 +316,7 @@ pub fn tail(dir: &Path, stream: OutputStream, bytes_max: u64) -> io::Result<Stri
 
     let text = String::from_utf8_lossy(&bytes);
     let is_cut = (bytes.len() as u64) < end;
-    Ok(if is_cut { synod_notify::without_cut_word(&text) } else { &text }.to_owned())
+    Ok(if is_cut { synod_masking::without_cut_word(&text) } else { &text }.to_owned())
 }
 
 #[cfg(test)]

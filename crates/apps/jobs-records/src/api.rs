@@ -4,8 +4,7 @@ use crate::releases::{Outcome, Release};
 use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_client::Entry;
-use synod_facts::ErrorKind;
+use synod_facts::{Entry, ErrorKind};
 
 /// The path of the API. The method's name follows.
 pub const JOB_API_PATH: &str = "/synod/v1/job/";

@@ -80,11 +80,10 @@ pub use status::report::{
 };
 pub use status::status_json::explanation_json;
 pub use synod_call_parser::{AttemptKind, Attempts, Hold, HoldKind, StatementCalls};
-pub use synod_jobs_images::{Archive, PinnedImage, Registry, SavedImage};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
-pub use synod_oci::{Digest, ImageReference};
+pub use synod_oci::{Digest, ImageReference, PinnedImage};
 pub use volumes::backup::{AutomaticDump, DumpAction, DumpTarget};
 pub use volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
 pub use volumes::flush::RedisFlush;

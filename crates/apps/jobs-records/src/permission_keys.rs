@@ -34,7 +34,7 @@ pub fn shared_image_key(application: &str, repository: &str) -> String {
 
 /// Returns the permission prefix for an image repository and those below it.
 pub fn image_prefix(repository: &str) -> String {
-    format!("synod/s3/{}/{repository}/", synod_s3_client::cluster::IMAGES)
+    format!("synod/s3/{}/{repository}/", synod_kv_coordination::S3_IMAGES_BUCKET)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use synod_kv_coordination::file::{FILES, FilePath, Node};
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{JOB_RECORDS, prefix_range};
 use synod_kv_services::{Error, Keyspace, Result};
-use synod_notify::{Finding, Secrets, mask};
+use synod_masking::{Secrets, mask};
 
 /// The most files, and bytes, that are listed at each depth of an application's directory.
 const LISTED_MAX: (usize, usize) = (1_000, 4 << 20);
@@ -154,28 +154,27 @@ impl KnownSecrets {
         self.of_application(self.owners.get(job).ok_or_else(unknown)?)
     }
 
-    /// Masks a finding for its team, or for those who may see everything.
-    pub fn mask(&self, finding: &mut Finding, is_for_team: bool) {
-        if self.incomplete.contains(&finding.application) {
-            finding.output.clear();
-            finding.details = vec![
-                "The details are left out, because the secrets to mask cannot be read.".into(),
-            ];
-        }
-        let own = Vec::from_iter(self.by_application.get(&finding.application));
+    /// Returns the secrets to mask in an incident, for its team or for those who may see everything.
+    pub fn of_incident(&self, application: &str, is_for_team: bool) -> IncidentSecrets<'_> {
+        let own = Vec::from_iter(self.by_application.get(application));
         // An incident may quote several applications. But a team must not be able to test guesses at
         // its neighbours' secrets.
         let quoted = match is_for_team {
             true => own.clone(),
             false => self.by_application.values().collect(),
         };
-        for text in [&mut finding.title, &mut finding.output, &mut finding.remedy] {
-            *text = mask(text, &own);
-        }
-        for text in &mut finding.details {
-            *text = mask(text, &quoted);
-        }
+        IncidentSecrets { own, quoted, is_complete: !self.incomplete.contains(application) }
     }
+}
+
+/// The secrets to mask in one incident.
+pub struct IncidentSecrets<'a> {
+    /// Those of its application.
+    pub own: Vec<&'a Secrets>,
+    /// Those that its details may quote.
+    pub quoted: Vec<&'a Secrets>,
+    /// Whether all secrets of its application could be read.
+    pub is_complete: bool,
 }
 
 /// Masks sentences and quotes. Leaves names and kinds alone, because readers match them, and a
@@ -248,16 +247,10 @@ mod tests {
         assert_eq!(mask(line, &known.of_job("shop-web").unwrap()), "GET /***/hunter");
 
         for (is_for_team, expected) in [(true, "GET /***/hunter"), (false, "GET /***/***")] {
-            let mut finding = Finding {
-                application: "shop".into(),
-                title: line.into(),
-                details: vec![line.into()],
-                ..Finding::default()
-            };
-            known.mask(&mut finding, is_for_team);
+            let secrets = known.of_incident("shop", is_for_team);
 
-            assert_eq!(finding.title, "GET /***/hunter");
-            assert_eq!(finding.details, [expected]);
+            assert_eq!(mask(line, &secrets.own), "GET /***/hunter");
+            assert_eq!(mask(line, &secrets.quoted), expected);
         }
     }
 }

@@ -46,7 +46,7 @@ impl Archive {
         header.set_uid(access.uid.into());
         header.set_gid(access.gid.into());
         header.set_mode(access.mode);
-        header.set_mtime(synod_s3_client::time::now() / 1_000);
+        header.set_mtime(synod_clock::now_ms() / 1_000);
         let mut packer = Packer::new();
         // The owner is configured, not inherited from the checkout, so it is part of the
         // fingerprint.

@@ -14,4 +14,4 @@ mod content_tree;
 mod registry;
 
 pub use content::Archive;
-pub use registry::{LAYERS_MAX, PinnedImage, Registry, SavedImage, verify_digest};
+pub use registry::{LAYERS_MAX, Registry, SavedImage, verify_digest};

@@ -5,18 +5,14 @@ mod push;
 
 pub use push::SavedImage;
 
-use serde::{Deserialize, Serialize};
+use synod_oci::{PinnedImage, Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::{Client, connect_tcp};
 use synod_kv_coordination::S3_ACCESS;
-use synod_oci::{
-    Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform,
-};
-use synod_s3_client::KeyPair;
-use synod_s3_client::cluster::IMAGES;
-use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
+use synod_s3_records::KeyPair;
+use synod_s3_records::cluster::{IMAGES, NODES, NodeRecord, URLS_PATH};
 use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
 
 /// The connect timeout, after which the next node is tried.
@@ -28,16 +24,6 @@ pub const LAYERS_MAX: usize = 500;
 /// The path at which a node serves a user's own key pair.
 const OWN_KEY_PAIR_PATH: &str = "/synod/objects/key";
 const REGION: &str = "us-east-1";
-
-/// An image reference and the digest that it resolved to.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PinnedImage {
-    /// The reference as the user wrote it.
-    pub name: String,
-    /// The digest of the manifest or index, or `None` if not yet resolved.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub digest: Option<Digest>,
-}
 
 /// A client for the cluster's image registry.
 #[derive(Clone)]

@@ -26,7 +26,7 @@ pub use options::{
     CONTENT_BYTES_MAX, CONTENT_ENTRY, ContainerOptions, Content, FileAccess, MOUNTS_MAX, Mount,
     MountSource, Ulimit, VolumeSeed,
 };
-pub use reference::{Digest, ImageReference, validate_name, validate_tag};
+pub use reference::{PinnedImage, Digest, ImageReference, validate_name, validate_tag};
 pub use spec::{DeviceNode, Namespaces, RuntimeMount, RuntimeSpec};
 pub use user::{UnknownAccount, User};
 

@@ -144,6 +144,16 @@ impl fmt::Display for ImageReference {
     }
 }
 
+/// An image reference and the digest that it resolved to.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PinnedImage {
+    /// The reference as the user wrote it.
+    pub name: String,
+    /// The digest of the manifest or index, or `None` if not yet resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<Digest>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -159,7 +159,7 @@ impl BackupStatus {
         let copied = copied.map(|done| {
             format!(
                 "The backups and WAL archives were copied to the second target at {:.16}Z.",
-                synod_s3_client::time::iso(done.began_ms)
+                synod_formats::format_timestamp_ms(done.began_ms)
             )
         });
 

@@ -19,8 +19,8 @@ use synod_kv_coordination::txn::{change_if, put};
 use synod_kv_services::Keyspace;
 use synod_kv_state::Command;
 use synod_s3_client::S3Url;
-use synod_s3_client::signing::sha256;
-use synod_s3_client::time::DAY_MS;
+use synod_s3_records::signing::sha256;
+use synod_formats::DAY_MS;
 
 pub(super) const UPKEEP_KEY: &str = "synod/backup/upkeep";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -34,8 +34,9 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use synod_s3_client::S3Url;
-use synod_s3_client::outbound::{HttpClient, Network, Trust, find_cause};
-use synod_s3_client::signing::encode_path;
+use synod_http_client::outbound::{HttpClient, Trust};
+use synod_http_client::{Network, find_cause};
+use synod_s3_records::signing::encode_path;
 use tokio::runtime::Runtime;
 
 /// The default of the stall timeout, as in the AWS CLI.

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 use synod_kv_state::{FIRST_CELL, KeyValue};
 use synod_s3::backup::{RestoredBlobs, placement_prefixes};
-use synod_s3_client::backup::{may_refer_to_blobs, referenced_blobs};
+use synod_s3_records::backup::{may_refer_to_blobs, referenced_blobs};
 
 /// Returns a sorted page of a cell's keys, starting at the given key. An empty page marks the end.
 pub type PageFn<'a> = &'a dyn Fn(u32, Bytes) -> Result<Vec<KeyValue>, String>;

@@ -14,7 +14,7 @@ use std::io::Read;
 use std::time::{Duration, SystemTime};
 use synod_kv_coordination::KEYRING;
 use synod_kv_state::{FIRST_CELL, SNAPSHOT_FORMAT, SnapshotReader, Space, live_value};
-use synod_s3_client::backup::{may_refer_to_blobs, referenced_blobs};
+use synod_s3_records::backup::{may_refer_to_blobs, referenced_blobs};
 
 /// The memory for sorting the list of blobs.
 const SORT_RUN_BYTES: usize = 32 << 20;

@@ -7,8 +7,8 @@ use crate::{BackupError, Repository, Result};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_kv_state::{AuthStore, KeyValue, Space, live_pair};
-use synod_s3_client::BlobId;
-use synod_s3_client::backup::{ObjectRecord, bucket_key, object_prefix};
+use synod_s3_records::BlobId;
+use synod_s3_records::backup::{ObjectRecord, bucket_key, object_prefix};
 
 /// Passes a cell's live keys that begin with `prefix` to `on_batch`, in order and in batches.
 pub fn read_keys(

@@ -19,7 +19,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use synod_s3_client::time::now;
 
 const LOCKS: &str = "locks";
 /// Releases up to 0.4 write the time of each renewal to a file with this suffix.
@@ -106,7 +105,7 @@ fn list_locks(target: &Target) -> Result<BTreeMap<String, ListedLock>> {
 }
 
 fn is_expired(renewed_ms: u64) -> bool {
-    now().saturating_sub(renewed_ms) >= LOCK_TTL_MS
+    synod_clock::now_ms().saturating_sub(renewed_ms) >= LOCK_TTL_MS
 }
 
 fn read_time(target: &Target, name: &str) -> Result<u64> {
@@ -139,7 +138,7 @@ fn end(target: &Target, name: &str) -> Result<()> {
 /// Breaks the locks that are dated in the future, and so would not expire.
 pub(crate) fn end_postdated(target: &Target) -> Result<()> {
     for (name, lock) in list_locks(target)? {
-        if lock.exists && !lock.is_ended && renewed_ms(target, &name, &lock)? > now() + LOCK_TTL_MS
+        if lock.exists && !lock.is_ended && renewed_ms(target, &name, &lock)? > synod_clock::now_ms() + LOCK_TTL_MS
         {
             end(target, &name)?;
         }
@@ -210,7 +209,7 @@ impl Lease {
 
 impl TargetLock {
     pub fn acquire(target: &Arc<Target>, kind: LockKind) -> Result<TargetLock> {
-        TargetLock::acquire_at(target, kind, now())
+        TargetLock::acquire_at(target, kind, synod_clock::now_ms())
     }
 
     pub fn acquire_at(target: &Arc<Target>, kind: LockKind, now_ms: u64) -> Result<TargetLock> {
@@ -227,7 +226,7 @@ impl TargetLock {
         let keep_alive = move || {
             while stopped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // If renewals keep failing, the lock is broken, which `confirm` reports.
-                let _ = shared.renew(now());
+                let _ = shared.renew(synod_clock::now_ms());
             }
         };
         let mut lock = TargetLock { lease, renewer: None };

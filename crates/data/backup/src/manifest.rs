@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 pub(crate) use synod_base::hex;
-use synod_s3_client::BlobId;
-use synod_s3_client::backup::{BlobEncryption, BlobRef};
+use synod_s3_records::BlobId;
+use synod_s3_records::backup::{BlobEncryption, BlobRef};
 
 pub(crate) fn parse_hex(text: &str) -> Option<[u8; 32]> {
     synod_base::parse_hex(text)?.try_into().ok()

@@ -9,7 +9,7 @@ use crate::sorter::Sorter;
 use crate::upload::{Upload, Uploader};
 use crate::{BackupError, Repository, Result};
 use std::collections::{BTreeSet, VecDeque};
-use synod_s3_client::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
+use synod_s3_records::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
 
 /// Blobs of at least this size get chunks of their own.
 const LARGE_BLOB_BYTES: u64 = 1 << 20;

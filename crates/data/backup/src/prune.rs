@@ -109,7 +109,7 @@ pub fn prune(
     }
     let ids = repository.list()?;
     let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
-    let now_ms = synod_s3_client::time::now();
+    let now_ms = synod_clock::now_ms();
     let mut histories = History::by_cluster(backups?, now_ms);
     let clock_jump_ms = synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS);
     histories.values_mut().for_each(|history| history.set_clock_jump(clock_jump_ms));

@@ -203,7 +203,7 @@ impl Repository {
 
     /// Reads the selected backup, and the earlier backups of its cluster.
     pub fn history(&self, selection: Selection<'_>) -> Result<History> {
-        let now_ms = synod_s3_client::time::now();
+        let now_ms = synod_clock::now_ms();
         let cluster = match selection {
             Selection::Backup(id) => {
                 let selected = self.selected(id)?;

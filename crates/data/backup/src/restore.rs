@@ -205,7 +205,7 @@ fn record_origin(editor: &mut StateEditor<'_>, backup: &Manifest) -> Result<(), 
     let origin = Origin {
         cluster: backup.cluster.clone(),
         revision: backup.revision(),
-        rebuilt_ms: synod_s3_client::time::now(),
+        rebuilt_ms: synod_clock::now_ms(),
     };
     editor.put_all(vec![(ORIGIN_KEY.into(), serde_json::json!(origin).to_string().into_bytes())])
 }

@@ -30,8 +30,8 @@ use synod_kv_state::{
     AlarmKind, Command, FIRST_CELL, MemStore, SnapshotCursor, SnapshotWriter, StateLimits,
     StateMachine,
 };
-use synod_s3_client::BlobId;
-use synod_s3_client::backup::BlobRange;
+use synod_s3_records::BlobId;
+use synod_s3_records::backup::BlobRange;
 
 /// A cluster whose bucket `b` has one object for each blob.
 #[derive(Default)]

@@ -14,7 +14,7 @@ pub const WAL_KIND: &str = "wal";
 /// The size from which a copy may [rest](Trials::may_rest), and for how long: every fourth weekly
 /// trial takes it.
 const RESTING_BYTES_MIN: u64 = 4 << 30;
-const REST_MS: u64 = 27 * synod_s3_client::time::DAY_MS;
+const REST_MS: u64 = 27 * synod_formats::DAY_MS;
 const SAMPLED_CHUNKS: usize = 16;
 
 /// The result of a trial. The worse ones sort last.

@@ -14,9 +14,9 @@ use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobSnapshot;
-use synod_s3_client::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
-use synod_s3_client::cluster::{NODES, NodeRecord};
-use synod_s3_client::{BlobId, KeyPair};
+use synod_s3_records::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
+use synod_s3_records::cluster::{NODES, NodeRecord};
+use synod_s3_records::{BlobId, KeyPair};
 use tokio::runtime::Runtime;
 
 /// How long a node may take for a piece of the stream, or for a chunk of objects.
@@ -240,7 +240,7 @@ impl<'a> ClusterObjects<'a> {
     /// moment on.
     pub(super) fn new(runtime: &'a Runtime, context: &'a Context) -> ClusterObjects<'a> {
         let started_at = Instant::now();
-        let hold = BlobId::new(synod_s3_client::time::now());
+        let hold = BlobId::new(synod_clock::now_ms());
         ClusterObjects {
             runtime,
             context,

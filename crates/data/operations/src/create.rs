@@ -19,7 +19,7 @@ use synod_jobs_client::now_ms;
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::backup::dump_targets;
 use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
-use synod_s3_client::backup::BlobRange;
+use synod_s3_records::backup::BlobRange;
 use tokio::runtime::Runtime;
 
 /// The backups that a team may make in a day. Retention keeps all that are younger.

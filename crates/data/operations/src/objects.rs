@@ -4,10 +4,9 @@ use crate::OpResult;
 use hyper::Method;
 use synod_client::http::anonymous;
 use synod_client::{Access, Client, address_of};
-use synod_s3_client::KeyPair;
-use synod_s3_client::records::KEY_PAIR_KEY;
-use synod_s3_client::signing::presign;
-use synod_s3_client::time::now;
+use synod_s3_records::KeyPair;
+use synod_s3_records::records::KEY_PAIR_KEY;
+use synod_s3_records::signing::presign;
 
 /// Lifetime of a presigned request, in seconds.
 const PRESIGN_TTL_SECS: u64 = 60;
@@ -40,7 +39,7 @@ pub async fn call_node(
     body: &[u8],
 ) -> OpResult<(u16, Vec<u8>)> {
     let host = address_of(url);
-    let path = presign(key_pair, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
+    let path = presign(key_pair, method, host, path, &[query], synod_clock::now_ms() / 1_000, PRESIGN_TTL_SECS);
     let request = anonymous(method.clone(), url, &path).body(bytes::Bytes::copy_from_slice(body));
     let response = access.exchange(url, request, MAX_RESPONSE_BYTES).await;
     response.map(|r| (r.status().as_u16(), r.into_body().into())).map_err(|e| e.to_string())

@@ -11,7 +11,7 @@ use synod_jobs_client::now_ms;
 use synod_jobs_records::releases::ReleaseStandings;
 use synod_jobs_records::volumes::postgres_major::major_changes;
 use synod_jobs_records::{DumpTarget, VOLUME_COPIES_KEY, VolumeCopies};
-use synod_s3_client::time::iso;
+use synod_formats::format_timestamp_ms;
 
 /// For this long, each extra backup tries to give a volume its first copy.
 const NEW_VOLUME_MS: u64 = 86_400_000;
@@ -140,7 +140,7 @@ pub fn missing_releases(
             "the backup lacks release {} of {}, which began at {}",
             note.number,
             note.application,
-            iso(note.began_ms)
+            format_timestamp_ms(note.began_ms)
         );
         missing.entry(note.application).or_insert(text);
     }

@@ -13,9 +13,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_http_client::{Body, Http1Sender};
-use synod_s3_client::KeyPair;
-use synod_s3_client::signing::presign;
-use synod_s3_client::time::now;
+use synod_s3_records::KeyPair;
+use synod_s3_records::signing::presign;
 
 /// Lifetime of a signature in seconds. It outlasts a run.
 const PRESIGN_TTL_SECS: u64 = 86_400;
@@ -103,7 +102,7 @@ impl S3Connection {
             &self.host,
             path,
             query,
-            now() / 1_000,
+            synod_clock::now_ms() / 1_000,
             PRESIGN_TTL_SECS,
         );
         let mut sender = match self.sender.take() {

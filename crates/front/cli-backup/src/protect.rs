@@ -11,7 +11,7 @@ use synod_cli::host;
 use synod_cli_base::{note, printable};
 use synod_jobs_client::now_ms;
 use synod_operations::{Backups, Location};
-use synod_s3_client::time::DAY_MS;
+use synod_formats::DAY_MS;
 
 const REPAIR_REACH_MS: u64 = 7 * DAY_MS;
 

@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn objects_that_the_backup_lacks_are_named_or_counted() {
         let blob = |number| synod_backup::UnreadableBlob {
-            blob: synod_s3_client::BlobId([0; 16]),
+            blob: synod_s3_records::BlobId([0; 16]),
             object: format!("photos/{number}"),
             reason: String::new(),
         };

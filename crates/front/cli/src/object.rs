@@ -21,11 +21,9 @@ use synod_cli_base::{note, printable, progress::Progress};
 use synod_client::Client;
 use synod_jobs_placement::format_bytes;
 use synod_operations::objects::call_node;
-use synod_s3_client::KeyPair;
-use synod_s3_client::admin::{
-    ActionDecision, NodeStatus, ObjectReport, ScrubProgress, StorageStatus,
-};
-use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_records::KeyPair;
+use synod_s3_records::admin::{ActionDecision, NodeStatus, ObjectReport, ScrubProgress, StorageStatus};
+use synod_s3_records::cluster::{NODES, NodeRecord};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -9,11 +9,9 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use synod_cli_base::{note, printable, progress::Progress};
 use synod_jobs_placement::format_bytes;
-use synod_s3_client::BlobId;
-use synod_s3_client::admin::{
-    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject,
-};
-use synod_s3_client::cluster::IMAGES;
+use synod_s3_records::BlobId;
+use synod_s3_records::admin::{MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject};
+use synod_s3_records::cluster::IMAGES;
 
 /// S3's smallest size for a part of a multipart upload, except for the last one.
 const PART_MIN: u64 = 5 << 20;

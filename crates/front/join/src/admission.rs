@@ -10,7 +10,7 @@ use crate::service::{JoinService, Refusal, choose_host, name_taken, parse_key};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_jobs_placement::validate_name;
 use synod_jobs_records::releases::balancer_user;
 use synod_kv_coordination::{Principal, WORKER_ROLE, prefix_range, worker_user};

@@ -6,7 +6,7 @@ use crate::records::{TokenRecord, token_key, worker_key};
 use crate::service::{JoinService, Refusal};
 use synod_api_records::console::ROUTE_VALUE;
 use synod_api_records::routes::StoredRoutes;
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_jobs_records::JobRecord;
 use synod_kv_coordination::file::{FILES, FilePath, Node};
 use synod_kv_coordination::txn::single_key;

@@ -5,6 +5,7 @@
 //! - The list is in the order of repair. Whatever could fetch a new secret comes before that secret.
 //! - Nothing is listed that has ended with the person, such as a pair that is bound to the credential.
 
+use serde::Deserialize;
 use crate::messages::{Creator, CredentialInfo, Leftover, LeftoverKind, TokenInfo};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_advice::{self as advice, Command};
@@ -21,9 +22,9 @@ use synod_kv_coordination::{
 };
 use synod_kv_state::KeyPermission::{self, Read, Write};
 use synod_kv_state::{AuthStore, KeyRange};
-use synod_notify::{Receiver, is_secret_variable};
+use synod_masking::is_secret_variable;
 use synod_public_dns::{Provider, Zone, keys::token_file};
-use synod_s3_client::Loan;
+use synod_s3_records::Loan;
 
 /// The file with the key of the balancers' account at the certificate authority.
 const ACME_ACCOUNT: &str = ".acme/account";
@@ -386,11 +387,22 @@ fn job_settings(person: &Person<'_>, cluster: &Inventory, reaches_workers: bool)
     all
 }
 
+/// The settings of a stored receiver that its replacement needs. Its URL is not read.
+#[derive(Deserialize)]
+pub(crate) struct Receiver {
+    format: String,
+    application: Option<String>,
+    console_url: Option<String>,
+    period_s: Option<u64>,
+    #[serde(default)]
+    weekly: bool,
+}
+
 fn receiver(name: &str, old: Option<&Receiver>) -> Leftover {
     let mut add = advice::notify_add(name);
     if let Some(old) = old {
         add = add
-            .option("--format", Some(old.format))
+            .option("--format", Some(&old.format))
             .option("--application", old.application.as_ref())
             .option("--console-url", old.console_url.as_ref())
             .option("--every", old.period_s.map(|seconds| format!("{seconds}s")));

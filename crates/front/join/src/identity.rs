@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use synod_cli_base::access::{MembersArgs, has_explicit_endpoints};
 use synod_cli_base::{CliResult, printable};
 use synod_client::{Access, address_of};
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_tls::{ClientTls, PublicKey, expires, fingerprints, generate_key};
 
 /// The directory of the identity, in the process's data directory.

@@ -8,7 +8,7 @@ use crate::records::{credential_key, decode};
 use crate::service::{JoinService, Refusal, parse_key};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_jobs_records::volumes::operations::{ACTIVE, LOGOUTS, Operation};
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
 use synod_kv_coordination::{Principal, REVOKED_PREFIX, UserDeletion, UserId, prefix_range};

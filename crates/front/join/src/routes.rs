@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_http::{Body, Caller, Request, RevocationFuture, Router, read_body, respond};
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_jobs_records::api::ETCD_ACCESS_PATH;
 use synod_jobs_records::releases::balancer_user;
 use synod_kv_coordination::{

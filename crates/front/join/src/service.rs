@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 use synod_client::address_of;
-use synod_jobs_client::now_ms;
+use synod_clock::now_ms;
 use synod_jobs_placement::validate_name;
 use synod_jobs_records::NodeRecord;
 use synod_jobs_records::releases::balancer_user;

@@ -11,7 +11,7 @@ use synod_cli_base::{CliResult, access};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::Job;
 use synod_jobs_records::releases::version_directory;
-use synod_notify::{Secrets, mask};
+use synod_masking::{Secrets, mask};
 
 const READS_AT_ONCE: usize = 16;
 const READ_TIMEOUT: Duration = Duration::from_secs(15);

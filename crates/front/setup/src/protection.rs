@@ -286,7 +286,7 @@ impl Protection {
 fn generate_key() -> Result<String> {
     let mut secret = [0_u8; 32];
     getrandom::fill(&mut secret).map_err(|e| Error::System(format!("no entropy: {e}")))?;
-    Ok(synod_s3_client::signing::hex(&secret) + "\n")
+    Ok(synod_base::hex(&secret) + "\n")
 }
 
 /// Schedules the backups from standard input on this member, and prints their key as JSON. The first

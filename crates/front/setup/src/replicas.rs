@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
 use synod_client::Client;
-use synod_s3_client::admin::NodeStatus;
-use synod_s3_client::cluster::NODES;
-use synod_s3_client::count_sole_copies;
-use synod_s3_client::records::ROOT;
+use synod_s3_records::admin::NodeStatus;
+use synod_s3_records::cluster::NODES;
+use synod_s3_records::count_sole_copies;
+use synod_s3_records::records::ROOT;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the copying may make no progress.

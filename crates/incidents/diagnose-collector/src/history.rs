@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use synod_diagnose::{ChangeEvent, ChangeKind};
-use synod_jobs::model::history::{self, Entry, History, Kind, Verb};
-use synod_jobs::{Entries, JobError, ReadRange};
+use synod_jobs_records::history::{self, Entry, History, Kind, Verb};
+use synod_jobs_records::{Entries, JobError, ReadRange};
 use synod_kv_coordination::txn::between;
 use synod_kv_runtime::MemberHandle;
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use synod_diagnose::Audience;
-use synod_jobs::permission_keys::{APPLICATIONS, jobs_key};
-use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
+use synod_jobs_records::permission_keys::{APPLICATIONS, jobs_key};
+use synod_jobs_records::{DEFAULT_APPLICATION, JobRecord};
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
     AuthAction, JOB_RECORDS, Principal, RequiredAccess, ResourcePolicy, check_access, prefix_range,

@@ -8,6 +8,7 @@ mod standbys;
 
 pub(crate) use remedies::Precautions;
 
+use crate::masking::mask_finding;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -297,8 +298,8 @@ impl Observation {
 
     fn masked(&self, mut symptoms: Vec<Symptom>) -> Vec<Symptom> {
         for Symptom { finding, team_view, .. } in &mut symptoms {
-            self.secrets.mask(finding, false);
-            team_view.iter_mut().for_each(|view| self.secrets.mask(view, true));
+            mask_finding(&self.secrets, finding, false);
+            team_view.iter_mut().for_each(|view| mask_finding(&self.secrets, view, true));
         }
         symptoms
     }

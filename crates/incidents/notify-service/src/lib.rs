@@ -14,6 +14,7 @@
 mod endings;
 mod errors;
 mod findings;
+mod masking;
 mod harms;
 mod mail;
 mod records;
@@ -42,6 +43,11 @@ use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
 use synod_notify::NodeReport;
+
+// The record of an application's removal hides its incidents from the name's next owner.
+const _: () = assert!(
+    synod_jobs::history::REMOVAL_RETENTION_MS >= 2 * synod_notify::RETENTION_DAYS * synod_formats::DAY_MS
+);
 
 /// Resolves to the body of a response, or to `None` if there is none.
 pub type BodyFuture = Pin<Box<dyn Future<Output = Option<Bytes>> + Send>>;

@@ -1,5 +1,6 @@
 //! Sends the weekly report to the receivers that ask for it, while this node leads.
 
+use crate::masking::mask_finding;
 use crate::Service;
 use crate::store::StoredReceiver;
 use serde_json::{Value, json};
@@ -103,7 +104,7 @@ fn open_problems(
         details: incidents.chain(warnings).collect(),
         ..Finding::default()
     };
-    secrets.mask(&mut finding, application.is_some());
+    mask_finding(&secrets, &mut finding, application.is_some());
     Some(finding.details)
 }
 

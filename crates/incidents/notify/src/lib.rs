@@ -21,7 +21,6 @@ mod outbox;
 mod payload;
 mod receiver;
 mod response;
-mod secrets;
 mod signature;
 mod silence;
 mod stand_in;
@@ -43,10 +42,6 @@ pub use outbox::Outbox;
 pub use payload::{Post, format_time};
 pub use receiver::{Format, Receiver, validate_name};
 pub use response::Failure;
-pub use secrets::{
-    Secrets, credentials_in_argument, credentials_in_variable, is_secret_variable, mask, mask_line,
-    without_cut_word,
-};
 pub use signature::Signature;
 pub use silence::{Matchers, Silence};
 pub use stand_in::{Mandate, NodeReport, Peer, PeerState, StandIn};

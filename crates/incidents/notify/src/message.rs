@@ -1,6 +1,7 @@
 //! Findings, and the messages about them.
 
-use crate::text::{head, plain, tail, whole_remedy};
+use crate::text::{head, tail, whole_remedy};
+use synod_masking::plain;
 use crate::{Ending, Signature};
 use serde::{Deserialize, Serialize};
 

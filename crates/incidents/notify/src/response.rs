@@ -1,6 +1,7 @@
 //! Interprets a receiver's response.
 
-use crate::text::{head, plain};
+use crate::text::head;
+use synod_masking::plain;
 use crate::{Format, Post, Receiver};
 use serde_json::Value;
 

@@ -3,25 +3,6 @@
 const ELLIPSIS: &str = "...";
 const ZERO_WIDTH_SPACE: char = '\u{200b}';
 
-/// Removes colour codes, control characters, and the characters that reverse the text's direction.
-pub(crate) fn plain(text: &str) -> String {
-    let mut out = String::new();
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '\x1b' if chars.next_if_eq(&'[').is_some() => {
-                while chars.next_if(|c| ('\x20'..='\x3f').contains(c)).is_some() {}
-                chars.next_if(|c| ('\x40'..='\x7e').contains(c));
-            }
-            '\n' | '\t' => out.push(c),
-            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}' => {}
-            _ if c.is_control() => {}
-            _ => out.push(c),
-        }
-    }
-    out.trim_end().trim_start_matches('\n').to_owned()
-}
-
 /// Returns at most `max` bytes from the start.
 pub(crate) fn head(text: &str, max: usize) -> String {
     if text.len() <= max {
@@ -99,11 +80,6 @@ pub(crate) fn code_block(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn colours_and_controls_are_removed() {
-        assert_eq!(plain("\n\x1b[1;31mred\x1b[0m\r\n\tx\x07\u{202e}y\x1b[\n"), "red\n\txy");
-    }
 
     #[test]
     fn text_is_cut_between_characters() {

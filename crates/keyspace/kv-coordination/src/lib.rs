@@ -58,7 +58,7 @@ pub use auth::reserved_keys::{
     is_reserved, reserved_overlap, split_around_keyring,
 };
 pub use auth::reserved_keys::{
-    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_SECRET,
+    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_IMAGES_BUCKET, S3_SECRET,
     S3_USERS, covers_secret, is_secret,
 };
 pub use auth::workers::{

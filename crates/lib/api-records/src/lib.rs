@@ -5,7 +5,7 @@
 //! **Where to look**
 //! - `routes.rs`, `routes/options.rs`: routes and their options.
 //! - `routes/front_proxy.rs`: the proxy in front of the balancers.
-//! - `dashboard.rs`, `dashboard_store.rs`: Grafana's dashboards.
+//! - `dashboard.rs`: Grafana's dashboards.
 //! - `usage.rs`, `zones.rs`: the reports on services and zones.
 //! - `upgrade.rs`: the cluster's version.
 //!
@@ -13,7 +13,6 @@
 
 pub mod console;
 pub mod dashboard;
-pub mod dashboard_store;
 pub mod routes;
 pub mod sealing;
 pub mod upgrade;

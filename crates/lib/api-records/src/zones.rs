@@ -1,7 +1,7 @@
 //! The report on the impact of losing each zone.
 
 use serde::{Deserialize, Serialize};
-use synod_s3_client::admin::ObjectLoss;
+use synod_s3_records::admin::ObjectLoss;
 
 /// Path of the [`ZoneReport`].
 pub const ZONES_PATH: &str = "/synod/zones";

@@ -51,7 +51,7 @@ impl Clock {
 
     /// Returns the system clock's time.
     fn observe(&mut self) -> u64 {
-        let unix_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let unix_ms = now_ms();
         let running_ms = self.resumed_ms + self.resumed_at.elapsed().as_millis() as u64;
         self.history.observe(unix_ms, running_ms);
         unix_ms
@@ -65,6 +65,11 @@ impl Clock {
 
 fn clock() -> MutexGuard<'static, Clock> {
     CLOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the system clock's time in Unix ms. Whatever deletes by age uses [`expiry_time_ms`] instead.
+pub fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// Returns the Unix time in ms by which to judge whether something is older than `period_ms`.

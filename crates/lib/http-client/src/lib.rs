@@ -8,15 +8,19 @@
 //!
 //! **Where to look**
 //! - `client.rs`, `dialer.rs`, `tls.rs`: pools, connections and TLS.
-//! - `network.rs`: the environment's proxies. `proxy_rules.rs` has the monitor's.
+//! - `network.rs`: the environment's proxies. `proxy_rules.rs` has the monitor's, and `detour.rs` lets a
+//!   process reroute its connections.
+//! - `outbound.rs`: a client of outside services, which tells the failures that are worth a retry.
 //!
-//! **Must not know**: what a request is for, and whether to follow a redirect.
+//! **Must not know**: what a request is for.
 
 mod body;
 mod client;
+pub mod detour;
 mod dialer;
 mod error;
 mod network;
+pub mod outbound;
 mod proxy_rules;
 mod stream;
 mod tls;

@@ -131,7 +131,7 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
         lines => split_by_lines(&sources, lines, s3.as_ref())?,
     };
     let output = claim_output(request, s3.as_ref())?;
-    let now = synod_s3_client::time::now();
+    let now = synod_clock::now_ms();
     let id = format!("job_{now}_{:04}", std::process::id() % 10_000);
     let bucket = output.bucket.as_ref();
     let temporary = output.dir.join(TEMPORARY);

@@ -1,18 +1,9 @@
 //! The endpoint and credentials, from the standard AWS environment variables.
 
-use crate::outbound::Trust;
+use synod_http_client::outbound::Trust;
 use http::Uri;
-use serde::{Deserialize, Serialize};
+use synod_s3_records::KeyPair;
 use std::path::PathBuf;
-
-/// An S3 key pair.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct KeyPair {
-    /// AWS_ACCESS_KEY_ID
-    pub access_key: String,
-    /// AWS_SECRET_ACCESS_KEY
-    pub secret_key: String,
-}
 
 /// The variables that are read. Processes that act on a user's behalf need them too.
 pub const ENV_VARIABLES: [&str; 8] = [

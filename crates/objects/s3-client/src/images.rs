@@ -10,8 +10,8 @@ pub use settings::{DOCKER_HUB, DOCKER_HUB_NAMES, PullSettings};
 pub use synod_http_client::Login as RegistryLogin;
 
 use crate::S3Account;
-use crate::inventory::Provenance;
-use crate::outbound::{HttpClient, Trust};
+use synod_s3_records::inventory::Provenance;
+use synod_http_client::outbound::{HttpClient, Trust};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;

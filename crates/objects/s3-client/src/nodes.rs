@@ -1,7 +1,7 @@
 //! Synod-specific queries for node addresses and object locations.
 
 use crate::S3Url;
-use crate::cluster::{HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders};
+use synod_s3_records::cluster::{HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders};
 use crate::transport::{ClientRequest, PendingResponse, S3Client, wait_for_response};
 use http::Method;
 use serde::de::DeserializeOwned;

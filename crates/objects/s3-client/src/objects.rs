@@ -1,7 +1,7 @@
 //! Listing, reading, writing and batch-deleting objects.
 
 use crate::transport::{ClientRequest, S3Client};
-use crate::xml::{self, Element, XmlWriter};
+use synod_s3_records::xml::{self, Element, XmlWriter};
 use crate::{ObjectReader, S3Url};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::Method;

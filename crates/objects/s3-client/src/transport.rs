@@ -1,8 +1,10 @@
 //! Signs, sends and retries requests.
 
-use crate::outbound::{HttpClient, Network, read_body};
-use crate::signing::{encode, encode_path};
-use crate::{S3Account, S3Url, signing, time, xml};
+use synod_http_client::outbound::{HttpClient, read_body};
+use synod_http_client::Network;
+use synod_s3_records::signing::{encode, encode_path};
+use crate::{S3Account, S3Url};
+use synod_s3_records::{signing, xml};
 use bytes::Bytes;
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -211,7 +213,8 @@ impl Shared {
             .body(());
         let mut head = request.map_err(|e| e.to_string())?.into_parts().0;
         let token = account.token.iter().map(|token| ("x-amz-security-token", token));
-        let host = address.split_once("://").map_or(address, |(_, host)| host);
+        let uri = head.uri.clone();
+        let host = uri.authority().map_or("", |authority| authority.as_str());
         let host_header = [(HOST.as_str(), host)].into_iter();
         let extra_headers = spec.headers.iter().map(|(name, value)| (*name, value));
         for (name, value) in
@@ -220,7 +223,7 @@ impl Shared {
             let value = HeaderValue::from_str(value).map_err(|e| format!("{name}: {e}"))?;
             head.headers.insert(HeaderName::from_static(name), value);
         }
-        let now = time::now() / 1_000;
+        let now = synod_clock::now_ms() / 1_000;
         signing::sign_outgoing(&mut head, &account.credentials, &account.region, &spec.body, now)?;
         let response = self.http.send(Request::from_parts(head, spec.body.clone())).await;
         let (head, body) = response?.into_parts();

@@ -3,7 +3,7 @@
 use crate::S3Url;
 use crate::objects::parse_xml;
 use crate::transport::{ClientRequest, S3Client, response_error};
-use crate::xml::XmlWriter;
+use synod_s3_records::xml::XmlWriter;
 use http::Method;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};

@@ -9,7 +9,6 @@ use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, NodeRecord, WriteBatch};
 use crate::replicas::reader::read_range;
-use crate::time;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::{Response, StatusCode};
@@ -21,10 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_http::{Body, respond};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
-pub use synod_s3_client::backup::BACKUP_PARAM;
-use synod_s3_client::backup::{
-    BackupRequest, BlobRange, BlobRef, HOLD_TTL_MS, READ_BYTES_MAX, READ_RANGES_MAX,
-};
+pub use synod_s3_records::backup::BACKUP_PARAM;
+use synod_s3_records::backup::{BackupRequest, BlobRange, BlobRef, HOLD_TTL_MS, READ_BYTES_MAX, READ_RANGES_MAX};
 use synod_s3_placement::{Candidate, Redundancy, choose_holders};
 
 /// The number of blobs that one request reads at the same time.
@@ -64,7 +61,7 @@ pub(crate) async fn handle(call: &S3Request, body: Incoming) -> S3Result<Respons
     match request {
         BackupRequest::Read { ranges } => return read(call, ranges).await,
         BackupRequest::Hold { id, age_ms } => {
-            let now = time::now();
+            let now = synod_clock::now_ms();
             let since = now.saturating_sub(age_ms).saturating_sub(HOLD_SKEW_MS);
             change.put(hold_key(id), &HoldRecord { since, expires: now + HOLD_TTL_MS });
         }
@@ -124,7 +121,7 @@ impl StoreContext {
                 let mut change = WriteBatch::default();
                 change.conditions.push(mod_revision_eq(pair.key.to_vec(), pair.revision));
                 change.deletes.push(single_key(pair.key.to_vec()));
-                let now = synod_clock::expiry_time_ms(synod_s3_client::backup::HOLD_TTL_MS);
+                let now = synod_clock::expiry_time_ms(synod_s3_records::backup::HOLD_TTL_MS);
                 if hold.expires > now || !self.keys.commit(change).await? {
                     before = before.min(hold.since);
                 }
@@ -286,9 +283,7 @@ mod tests {
     use crate::replicas::connector::PeerConnector;
     use crate::test_nodes::TestCluster;
     use http::Method;
-    use synod_s3_client::backup::{
-        ObjectRecord, bucket_key, may_refer_to_blobs, object_prefix, referenced_blobs,
-    };
+    use synod_s3_records::backup::{ObjectRecord, bucket_key, may_refer_to_blobs, object_prefix, referenced_blobs};
 
     #[test]
     fn backups_read_the_keys_and_records_that_the_store_writes() {
@@ -341,14 +336,14 @@ mod tests {
 
         assert_eq!(send(&nodes, &BackupRequest::Hold { id, age_ms: 0 }).await.0, 200);
         nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
-        leader.empty_trash(time::now() + 1).await.unwrap();
+        leader.empty_trash(synod_clock::now_ms() + 1).await.unwrap();
         assert_eq!(send(&nodes, &read).await, (200, "ataata".to_owned()));
 
         assert_eq!(send(&nodes, &BackupRequest::Release { id }).await.0, 200);
         let mut expired = WriteBatch::default();
         expired.put(hold_key(id), &HoldRecord { since: 0, expires: 1 });
         assert!(nodes.keys.apply(expired));
-        leader.empty_trash(time::now() + 1).await.unwrap();
+        leader.empty_trash(synod_clock::now_ms() + 1).await.unwrap();
         assert_eq!(send(&nodes, &read).await.0, 500);
         assert_eq!(nodes.count(&hold_prefix()), 0);
     }

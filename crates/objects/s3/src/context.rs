@@ -1,6 +1,7 @@
 //! Shared state of a node's object store.
 
-use crate::disk::blob_id::{BlobId, hex, random};
+use crate::disk::blob_id::{BlobId, random};
+use synod_base::hex;
 use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
@@ -70,7 +71,7 @@ impl StoreContext {
             erasure_code,
             repair,
             state_created_ms,
-            started_ms: crate::time::now(),
+            started_ms: synod_clock::now_ms(),
             upload,
             transfers,
             corrupt_blobs,

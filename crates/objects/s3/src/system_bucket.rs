@@ -6,7 +6,6 @@ use crate::error::S3Result;
 use crate::metadata::commit::{ObjectWrite, commit_write};
 use crate::metadata::keyspace::{self as keys, BucketRecord, ObjectMeta, WriteBatch};
 use crate::registry::{blobs, quota};
-use crate::time;
 use bytes::Bytes;
 use http::StatusCode;
 use std::io::{self, ErrorKind};
@@ -52,7 +51,7 @@ impl SystemBucket {
             if ctx.keys.get(keys::bucket(name)).await?.is_none() {
                 let mut change = WriteBatch::default();
                 change.conditions.push(mod_revision_eq(keys::bucket(name), 0));
-                let record = BucketRecord { created: time::now(), ..BucketRecord::default() };
+                let record = BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() };
                 change.put(keys::bucket(name), &record);
                 // A failed condition means that another node has created it.
                 ctx.keys.commit(change).await?;

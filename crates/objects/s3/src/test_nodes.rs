@@ -5,7 +5,8 @@ use crate::metadata::keyspace::{
 };
 use crate::metadata::keyspace::{Snapshot, bucket_grant_prefix};
 use crate::server::{ObjectStore, ObjectStoreConfig, start};
-use crate::{auth::sigv4, metadata::keyspace as keys, time};
+use crate::auth::sigv4;
+use crate::metadata::keyspace as keys;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -186,7 +187,7 @@ impl TestCluster {
         let settings = ObjectStoreConfig {
             name: name.into(),
             dir: self.node_dir(name),
-            state_created_ms: time::now(),
+            state_created_ms: synod_clock::now_ms(),
             listen,
             url: None,
             tls: None,
@@ -240,7 +241,7 @@ impl TestCluster {
     ) -> Response<Incoming> {
         let host = self.serving[node].addresses[0].to_string();
         let signed =
-            sigv4::signed_headers(&self.access, &method, &host, path, headers, time::now() / 1_000);
+            sigv4::signed_headers(&self.access, &method, &host, path, headers, synod_clock::now_ms() / 1_000);
         self.send(method, &format!("http://{host}{path}"), signed, body).await
     }
 

@@ -130,7 +130,7 @@ fn mirror_comes_first_and_never_sees_the_origins_login() {
     // The first mirror asks for a login, and has none of its own.
     let mirrors = format!(
         "origin.test=http://open.test,origin.test=https://{}@mirror.test",
-        login(&mirror, synod_s3_client::signing::encode)
+        login(&mirror, synod_s3_records::signing::encode)
     );
     let env = [
         ("SYNOD_ENDPOINTS", &*endpoints),

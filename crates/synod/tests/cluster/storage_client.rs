@@ -8,8 +8,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 use synod_s3::KeyPair;
-use synod_s3_client::signing::presign;
-use synod_s3_client::time::now;
+use synod_s3_records::signing::presign;
 use synod_testkit::wait_for;
 
 /// Long enough for a few rounds of repair.
@@ -60,7 +59,7 @@ impl Storage {
 
     pub fn s3(&self, method: &str, path: &str, query: &[(&str, &str)], body: &str) -> Reply {
         let parsed = method.parse().unwrap();
-        let path = presign(&self.access, &parsed, "x", path, query, now() / 1_000, 600);
+        let path = presign(&self.access, &parsed, "x", path, query, synod_clock::now_ms() / 1_000, 600);
         self.send(method, &path, "", body.as_bytes())
     }
 

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use synod_public_dns::{Data, Options, Record, Update};
-use synod_s3_client::outbound::{HttpClient, Network, Trust, read_body};
+use synod_http_client::outbound::{HttpClient, Trust, read_body};
+use synod_http_client::Network;
 
 /// The TTL that stands for "automatic", which every proxied record has.
 const AUTOMATIC_TTL: u32 = 1;

@@ -28,7 +28,7 @@ pub use metrics::{METRICS, write_metrics};
 pub use writer::Writer;
 
 fn unix_s() -> u64 {
-    synod_s3_client::time::now() / 1_000
+    synod_clock::now_ms() / 1_000
 }
 
 fn describe(error: impl std::fmt::Display) -> String {

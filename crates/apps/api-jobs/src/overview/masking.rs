@@ -7,7 +7,7 @@ use serde_json::Value;
 use synod_changes::differences::HIDDEN;
 use synod_jobs::Job;
 use synod_jobs::model::spec::private::is_hidden;
-use synod_notify::{Secrets, is_secret_variable, mask};
+use synod_masking::{Secrets, is_secret_variable, mask};
 
 pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
     let mut secrets = Secrets::default();

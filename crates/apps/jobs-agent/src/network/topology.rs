@@ -3,7 +3,7 @@
 use crate::mirrored::Records;
 use crate::registration::instance_name;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::model::services::applications::Applications;
+use synod_jobs::model::services::names::Applications;
 use synod_jobs::{NodeRecord, NodeState};
 use synod_jobs_containers::{Endpoint, Member, ServiceName, Zone};
 use synod_jobs_network::{

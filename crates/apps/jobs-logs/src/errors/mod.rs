@@ -95,7 +95,7 @@ fn tells(message: &str, cause: &str) -> bool {
 fn masked(text: &str) -> String {
     let plain = without_colours(text);
     let plain = without_values(&plain);
-    synod_notify::mask(&Vec::from_iter(plain.split_whitespace()).join(" "), &[])
+    synod_masking::mask(&Vec::from_iter(plain.split_whitespace()).join(" "), &[])
 }
 
 fn shortened(text: &str, bytes_max: usize) -> String {

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use synod_client::Change;
+use synod_facts::Change;
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{RELEASES, ROUTES};
 

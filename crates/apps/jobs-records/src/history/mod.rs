@@ -21,5 +21,5 @@ pub use derive::{CERTIFICATES, Commit, TRACKED_PREFIXES, Write, tracks};
 pub use entry::{Author, Entry, Kind, Setting, Verb};
 pub use settings::is_size;
 pub use settings::{flatten, of_jobs as changed_settings};
-pub use store::{ENTRIES, History, Page, Query, append, removed_ms};
+pub use store::{ENTRIES, History, Page, Query, REMOVAL_RETENTION_MS, append, removed_ms};
 pub use tenure::{application_exists, owned_since_ms};

@@ -5,7 +5,7 @@ use crate::Job;
 use crate::spec::private::{HIDDEN, is_private_setting};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_notify::{Secrets, is_secret_variable, mask};
+use synod_masking::{Secrets, is_secret_variable, mask};
 
 const TEXT_BYTES_MAX: usize = 160;
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_base::hash64;
-use synod_client::Change;
+use synod_facts::Change;
 use synod_kv_coordination::{ROUTES, prefix_range};
 
 pub const ENTRIES: &str = "synod/keyring/history/entry/";
@@ -29,7 +29,7 @@ const LANE_ENTRIES_MAX: usize = 500;
 const LANE_BYTES_MAX: usize = 512 << 10;
 const SETTINGS_MAX: usize = 30;
 /// A removal must outlast the incidents that it hides.
-const REMOVAL_RETENTION_MS: u64 = 2 * synod_notify::RETENTION_DAYS * 86_400_000;
+pub const REMOVAL_RETENTION_MS: u64 = 180 * 86_400_000;
 const PAGE_ENTRIES_MAX: usize = 2 * LANE_ENTRIES_MAX;
 
 /// A `limit` of 0 reads all keys.
@@ -41,7 +41,7 @@ pub(super) fn scan(read: ReadRange<'_>, prefix: &str, limit: usize) -> Result<En
 pub(super) fn stored_at(
     read: ReadRange<'_>,
     key: &str,
-) -> Result<Option<synod_client::Entry>, JobError> {
+) -> Result<Option<synod_facts::Entry>, JobError> {
     let found = read(key.to_owned().into(), format!("{key}\0").into(), 0)?;
     Ok(found.into_values().next())
 }

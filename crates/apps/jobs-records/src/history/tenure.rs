@@ -18,7 +18,7 @@ use crate::{DEFAULT_APPLICATION, JobError, JobRecord, ReadRange};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_client::Change;
+use synod_facts::Change;
 
 const TENURES: &str = "synod/keyring/history/tenure/";
 
@@ -72,7 +72,7 @@ fn standing(read: ReadRange<'_>, application: &str) -> Result<Standing, JobError
     let Some(mut tenure) = decode::<Tenure>(&stored.value) else { return Ok(Standing::Lapsed) };
 
     // A namesake may have created the same key again.
-    let is_original = |anchor: synod_client::Entry| {
+    let is_original = |anchor: synod_facts::Entry| {
         anchor.created <= stored.modified && is_anchor(application, &tenure.anchor, &anchor.value)
     };
     if !stored_at(read, &tenure.anchor)?.is_some_and(is_original) {

@@ -9,7 +9,7 @@ use crate::{Entries, Job, JobError, JobSnapshot, JobWrite, ReadRange};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::{Change, Entry};
+use synod_facts::{Change, Entry};
 use synod_kv_coordination::{RELEASES, prefix_range};
 
 /// Maximum changes and bytes in a transaction, beside the target. A server accepts 128 changes.

@@ -10,7 +10,7 @@ use crate::{Job, JobError, JobRecord, JobSnapshot};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use synod_notify::{credentials_in_argument, credentials_in_variable};
+use synod_masking::{credentials_in_argument, credentials_in_variable};
 
 /// Begins the variables in which Synod stores settings, some of which have digests.
 const OWN_VARIABLES: &str = "SYNOD_";

@@ -8,7 +8,7 @@ use crate::state::transaction::Transaction;
 use crate::{Caution, Job, JobEvent, JobRecord, Stored};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

@@ -8,7 +8,7 @@ use crate::state::transaction::{Transaction, request_stop};
 use crate::{Grant, JobEvent, JobRecord, JobSnapshot, JobWrite, StopReason, Stored};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 pub use synod_jobs_placement::MoveReason;
 use synod_jobs_placement::{RunningTask, chosen_node, move_reason, plan};
 

@@ -1,6 +1,5 @@
 //! What the [containers' network](synod_jobs_network) needs to know of jobs and nodes.
 
-use crate::services::applications::applications;
 use crate::{JobRecord, NodeRecord, NodeState};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_network::{Machine, Machines};
@@ -15,10 +14,13 @@ impl JobRecord {
         let mut found = NetworkNames::new();
         let previous = self.rollout.previous.iter().map(|version| &version.job);
         for job in previous.chain([&self.job]).filter(|job| !job.has_host_network()) {
-            let named = applications(std::slice::from_ref(job), "", |_| Vec::new());
-            for network in job.isolation.iter().flat_map(|isolation| isolation.network_order()) {
-                let names = named.get(&network).into_iter().flat_map(BTreeMap::keys).cloned();
-                found.entry(network).or_default().extend(names);
+            let Some(isolation) = &job.isolation else { continue };
+            for (network, aliases) in isolation.network_ids() {
+                let names = found.entry(network).or_default();
+                if job.is_service {
+                    names.extend(job.instance_hosts().map(|(host, _)| host));
+                    names.extend(isolation.names.iter().chain(aliases).cloned());
+                }
             }
         }
         found

@@ -178,7 +178,7 @@ impl CommandCheck {
 }
 
 /// Returns the name that resolves to one instance of a service.
-pub(crate) fn instance_host(job: &str, task: &str) -> String {
+pub fn instance_host(job: &str, task: &str) -> String {
     if job.len() > HOSTNAME_MAX {
         // Such names may differ only at their ends, and a DNS label has at most 63 bytes.
         return format!("{job:.44}-{:08x}-{task}", synod_base::crc32c(job.as_bytes()));

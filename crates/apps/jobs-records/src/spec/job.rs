@@ -6,12 +6,11 @@ use crate::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs_images::PinnedImage;
+use synod_oci::{PinnedImage, ImageReference};
 use synod_jobs_placement::{
     Constraint, GpuRequest, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, Operator, Preferences,
     Requirements, Resources, validate_name,
 };
-use synod_oci::ImageReference;
 
 /// Maximum tasks per job.
 pub const TASKS_MAX: u32 = 10_000;

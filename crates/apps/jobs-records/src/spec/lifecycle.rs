@@ -3,7 +3,6 @@
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
-use synod_process::GRACE_PERIOD;
 
 /// The signals that can stop a task, with their numbers on Linux.
 const STOP_SIGNALS: [(&str, i32); 10] = [
@@ -20,6 +19,8 @@ const STOP_SIGNALS: [(&str, i32); 10] = [
 ];
 /// The time that a service instance gets to finish its requests before the stop signal.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time from a task's stop signal until it is killed, unless its job sets another.
+pub const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// Maximum grace period, ms.
 const GRACE_MS_MAX: u64 = 3_600_000;
 /// The allowed interval and timeout of a health check, ms.
@@ -52,7 +53,7 @@ impl StopSettings {
 
     /// Returns the longest time from the request to stop a task until it is killed.
     pub fn time_limit(&self) -> Duration {
-        DRAIN_TIMEOUT + self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
+        DRAIN_TIMEOUT + self.grace_ms.map_or(DEFAULT_GRACE, Duration::from_millis)
     }
 
     /// Returns the number of the stop signal, if one is set and known.

@@ -12,7 +12,7 @@ use crate::{
     Stored, Visibility, VolumeId,
 };
 use serde::{Deserialize, Serialize};
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 use synod_jobs_placement::validate_name;
 
 /// The preemptor of an instance that a user restarts.

@@ -1,8 +1,7 @@
 //! Errors of the jobs API.
 
 use std::fmt;
-use synod_client::Error;
-use synod_facts::{ErrorKind, Unreadable};
+use synod_facts::{ErrorKind, KeyspaceError};
 
 /// An error from the jobs API.
 #[derive(Debug)]
@@ -21,7 +20,7 @@ pub enum JobError {
     /// Any other refusal that has a kind.
     Refused(synod_facts::Error),
     /// The request to the cluster failed.
-    Cluster(Error),
+    Cluster(KeyspaceError),
 }
 
 impl fmt::Display for JobError {
@@ -80,14 +79,12 @@ impl From<JobError> for synod_facts::Error {
     }
 }
 
-impl From<Unreadable> for JobError {
-    fn from(record: Unreadable) -> JobError {
-        JobError::Refused(record.into())
-    }
-}
-
-impl From<Error> for JobError {
-    fn from(e: Error) -> JobError {
-        JobError::Cluster(e)
+/// This also converts the errors of the network client, which this crate does not know.
+impl<E: Into<KeyspaceError>> From<E> for JobError {
+    fn from(error: E) -> JobError {
+        match error.into() {
+            KeyspaceError::Unreadable(record) => JobError::Refused(record.into()),
+            other => JobError::Cluster(other),
+        }
     }
 }

@@ -129,7 +129,7 @@ pub fn task_record(
                     stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
                 let tail = match tail_start {
                     0 => stderr.as_str(),
-                    _ => synod_notify::without_cut_word(&stderr[tail_start..]),
+                    _ => synod_masking::without_cut_word(&stderr[tail_start..]),
                 };
                 last.first_failure =
                     Some(Box::new(FailedRun { run: outcome, stderr: tail.into() }));

@@ -4,7 +4,7 @@ use crate::JobSnapshot;
 use crate::state::keys::{self, Key};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::{Change, Condition, Entry};
+use synod_facts::{Change, Condition, Entry};
 
 /// Returns the unique name of a run, based on its fencing token.
 pub fn run_name(job: &str, task: u32, token: i64) -> String {

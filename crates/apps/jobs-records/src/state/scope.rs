@@ -13,7 +13,7 @@ use crate::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::Entry;
+use synod_facts::Entry;
 use synod_jobs_placement::Explanation;
 use synod_kv_coordination::prefix_range;
 

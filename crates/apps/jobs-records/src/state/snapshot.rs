@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_client::Entry;
+use synod_facts::Entry;
 use synod_jobs_placement::{
     ClusterState, Constraint, GrantedReservation, PlacementRequest, Preferences, QueueShare,
     ReservationRequest, Resources, RunningTask, SettledUsage,

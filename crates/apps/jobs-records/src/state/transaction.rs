@@ -3,7 +3,7 @@
 use crate::state::keys;
 use crate::state::records::encode;
 use crate::{Grant, JobEvent, JobRecord, JobSnapshot, StopReason, Stored};
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 
 /// One atomic transaction.
 #[derive(Clone, PartialEq, Debug)]

@@ -8,7 +8,7 @@ use crate::state::records::encode;
 use crate::{
     DEFAULT_APPLICATION, Job, JobChange, JobSnapshot, JobWrite, VolumeRecord, is_named_after,
 };
-use synod_client::{Change, Condition, Entry};
+use synod_facts::{Change, Condition, Entry};
 
 /// A server accepts 128 changes.
 const STRAY_VOLUMES_MAX: usize = 120;

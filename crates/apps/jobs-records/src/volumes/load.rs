@@ -18,7 +18,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use synod_base::is_planted;
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 
 /// The variable in a service's environment that holds its dump command.
 pub const DUMP_VARIABLE: &str = "SYNOD_BACKUP_DUMP";

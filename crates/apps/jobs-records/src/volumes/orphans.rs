@@ -11,7 +11,7 @@ use crate::volumes::replicas::database_with;
 use crate::volumes::trial::is_trial_volume;
 use crate::{Job, JobSnapshot, JobWrite, VolumeCondition, VolumeKey, VolumeRecord};
 use serde::{Deserialize, Serialize};
-use synod_client::Change;
+use synod_facts::Change;
 use synod_jobs_placement::validate_name;
 
 /// Identifies a volume's directory.

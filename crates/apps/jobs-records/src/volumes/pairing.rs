@@ -14,7 +14,7 @@ use crate::{
     Grant, Job, JobRecord, JobSnapshot, JobWrite, Stored, SwitchStep, VolumeKey, VolumeSwitch,
 };
 use std::collections::BTreeSet;
-use synod_client::Change;
+use synod_facts::Change;
 
 /// Begins the name of an application's hold. No volume's name has it.
 pub const APPLICATION_HOLD: char = '~';

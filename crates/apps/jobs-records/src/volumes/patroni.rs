@@ -3,7 +3,7 @@
 use crate::Job;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::Change;
+use synod_facts::Change;
 
 /// The keys under an application's [`crate::etcd_prefix`].
 pub type ApplicationKeys = BTreeMap<String, Bytes>;

@@ -24,7 +24,7 @@ use crate::{Grant, Job, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 use synod_jobs_placement::{Constraint, Operator};
 
 /// The attribute by which a node advertises support for volumes, users, and stop and check settings.

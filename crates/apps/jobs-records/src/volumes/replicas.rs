@@ -18,7 +18,7 @@ use crate::volumes::placement::own_volumes_of;
 use crate::volumes::switch::{plan_replacement, plan_switch};
 use crate::{Job, JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch};
 use std::collections::BTreeMap;
-use synod_client::Change;
+use synod_facts::Change;
 
 /// A request to start a replicated database anew from the data of one replica.
 pub struct Reseed<'a> {

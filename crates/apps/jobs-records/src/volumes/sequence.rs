@@ -36,7 +36,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use synod_client::Condition;
+use synod_facts::Condition;
 
 /// How long the holds of an interrupted command may take to expire.
 const CONTENTION_MAX_MS: u64 = 30_000;

@@ -24,7 +24,7 @@ use crate::{
     Job, JobRecord, JobSnapshot, JobWrite, StopReason, Stored, VolumeId, VolumeKey, VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::Change;
+use synod_facts::Change;
 use synod_jobs_placement::{RunningTask, explain, plan};
 
 /// Maximum volumes in one switch. A server accepts 128 changes.

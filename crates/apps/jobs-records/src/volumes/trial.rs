@@ -16,7 +16,7 @@ use crate::{
     VolumeId, VolumeKey, VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::Change;
+use synod_facts::Change;
 use synod_jobs_placement::{format_bytes, plan};
 
 /// A trial plans to leave this fraction of a disk, or of a quota on volumes.

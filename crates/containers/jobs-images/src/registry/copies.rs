@@ -3,7 +3,7 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Digest, ImageReference};
-use synod_s3_client::inventory::StoredImage;
+use synod_s3_records::inventory::StoredImage;
 use synod_s3_client::{
     DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
 };

@@ -14,7 +14,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use synod_oci::{Digest, MEDIA_TYPES};
 use synod_s3_client::Repository;
-use synod_s3_client::inventory::Provenance;
+use synod_s3_records::inventory::Provenance;
 
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";

@@ -15,7 +15,7 @@ use synod_metrics::{Family, MetricsPage, gauge};
 const DATABASES_MAX: usize = 10_000;
 /// How long the progress of a removed database is kept. A backup of the volume that it has left needs it,
 /// while the archive may be ahead of that volume's copy.
-const REMOVED_RETENTION_MS: u64 = 7 * synod_s3_client::time::DAY_MS;
+const REMOVED_RETENTION_MS: u64 = 7 * synod_formats::DAY_MS;
 /// The most databases that one transaction forgets.
 const FORGOTTEN_MAX: usize = 30;
 /// The threshold of the alert `SynodWalArchiveStalled`.

@@ -11,7 +11,7 @@ use std::io;
 use synod_backup::BackupError;
 use synod_backup::wal_archive::{Mark, Series, Tail};
 use synod_http::{Body, respond};
-use synod_s3_client::xml::{XmlWriter, parse_document};
+use synod_s3_records::xml::{XmlWriter, parse_document};
 
 /// pgBackRest requires a file's time, but decides nothing by it.
 const HTTP_TIME: &str = "Sat, 01 Jan 2000 00:00:00 GMT";

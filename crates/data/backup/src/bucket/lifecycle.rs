@@ -9,7 +9,7 @@ use super::versions::UNVERSIONED;
 use http::{Method, StatusCode};
 use serde::Serialize;
 use std::io;
-use synod_s3_client::xml::{self, Element};
+use synod_s3_records::xml::{self, Element};
 
 const VERSION_HEADER: &str = "x-amz-version-id";
 

@@ -13,8 +13,8 @@ use http::Method;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use synod_s3_client::time::{DAY_MS, iso, parse_http};
-use synod_s3_client::xml::{self, XmlWriter};
+use synod_formats::{DAY_MS, format_timestamp_ms, parse_http_date};
+use synod_s3_records::xml::{self, XmlWriter};
 
 /// The retention that a bucket gives to each new file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -56,14 +56,14 @@ impl Bucket {
     /// Reads the store's clock. A lock cannot be shortened, so this machine's must not decide its end.
     pub(super) fn time_ms(&self) -> io::Result<u64> {
         let response = self.send(&Call { query: &[("object-lock", "")], ..Call::default() })?;
-        let date = response.headers().get("date").and_then(|date| parse_http(date.to_str().ok()?));
+        let date = response.headers().get("date").and_then(|date| parse_http_date(date.to_str().ok()?));
         let seconds = date.ok_or_else(|| io::Error::other("the store's answer has no date"))?;
         Ok(seconds * 1_000)
     }
 
     pub(super) fn put_retention(&self, name: &str, mode: &str, until_ms: u64) -> io::Result<()> {
         let mut document = XmlWriter::new("Retention");
-        document.text("Mode", mode).text("RetainUntilDate", &iso(until_ms));
+        document.text("Mode", mode).text("RetainUntilDate", &format_timestamp_ms(until_ms));
 
         let body = document.finish();
         self.call(&Call { method: Method::PUT, body: &body, ..retention_of(name) }).map(drop)

@@ -10,9 +10,9 @@ use object_store::client::{HttpRequest, HttpRequestBody};
 use std::io;
 use std::time::Duration;
 use synod_s3_client::describe_response;
-use synod_s3_client::signing::{encode, encode_path};
-use synod_s3_client::time::parse_iso;
-use synod_s3_client::xml::{self, Element};
+use synod_s3_records::signing::{encode, encode_path};
+use synod_formats::parse_timestamp;
+use synod_s3_records::xml::{self, Element};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const ATTEMPTS_MAX: usize = 120;
@@ -34,7 +34,7 @@ pub(super) fn field<'a>(element: &'a Element, name: &str) -> io::Result<&'a str>
 
 pub(super) fn time_field(element: &Element, name: &str) -> io::Result<u64> {
     let invalid = || io::Error::other(format!("the store's answer has an invalid <{name}>"));
-    parse_iso(field(element, name)?.trim()).ok_or_else(invalid)
+    parse_timestamp(field(element, name)?.trim()).ok_or_else(invalid)
 }
 
 pub(super) fn is_truncated(listing: &Element) -> bool {

@@ -14,8 +14,10 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_s3_client::outbound::{Failure, HttpClient, read_body};
-use synod_s3_client::{describe_response, is_transient, xml};
+use synod_http_client::Failure;
+use synod_http_client::outbound::{HttpClient, read_body};
+use synod_s3_client::{describe_response, is_transient};
+use synod_s3_records::xml;
 
 /// How long failures are retried. A request is signed once, with credentials that may have only
 /// five minutes left.

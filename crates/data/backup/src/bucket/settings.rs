@@ -3,7 +3,7 @@
 use super::profile::{Files, Profile, Variables};
 use http::Uri;
 use std::path::PathBuf;
-use synod_s3_client::outbound::is_loopback;
+use synod_http_client::is_loopback;
 use synod_s3_client::parse_endpoint;
 
 pub(super) const MISSING_CREDENTIALS: &str = "S3 credentials are missing: set AWS_ACCESS_KEY_ID and \

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use synod_s3_client::describe_response;
-use synod_s3_client::xml::{self, Element};
+use synod_s3_records::xml::{self, Element};
 
 /// The most versions that are held in memory.
 const VERSIONS_MAX: usize = 10_000_000;

@@ -6,7 +6,7 @@ use crate::repository::{MANIFESTS, MARKER, is_manifest};
 use crate::wal_archive::WalArchive;
 use crate::{BackupError, BackupKey, Manifest, Repository, Result, Target};
 use std::collections::BTreeSet;
-use synod_s3_client::time::DAY_MS;
+use synod_formats::DAY_MS;
 
 impl Remains {
     /// Returns the manifests and chunks of the newest backup, and of the earlier ones with a volume's last copy.

@@ -6,7 +6,6 @@ use crate::wal_archive::WalArchive;
 use crate::wal_archive::tests::segment;
 use crate::{BackupError, Target};
 use std::sync::Arc;
-use synod_s3_client::time::now;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -77,7 +76,7 @@ fn lock_is_renewed_and_broken_where_nothing_can_be_deleted() {
 
     let renewed = TargetLock::acquire_at(&target, LockKind::Backup, 0).unwrap();
     for _ in 0..5 {
-        renewed.lease().renew(now()).unwrap();
+        renewed.lease().renew(synod_clock::now_ms()).unwrap();
     }
     assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);
     renewed.confirm().unwrap();
@@ -92,7 +91,7 @@ fn lock_is_renewed_and_broken_where_nothing_can_be_deleted() {
 fn renewed_lock_of_version_0_4_is_held() {
     let (store, repository) = Store::start(Policy::Open);
     store.state().change("locks/backup-0a-1", Some("1".into()));
-    store.state().change("locks/backup-0a-1.renewed", Some(now().to_string().into()));
+    store.state().change("locks/backup-0a-1.renewed", Some(synod_clock::now_ms().to_string().into()));
 
     let pruning = repository.lock(LockKind::Prune).unwrap();
     assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);

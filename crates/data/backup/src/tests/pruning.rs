@@ -115,7 +115,7 @@ fn other_clusters_backups_are_not_displaced() {
 fn empty_lock_is_held_since_the_time_in_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let (repository, ..) = two_backups(dir.path());
-    let lock = format!("target/locks/backup-0123456789abcdef-{}", synod_s3_client::time::now());
+    let lock = format!("target/locks/backup-0123456789abcdef-{}", synod_clock::now_ms());
     std::fs::write(dir.path().join(lock), "").unwrap();
     assert!(keep_last(&repository, false).unwrap().deferred);
 }

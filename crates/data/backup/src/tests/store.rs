@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
-use synod_s3_client::time::iso;
+use synod_formats::format_timestamp_ms;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub enum Policy {
@@ -93,7 +93,7 @@ impl State {
     fn versions(&self) -> Vec<u8> {
         let kept = self.changes.iter().enumerate().filter(|(id, _)| !self.expired.contains(id));
         let entries = kept.map(|(id, (name, content))| {
-            let time = iso(id as u64 * 1_000);
+            let time = format_timestamp_ms(id as u64 * 1_000);
             let facts = format!(
                 "<Key>{name}</Key><VersionId>{id}</VersionId><LastModified>{time}</LastModified>"
             );
@@ -143,7 +143,7 @@ impl State {
                         "<Contents><Key>{name}</Key><Size>{}</Size>\
                      <LastModified>{}</LastModified></Contents>",
                         bytes.len(),
-                        iso(self.written_ms.get(name).copied().unwrap_or(0))
+                        format_timestamp_ms(self.written_ms.get(name).copied().unwrap_or(0))
                     ),
                 },
             )

@@ -7,7 +7,7 @@ use crate::error::unless_damaged;
 use crate::{BackupError, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_s3_client::time::DAY_MS;
+use synod_formats::DAY_MS;
 
 /// pgBackRest's files, for the stanza `db`.
 pub(crate) const BACKUP_INFO: &str = "backup/db/backup.info";

@@ -5,7 +5,7 @@
 use super::{Series, WalArchive};
 use crate::error::unless_damaged;
 use crate::{BackupError, Result};
-use synod_s3_client::time::DAY_MS;
+use synod_formats::DAY_MS;
 
 /// The file of a series that has the number of days, if they have ever exceeded [`DAYS_MIN`].
 pub(super) const RETENTION: &str = "retention.json";

@@ -1,7 +1,7 @@
 use super::catalog::{BACKUP_INFO, MARKS};
 use super::*;
 use crate::{BackupKey, Repository, Target};
-use synod_s3_client::time::DAY_MS;
+use synod_formats::DAY_MS;
 use tempfile::TempDir;
 
 fn open() -> (TempDir, WalArchive, Series) {

@@ -11,7 +11,7 @@ use hyper::{Method, Response, StatusCode};
 use std::collections::BTreeMap;
 use synod_backup::BucketReader;
 use synod_client::address_of;
-use synod_s3_client::backup::{ObjectRecord, UnsignedRequest};
+use synod_s3_records::backup::{ObjectRecord, UnsignedRequest};
 
 /// Larger objects are written in parts of at least this length.
 const PART_BYTES_MIN: u64 = 16 << 20;

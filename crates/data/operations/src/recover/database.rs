@@ -22,7 +22,7 @@ use synod_jobs_records::{
     ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
     etcd_prefix, volume_label,
 };
-use synod_s3_client::time::iso;
+use synod_formats::format_timestamp_ms;
 
 /// The restore of one database.
 pub(super) struct DatabaseRestore<'a> {
@@ -118,7 +118,7 @@ fn roll_forward(
         recovery.context.warn(&format!(
             "{} cannot roll forward, because this target has no WAL archive of it with a base backup. It will lack its commits after {}",
             job.name,
-            iso(copied_ms)
+            format_timestamp_ms(copied_ms)
         ));
         return Ok(None);
     };
@@ -180,7 +180,7 @@ pub(super) fn check_latest(plan: &Plan<'_>, loader: &Loader<'_>, job: &Job) -> O
     Err(format!(
         "it runs, but lacks its commits after {}, when it had begun a WAL archive that has no base backup. \
          If you had just restored it, it has the replaced data: repeat that restore with `--cluster {cluster}`",
-        iso(end_ms)
+        format_timestamp_ms(end_ms)
     ))
 }
 
@@ -261,7 +261,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpRes
         plan.is_destructive |= displaces;
         let source = match &replay {
             Some(replay) => {
-                format!("its WAL archive, to {} or later", iso(replay.window.mark.time_ms))
+                format!("its WAL archive, to {} or later", format_timestamp_ms(replay.window.mark.time_ms))
             }
             None => format!("{source}, from replica {seed}, {why}"),
         };

@@ -16,7 +16,7 @@ use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};
 use synod_jobs_records::volumes::switch::plan_replacement;
 use synod_jobs_records::volumes::wal_archive::has_begun_copy;
 use synod_jobs_records::{ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeRecord};
-use synod_s3_client::time::iso;
+use synod_formats::format_timestamp_ms;
 
 /// How long after a moment its WAL is waited for, and the delay between two looks.
 const ARCHIVE_DELAY_MS: u64 = 90_000;
@@ -69,10 +69,10 @@ fn find_window(
         let is_recent = now_ms().checked_sub(time_ms).is_some_and(|age| age < ARCHIVE_DELAY_MS);
         if time_ms < *end_ms || !is_recent {
             let spans =
-                spans.iter().map(|(start, end)| format!("{} to {}", iso(*start), iso(*end)));
+                spans.iter().map(|(start, end)| format!("{} to {}", format_timestamp_ms(*start), format_timestamp_ms(*end)));
             return Err(format!(
                 "the archive of {name} does not have {}. It has:\n  {}",
-                iso(time_ms),
+                format_timestamp_ms(time_ms),
                 Vec::from_iter(spans).join("\n  ")
             ));
         }
@@ -183,7 +183,7 @@ pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> OpResu
         reseeder.run(&recovery.runtime, &mut runner, &mut |_| Ok(()))?;
     }
 
-    if !records.iter().any(|(_, stored)| stored.record.loaded_from == iso(time_ms)) {
+    if !records.iter().any(|(_, stored)| stored.record.loaded_from == format_timestamp_ms(time_ms)) {
         return Err(format!(
             "database {name} has returned to its earlier data, or was moved or restored meanwhile: check its data before you restore it again"
         ));
@@ -201,7 +201,7 @@ pub(super) fn restore(
     let loader = Loader::connect(recovery.repository, &recovery.runtime, context)?;
     let is_interrupted = loader.view()?.volumes.iter().any(|(key, stored)| {
         let VolumeRecord { fallback, loaded_from, .. } = &stored.record;
-        job.owns(&key.0) && fallback.is_some() && *loaded_from == iso(time_ms)
+        job.owns(&key.0) && fallback.is_some() && *loaded_from == format_timestamp_ms(time_ms)
     });
     if replace && is_interrupted && !dry_run {
         return resume(recovery, job, time_ms);
@@ -214,8 +214,8 @@ pub(super) fn restore(
         fits.map_err(|reason| format!("nothing was changed: {reason}"))?;
     }
 
-    let time = iso(time_ms);
-    let base = iso(replay.window.start_ms());
+    let time = format_timestamp_ms(time_ms);
+    let base = format_timestamp_ms(replay.window.start_ms());
     let name = &job.name;
     let owner = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
     let record = VolumeRecord {

@@ -13,7 +13,7 @@ use synod_backup::wal_archive::{WalArchive, Window};
 use synod_base::printable;
 use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs_records::{Job, Script, VolumeSwitch, WAL_ARCHIVE_SCRIPT, volume_label};
-use synod_s3_client::time::{iso, parse_iso};
+use synod_formats::{format_timestamp_ms, parse_timestamp};
 
 /// The most output that is read when the script is asked for a time.
 const ANSWER_BYTES_MAX: usize = 64;
@@ -131,7 +131,7 @@ pub(super) fn reached(
         {
             answer.extend(piece);
         }
-        parse_iso(String::from_utf8_lossy(&answer).trim()).ok_or_else(|| "no answer".to_owned())
+        parse_timestamp(String::from_utf8_lossy(&answer).trim()).ok_or_else(|| "no answer".to_owned())
     });
-    time.map(iso).map_err(|e| format!("it runs, but does not say which moment it has reached: {e}"))
+    time.map(format_timestamp_ms).map_err(|e| format!("it runs, but does not say which moment it has reached: {e}"))
 }

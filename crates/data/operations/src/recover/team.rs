@@ -8,7 +8,7 @@ use synod_backup::{Manifest, Repository, read_keys, read_users};
 use synod_jobs_records::volumes::operations::BackupRecover;
 use synod_kv_coordination::prefix_range;
 use synod_kv_state::KeyPermission;
-use synod_s3_client::backup::{access_rules_key, bucket_grant_prefix, bucket_key};
+use synod_s3_records::backup::{access_rules_key, bucket_grant_prefix, bucket_key};
 
 /// Returns whether a bucket's access rules have a policy that may deny something.
 fn may_deny(setting: &[u8]) -> bool {

@@ -14,7 +14,7 @@ use synod_backup::trials::{Outcome, VolumeTrials};
 use synod_jobs_client::exec::{Builtin, SqliteReport};
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{Database, Job, Script};
-use synod_s3_client::time::iso;
+use synod_formats::format_timestamp_ms;
 
 /// The exit codes of a built-in check that cannot be made, or that finds no shell or program.
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];
@@ -533,7 +533,7 @@ pub(super) fn examine(
     if let Some(Replay { window, .. }) = &replay
         && findings.notes.iter().all(|(outcome, _)| outcome.has_worked())
     {
-        let reached = iso(window.mark.time_ms);
+        let reached = format_timestamp_ms(window.mark.time_ms);
         let text = format!("base backup {} was replayed to {reached}", window.label());
         findings.notes.push((Outcome::Passed, text));
     }

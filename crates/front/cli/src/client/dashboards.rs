@@ -7,7 +7,7 @@ use serde_json::json;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use synod_api_records::dashboard::{Dashboard, DashboardSummary};
-use synod_api_records::dashboard_store;
+use synod_changes::dashboard_store;
 
 /// Maximum file size. Whitespace in the file does not count towards the size limit of a dashboard.
 const FILE_BYTES_MAX: usize = 16 << 20;

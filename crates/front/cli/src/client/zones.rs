@@ -55,7 +55,7 @@ pub(super) fn format(report: &ZoneReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_s3_client::admin::ObjectLoss;
+    use synod_s3_records::admin::ObjectLoss;
 
     #[test]
     fn each_zone_shows_its_quorum_objects_and_services() {

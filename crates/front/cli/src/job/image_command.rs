@@ -10,8 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use synod_cli_base::note;
 use synod_jobs_client::now_ms;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::Registry;
-use synod_s3_client::inventory::{Provenance, StoredImage};
+use synod_jobs_images::Registry;
+use synod_s3_records::inventory::{Provenance, StoredImage};
 
 /// The digits of a digest that a table shows.
 const SHORT_DIGITS: usize = 12;

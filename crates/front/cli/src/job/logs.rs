@@ -1,5 +1,6 @@
 //! Streams a job's output.
 
+use synod_facts::KeyspaceError;
 use super::log_search::SearchArgs;
 use super::output::OutputClient;
 use super::terminal_filter::TerminalFilter;
@@ -11,7 +12,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
-use synod_client::{Error, address_of};
+use synod_client::address_of;
 use synod_jobs_client::{JobClient, explain_pending};
 use synod_jobs_logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs_records::api::OFFSET_HEADER;
@@ -356,7 +357,7 @@ pub(super) async fn while_accepted(
         loop {
             tokio::time::sleep(LOGIN_CHECK_INTERVAL).await;
             was_refused = match jobs.view().await {
-                Ok(_) | Err(JobError::Cluster(Error::Unavailable(_))) => false,
+                Ok(_) | Err(JobError::Cluster(KeyspaceError::Unavailable(_))) => false,
                 Err(e) if was_refused => return e.to_string(),
                 // A busy node may refuse a single request.
                 Err(_) => true,

@@ -1,5 +1,6 @@
 //! Waits, within the command's timeout, for a cluster that is starting.
 
+use synod_facts::KeyspaceError;
 use super::{never_fits, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -34,7 +35,7 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
     let mut last = None;
     let waited = with_timeout(connect, async {
         // The command's own request reports any other error.
-        while let Err(JobError::Cluster(Error::Unavailable(reason))) = jobs.check_ready().await {
+        while let Err(JobError::Cluster(KeyspaceError::Unavailable(reason))) = jobs.check_ready().await {
             let is_first = last.replace(reason).is_none();
             if !may_be_starting(connect).await {
                 break;

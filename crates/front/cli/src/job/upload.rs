@@ -9,7 +9,8 @@ use synod_cli_base::note;
 use synod_client::Client;
 use synod_compose::PathPatterns;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::{Archive, Job, Registry};
+use synod_jobs_images::{Archive, Registry};
+use synod_jobs_records::Job;
 use synod_oci::{Content, Mount, MountSource};
 
 /// These hold secrets, which every reader of the registry would get. The second is the data of

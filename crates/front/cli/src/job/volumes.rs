@@ -6,7 +6,8 @@ use crate::client::ConnectArgs;
 use std::path::Path;
 use synod_cli_base::{note, printable};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::{Job, JobSnapshot, PinnedImage, Registry, VolumeMount};
+use synod_jobs_records::{Job, JobSnapshot, PinnedImage, VolumeMount};
+use synod_jobs_images::Registry;
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;

@@ -12,7 +12,8 @@ use synod_cli_base::note;
 use synod_client::{Client, Session, SessionOptions, SessionState, SetOptions};
 use synod_mapreduce::Plan;
 use synod_mapreduce_runner::JobError;
-use synod_s3_client::{ENV_VARIABLES, KeyPair, Loan, S3Account, S3Client, S3Url};
+use synod_s3_client::{ENV_VARIABLES, S3Account, S3Client, S3Url};
+use synod_s3_records::{KeyPair, Loan};
 
 /// How long the key outlasts a command that was killed, and how long an outage may last.
 const SESSION_TTL: Duration = Duration::from_secs(60);

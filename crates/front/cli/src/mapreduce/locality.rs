@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_jobs_records::{DataLocality, S3_URL_VARIABLE};
 use synod_mapreduce::{Attempt, FileRange, MAPS_MAX, Phase, Plan};
-use synod_s3_client::cluster::ObjectHolders;
+use synod_s3_records::cluster::ObjectHolders;
 use synod_s3_client::{S3Client, S3Url};
 
 /// Environment variable that passes the storage nodes' addresses to tasks.

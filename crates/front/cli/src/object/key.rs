@@ -7,8 +7,8 @@ use crate::client::node_http::{HedgeFailure, get_hedged, get_json};
 use hyper::Method;
 use std::time::Duration;
 use synod_client::Client;
-use synod_s3_client::KeyPair;
-use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_records::KeyPair;
+use synod_s3_records::cluster::{NODES, NodeRecord};
 
 /// Prefix of every user's access key.
 const USER_KEY_PREFIX: &str = "user-";
@@ -22,7 +22,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
 pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
-    match client.get(synod_s3_client::records::KEY_PAIR_KEY).await {
+    match client.get(synod_s3_records::records::KEY_PAIR_KEY).await {
         Err(error) if crate::client::routes::is_denied(&error) => {
             get_json(connect, OWN_KEY_PATH).await
         }
@@ -75,7 +75,7 @@ async fn personal_pair(connect: &ConnectArgs) -> CliResult<Option<KeyPair>> {
 
 fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
     let name = pair.access_key.split(BINDING_SEPARATOR).next().unwrap_or_default();
-    name.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3_client::signing::encode(user))
+    name.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3_records::signing::encode(user))
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.

@@ -5,7 +5,7 @@ use crate::CliResult;
 use clap::Args;
 use std::time::{Duration, Instant};
 use synod_cli_base::{note, progress::Progress};
-use synod_s3_client::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
+use synod_s3_records::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 
 /// Polling interval for drain progress. Each poll makes a member read the data records of all
 /// objects.

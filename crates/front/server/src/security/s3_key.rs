@@ -11,7 +11,7 @@ use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{ErrorCode, Principal, RequiredAccess, S3_SECRET, prefix_range};
 use synod_kv_services::{Keyspace, audit};
 use synod_s3::CertificateBinding;
-use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
+use synod_s3_records::cluster::{NODES, NodeRecord, URLS_PATH};
 
 const KEY_PATH: &str = "/synod/objects/key";
 

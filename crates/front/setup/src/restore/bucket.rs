@@ -4,7 +4,7 @@ use crate::BackupSettings;
 use crate::error::{Error, Result};
 use crate::protection::{KEY_ID, SECRET_KEY};
 use clap::Args;
-use synod_s3_client::time::{iso, parse_iso};
+use synod_formats::{format_timestamp_ms, parse_timestamp};
 
 #[derive(Args)]
 pub struct BucketArgs {
@@ -21,7 +21,7 @@ pub struct BucketArgs {
 }
 
 fn parse_time(text: &str) -> std::result::Result<u64, &'static str> {
-    parse_iso(text)
+    parse_timestamp(text)
         .filter(|_| text.ends_with('Z'))
         .ok_or("expected a time in UTC, such as 2026-03-01T03:00:00Z")
 }
@@ -44,5 +44,5 @@ impl BucketArgs {
 
 /// Returns the option that passes the time on to `synod backup`.
 pub fn as_of_option(time_ms: Option<u64>) -> Option<String> {
-    time_ms.map(|ms| format!("--as-of={}", iso(ms)))
+    time_ms.map(|ms| format!("--as-of={}", format_timestamp_ms(ms)))
 }

@@ -144,7 +144,7 @@ impl RecoveryFile {
             &ring::digest::SHA256,
             serde_json::json!(self).to_string().as_bytes(),
         );
-        let tag = synod_s3_client::signing::hex(&digest.as_ref()[..4]);
+        let tag = synod_base::hex(&digest.as_ref()[..4]);
         context::check_name(&format!("{cluster:.40}-{tag}"))?;
         let path = context::config_dir()?.join(format!("recovery/{cluster}-{tag}.json"));
         self.write(&path).map(|()| path)

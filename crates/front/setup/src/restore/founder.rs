@@ -22,7 +22,7 @@ use synod_jobs_records::{JobSnapshot, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
-use synod_s3_client::time::{DAY_MS, iso, parse_iso};
+use synod_formats::{DAY_MS, format_timestamp_ms, parse_timestamp};
 
 /// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";
@@ -148,8 +148,8 @@ impl Record {
         let Some(time_ms) = self.progress.as_of_ms.filter(|_| is_due) else { return Ok(()) };
 
         note("repair the bucket");
-        let created_ms = parse_iso(&self.progress.backup.created).unwrap_or(time_ms);
-        let since = iso(created_ms.saturating_sub(REPAIR_REACH_MS));
+        let created_ms = parse_timestamp(&self.progress.backup.created).unwrap_or(time_ms);
+        let since = format_timestamp_ms(created_ms.saturating_sub(REPAIR_REACH_MS));
         if self.run_on_bucket("root", &["backup", "repair", "--since", &since])? {
             return Ok(());
         }

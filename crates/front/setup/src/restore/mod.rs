@@ -150,7 +150,7 @@ impl fmt::Display for Progress {
             write!(
                 f,
                 "\nIt reads the authentic versions that the bucket had up to {}, even if they were deleted or overwritten.",
-                synod_s3_client::time::iso(time_ms)
+                synod_formats::format_timestamp_ms(time_ms)
             )?;
         }
         self.gaps.iter().try_for_each(|gap| write!(f, "\n  gap: {gap}"))

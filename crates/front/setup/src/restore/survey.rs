@@ -17,7 +17,7 @@ use synod_cli_base::note;
 use synod_client::Access;
 use synod_jobs_records::releases::ReleaseStandings;
 use synod_join::messages::CLIENT_PORT;
-use synod_s3_client::time::parse_iso;
+use synod_formats::parse_timestamp;
 use tempfile::NamedTempFile;
 use tokio::task::JoinSet;
 
@@ -61,7 +61,7 @@ fn read_backups(file: &RecoveryFile, as_of_ms: Option<u64>, args: &[&str]) -> Re
 fn salvage_time(answer: &[u8], has_named_backup: bool) -> Result<(Option<u64>, Option<String>)> {
     match serde_json::from_slice::<Value>(answer) {
         Ok(Value::Null) => Ok((None, None)),
-        Ok(Value::String(time)) if parse_iso(&time).is_some() => Ok((parse_iso(&time), None)),
+        Ok(Value::String(time)) if parse_timestamp(&time).is_some() => Ok((parse_timestamp(&time), None)),
         Ok(Value::Bool(false)) => Ok((None, Some(UNREAD_VERSIONS.into()))),
         _ if has_named_backup => Ok((None, Some(UNREAD_VERSIONS.into()))),
         // Whoever has hidden the newest backup may also have caused this failure.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use synod_cli_base::note;
-use synod_s3_client::outbound::download;
+use synod_http_client::outbound::download;
 
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUMS_BYTES_MAX: usize = 1 << 20;
@@ -24,7 +24,7 @@ pub fn digest(mut file: impl Read) -> io::Result<String> {
     let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(synod_s3_client::signing::hex(hash.finish().as_ref())),
+            0 => return Ok(synod_base::hex(hash.finish().as_ref())),
             count => hash.update(&buffer[..count]),
         }
     }

@@ -11,7 +11,7 @@ use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
-use synod_client::detour::{self, Connecting};
+use synod_http_client::detour::{self, Connecting};
 use synod_join::messages::CLIENT_PORT;
 use tokio::sync::oneshot;
 

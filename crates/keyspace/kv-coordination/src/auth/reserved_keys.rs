@@ -83,6 +83,8 @@ pub const CONSUL_META: &str = "synod/consul/meta/";
 pub const S3_BUCKETS: &str = "synod/s3/bucket/";
 /// The cluster's S3 key pair. Clients may write it.
 pub const S3_ACCESS: &str = "synod/s3/access";
+/// The bucket with all images. A right to the keys of a repository in it is the right to its images.
+pub const S3_IMAGES_BUCKET: &str = "synod-images";
 /// The secret from which users' S3 key pairs and the nodes' authentication proofs are derived.
 pub const S3_SECRET: &str = "synod/s3/secret";
 /// The prefix of one key per user name. Its value is the auth revision just before that user was

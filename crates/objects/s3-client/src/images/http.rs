@@ -1,6 +1,7 @@
 //! Requests to registries.
 
-use crate::outbound::{Failure, HttpClient, read_body};
+use synod_http_client::Failure;
+use synod_http_client::outbound::{HttpClient, read_body};
 use bytes::Bytes;
 use http::Response;
 use http::header::{HeaderName, USER_AGENT};

@@ -3,9 +3,10 @@
 use super::http::{header, read_small, send};
 use super::source::Download;
 use crate::S3Account;
-use crate::cluster::OWN_PARAM;
-use crate::inventory::{IMAGES_PATH, PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
-use crate::outbound::{HttpClient, Network, read_body};
+use synod_s3_records::cluster::OWN_PARAM;
+use synod_s3_records::inventory::{IMAGES_PATH, PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
+use synod_http_client::outbound::{HttpClient, read_body};
+use synod_http_client::Network;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION};

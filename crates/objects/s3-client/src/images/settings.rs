@@ -1,6 +1,6 @@
 //! The variables that say how other registries are reached.
 
-use crate::outbound::{LoginUrl, Network, is_loopback};
+use synod_http_client::{LoginUrl, Network, is_loopback};
 use std::time::Duration;
 
 /// The variable with the mirrors: `[REGISTRY=]URL`, separated by commas.

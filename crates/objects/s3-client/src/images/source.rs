@@ -1,10 +1,12 @@
 //! Reads an image from another registry. Failed requests are retried with exponential backoff, and
 //! a broken download resumes where it stopped.
 
+use url::Url;
 use super::http::{header, read_small, send};
 use super::{PullEvent, RegistryLogin};
-use crate::outbound::{self, Failure, HttpClient, LoginUrl, error_chain};
-use crate::signing::encode;
+use synod_http_client::{Failure, LoginUrl, error_chain};
+use synod_http_client::outbound::HttpClient;
+use synod_s3_records::signing::encode;
 use bytes::Bytes;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, RETRY_AFTER,
@@ -58,7 +60,7 @@ fn status_failure(response: &Response<Incoming>) -> Failure {
 }
 
 fn is_loopback(url: &str) -> bool {
-    url.parse().is_ok_and(|uri| outbound::is_loopback(&uri))
+    url.parse().is_ok_and(|uri| synod_http_client::is_loopback(&uri))
 }
 
 fn host_of(url: &str) -> Option<String> {
@@ -68,13 +70,11 @@ fn host_of(url: &str) -> Option<String> {
 /// Resolves a URL that the registry at `origin` pointed to while it served `current`. Only a
 /// registry on plain HTTP may point to plain HTTP: to its own host, or from loopback to loopback.
 fn resolve_location(origin: &str, current: &str, location: &str) -> Result<String, String> {
-    let url = match location.strip_prefix('/') {
-        Some(path) if !path.starts_with('/') => {
-            let base: Vec<&str> = current.splitn(4, '/').take(3).collect();
-            format!("{}/{path}", base.join("/"))
-        }
-        _ => location.to_owned(),
+    let resolved = Url::parse(current).and_then(|base| base.join(location)).ok();
+    let Some(url) = resolved.filter(|_| !location.is_empty()).map(String::from) else {
+        return Err("the registry directed the client to an invalid URL".into());
     };
+
     let is_near = host_of(origin) == host_of(&url) || (is_loopback(origin) && is_loopback(&url));
     let is_local = url.starts_with("http://") && origin.starts_with("http://") && is_near;
     if url.starts_with("https://") || is_local {

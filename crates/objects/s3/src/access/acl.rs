@@ -6,7 +6,7 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::is_default;
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
-use synod_s3_client::xml::OWNER;
+use synod_s3_records::xml::OWNER;
 
 const CANNED_ACL_HEADER: &str = "x-amz-acl";
 const GRANT_HEADER_PREFIX: &str = "x-amz-grant-";

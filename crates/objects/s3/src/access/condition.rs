@@ -5,7 +5,6 @@
 use super::pattern::{unknown_variable, wildcard_match_for};
 use super::policy::malformed;
 use crate::error::{S3Error, S3Result};
-use crate::time;
 use serde_json::Value;
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -312,7 +311,7 @@ fn equals_for_user(value: &str, found: &str, user: Option<&str>) -> bool {
 /// Parses an ISO date or Unix seconds into Unix ms.
 fn parse_date(text: &str) -> Option<u64> {
     let seconds = || text.parse::<u64>().ok()?.checked_mul(1_000);
-    time::parse_iso(text).or_else(seconds)
+    synod_formats::parse_timestamp(text).or_else(seconds)
 }
 
 /// A CIDR block.

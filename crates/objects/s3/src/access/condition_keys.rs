@@ -10,7 +10,7 @@ use crate::api::tagging::{self, Tags};
 use crate::api::xml::Element;
 use crate::auth::identity::Requester;
 use crate::auth::signing::Signing;
-use crate::{api::copy, time};
+use crate::api::copy;
 use synod_http::Caller;
 
 /// A request and its target object.
@@ -39,7 +39,7 @@ impl ConditionKeys<'_> {
             Some(document) => document?.get(element).map(str::to_owned),
             None => header(name),
         };
-        let retain_until = || time::parse_iso(&lock_value("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
+        let retain_until = || synod_formats::parse_timestamp(&lock_value("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
         let found = match key {
             "aws:principalisawsservice" | "aws:viaawsservice" => signing.map(|_| "false".into()),
             "aws:principaltype" => Some(
@@ -54,7 +54,7 @@ impl ConditionKeys<'_> {
             "s3:authtype" => signing.map(|signing| signing.auth_type.into()),
             "s3:signatureversion" => signing.map(|signing| signing.version.into()),
             "s3:signatureage" => {
-                signing.map(|signing| time::now().saturating_sub(signing.signed_ms).to_string())
+                signing.map(|signing| synod_clock::now_ms().saturating_sub(signing.signed_ms).to_string())
             }
             // Only a signature in a header can cover the body.
             "s3:x-amz-content-sha256" => match signing.map(|signing| signing.auth_type) {
@@ -71,11 +71,11 @@ impl ConditionKeys<'_> {
             }
             "s3:object-lock-mode" => lock_value("Mode", MODE_HEADER),
             "s3:object-lock-legal-hold" => lock_value("Status", LEGAL_HOLD_HEADER),
-            "s3:object-lock-retain-until-date" => retain_until().map(time::iso),
+            "s3:object-lock-retain-until-date" => retain_until().map(synod_formats::format_timestamp_ms),
             "s3:object-lock-remaining-retention-days" => retain_until()
-                .map(|ms| ms.saturating_sub(time::now()).div_ceil(time::DAY_MS).to_string()),
-            "aws:currenttime" => Some(time::iso(time::now())),
-            "aws:epochtime" => Some((time::now() / 1_000).to_string()),
+                .map(|ms| ms.saturating_sub(synod_clock::now_ms()).div_ceil(synod_formats::DAY_MS).to_string()),
+            "aws:currenttime" => Some(synod_formats::format_timestamp_ms(synod_clock::now_ms())),
+            "aws:epochtime" => Some((synod_clock::now_ms() / 1_000).to_string()),
             "aws:referer" => header("referer"),
             "aws:securetransport" => caller.map(|caller| caller.encrypted.to_string()),
             "aws:sourceip" => caller.map(|caller| caller.address.ip().to_canonical().to_string()),

@@ -4,9 +4,9 @@ use super::tests::{assert_as_user, with_ann};
 use crate::metadata::keyspace::WriteBatch;
 use crate::test_nodes::Rights;
 use crate::test_nodes::TestCluster;
-use crate::{KeyPair, time};
+use crate::KeyPair;
 use serde_json::{Value, json};
-use synod_s3_client::signing::presign;
+use synod_s3_records::signing::presign;
 
 const NONE: &[(&str, &str)] = &[];
 const PUBLIC: &[(&str, &str)] = &[("x-amz-acl", "public-read")];
@@ -50,7 +50,7 @@ fn url(
 ) -> String {
     let host = nodes.serving[0].addresses[0].to_string();
     let method = method.parse();
-    presign(access, &method.unwrap(), &host, path, more, time::now() / 1_000, 600)
+    presign(access, &method.unwrap(), &host, path, more, synod_clock::now_ms() / 1_000, 600)
 }
 
 async fn enable_lock(nodes: &TestCluster) {
@@ -334,7 +334,7 @@ async fn conditions_see_the_signature() {
         &host,
         "/b/x",
         &[],
-        time::now() / 1_000 - 300,
+        synod_clock::now_ms() / 1_000 - 300,
         600,
     );
     let old = &old[old.find("/b/x").unwrap()..];
@@ -360,7 +360,7 @@ async fn conditions_see_properties_in_headers_and_in_documents() {
     let too_long = json!({"NumericGreaterThan": {"s3:object-lock-remaining-retention-days": 10}});
     deny_if(&nodes, &["s3:PutObjectRetention"], too_long).await;
     for (days, status) in [(11, 403), (9, 200)] {
-        let until = time::iso(time::now() + days * time::DAY_MS);
+        let until = synod_formats::format_timestamp_ms(synod_clock::now_ms() + days * synod_formats::DAY_MS);
         let body = format!(
             "<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>"
         );

@@ -21,7 +21,7 @@ use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq};
-pub use synod_s3_client::admin::ActionDecision;
+pub use synod_s3_records::admin::ActionDecision;
 
 /// S3's size limit for a policy. An ACL with 100 grants is smaller.
 const MAX_DOCUMENT_BYTES: usize = 20 << 10;
@@ -184,7 +184,7 @@ fn requested_acl(
         (HeaderAcl::Acl(grants), None) => Ok(bind_grants(&call.ctx, grants)),
         (HeaderAcl::Absent, Some(body_acl)) => {
             let (grants, acl_owner) = acl::from_xml(body_acl, &user_exists)?;
-            let current_owner = owner.as_deref().unwrap_or(synod_s3_client::xml::OWNER);
+            let current_owner = owner.as_deref().unwrap_or(synod_s3_records::xml::OWNER);
             if let Some(other) = acl_owner.filter(|acl_owner| acl_owner != current_owner) {
                 let message =
                     format!("An ACL cannot change the owner from {current_owner:?} to {other:?}.");

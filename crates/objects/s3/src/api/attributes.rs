@@ -9,7 +9,6 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::require_bucket;
 use crate::metadata::keyspace::ObjectMeta;
 use crate::metadata::versioning::require_version;
-use crate::time;
 use http::Response;
 use http::header::LAST_MODIFIED;
 use synod_http::Body;
@@ -57,7 +56,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
         xml.value("ObjectSize", head.size);
     }
     let mut response = xml_response(xml);
-    set(response.headers_mut(), LAST_MODIFIED, &time::http(head.modified));
+    set(response.headers_mut(), LAST_MODIFIED, &synod_formats::format_http_date(head.modified));
     if bucket.versioning.is_some() {
         set(response.headers_mut(), "x-amz-version-id", head.version());
     }

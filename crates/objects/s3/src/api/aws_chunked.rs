@@ -1,7 +1,7 @@
 //! The `aws-chunked` encoding: chunks with lengths and signatures, followed by trailers.
 
 use crate::auth::sigv4::ChunkVerifier;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use ring::digest::{self, SHA256};

@@ -12,7 +12,6 @@ use crate::metadata::commit::{find_bucket, require_bucket};
 use crate::metadata::keyspace::{
     self as keys, BucketRecord, ObjectLockConfig, VersioningState, WriteBatch,
 };
-use crate::time;
 use http::header::{HeaderValue, LOCATION};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
@@ -20,7 +19,7 @@ use std::net::Ipv4Addr;
 use synod_http::Body;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq, range_is_empty, single_key};
-use synod_s3_client::xml::OWNER;
+use synod_s3_records::xml::OWNER;
 
 /// Uploads aborted per batch.
 const ABORT_BATCH_SIZE: usize = 100;
@@ -78,7 +77,7 @@ pub async fn create(
     let lock = ObjectLockConfig { default: None };
     let versions = lock_enabled.then_some(versions);
     let lock = lock_enabled.then_some(lock);
-    change.put(key, &BucketRecord { created: time::now(), location, versioning: versions, lock });
+    change.put(key, &BucketRecord { created: synod_clock::now_ms(), location, versioning: versions, lock });
     if rules != access::AccessRules::default() {
         change.put(access::rules_key(&call.bucket), &rules);
     }
@@ -232,7 +231,7 @@ pub async fn list(call: &S3Request) -> S3Result<Response<Body>> {
     xml.open("Owner").text("ID", OWNER).text("DisplayName", OWNER).close().open("Buckets");
     for (name, bucket) in &found {
         xml.open("Bucket").text("Name", name);
-        xml.text("CreationDate", &time::iso(bucket.created)).close();
+        xml.text("CreationDate", &synod_formats::format_timestamp_ms(bucket.created)).close();
     }
     xml.close();
     if let Some((last, _)) = found.last().filter(|_| truncated) {

@@ -14,14 +14,14 @@ use crate::api::query::decode;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{WriteResult, require_bucket};
 use crate::metadata::keyspace::ObjectMeta;
 use crate::metadata::versioning::{is_version_id, require_version};
 use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::{api::object_lock, api::tagging, time};
+use crate::api::{object_lock, tagging};
 use http::{Response, StatusCode};
 use std::sync::Arc;
 use synod_http::Body;
@@ -174,7 +174,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let mut head = ObjectMeta {
         size: source.size,
         etag: hex(&sums.md5),
-        modified: time::now(),
+        modified: synod_clock::now_ms(),
         headers: if replace_metadata { stored_headers(headers)? } else { source.headers.clone() },
         pieces: written.iter().map(|written| (written.blob, written.size)).collect(),
         tags,
@@ -195,7 +195,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let name = (&*call.bucket, &*call.key);
     let result = commit_blob(&call.ctx, name, &head, written, &conditions).await?;
     let mut xml = XmlWriter::new("CopyObjectResult");
-    xml.text("LastModified", &time::iso(head.modified));
+    xml.text("LastModified", &synod_formats::format_timestamp_ms(head.modified));
     xml.text("ETag", &format!("\"{}\"", head.etag));
     for (algorithm, sum) in &head.sums {
         xml.text(&algorithm.element(), sum);
@@ -238,7 +238,7 @@ pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
     let (written, sums) = copy_range(call, &ctx, &source, range, algorithm, key.as_ref()).await?;
     let part = multipart::record_part(call, number, written, &sums).await?;
     let mut xml = XmlWriter::new("CopyPartResult");
-    xml.text("LastModified", &time::iso(part.modified));
+    xml.text("LastModified", &synod_formats::format_timestamp_ms(part.modified));
     xml.text("ETag", &format!("\"{}\"", part.etag));
     for (algorithm, sum) in &part.sums {
         xml.text(&algorithm.element(), sum);

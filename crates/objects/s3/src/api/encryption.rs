@@ -20,7 +20,7 @@ use http::{HeaderMap, Response};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use synod_http::Body;
-pub use synod_s3_client::records::{Encryption, KEY_BYTES};
+pub use synod_s3_records::records::{Encryption, KEY_BYTES};
 
 const SETTING: &str = "encryption";
 const ALGORITHM: &str = "AES256";

@@ -6,11 +6,11 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::require_bucket;
 use crate::metadata::keyspace::{self as keys, BlobRecord};
 use crate::metadata::versioning::require_version;
-use crate::{replicas::peer_server, time};
+use crate::replicas::peer_server;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use synod_http::Body;
-pub use synod_s3_client::admin::{ObjectReport, PieceReport, ReplicaReport};
+pub use synod_s3_records::admin::{ObjectReport, PieceReport, ReplicaReport};
 use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
 
 /// The maximum number of pieces checked, since every holder reads each in full.
@@ -23,7 +23,7 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
     let head = found.head;
     let revision = found.revision;
     let count = head.pieces.len();
-    let modified = time::iso(head.modified);
+    let modified = synod_formats::format_timestamp_ms(head.modified);
     let mut pieces = Vec::new();
     for (blob, size) in head.pieces.into_iter().take(PIECES_MAX) {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;

@@ -8,10 +8,11 @@ use crate::api::tagging::{Tags, parse_tag};
 use crate::api::xml::{Element, XmlWriter};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
-use crate::disk::blob_id::{hex, random};
+use synod_base::hex;
+use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{ObjectMeta, is_default};
-use crate::time::{self, DAY_MS};
+use synod_formats::DAY_MS;
 use http::{HeaderMap, Response};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
@@ -173,7 +174,7 @@ impl Expiration {
         let date = match element.get("Date") {
             None => None,
             Some(text) => {
-                let date = time::parse_iso(text)
+                let date = synod_formats::parse_timestamp(text)
                     .ok_or_else(|| malformed("The Date is not a valid ISO 8601 date."))?;
                 if date % DAY_MS != 0 {
                     return Err(invalid("The Date must be at midnight UTC."));
@@ -308,7 +309,7 @@ impl LifecycleRule {
             if let Some(expiration) = self.expiration {
                 match expiration {
                     Expiration::Days(days) => xml.value("Days", days),
-                    Expiration::From(date) => xml.text("Date", &time::iso(date)),
+                    Expiration::From(date) => xml.text("Date", &synod_formats::format_timestamp_ms(date)),
                     Expiration::LoneMarkers => xml.value("ExpiredObjectDeleteMarker", true),
                 };
             }
@@ -437,7 +438,7 @@ pub async fn set_expiration_header(
     let expirations =
         expirations.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
     if let Some((end, rule)) = expirations.min_by_key(|(end, _)| *end) {
-        let date = time::http(end);
+        let date = synod_formats::format_http_date(end);
         let id = encode(&rule.id);
         set_header(
             headers,

@@ -12,7 +12,6 @@ use crate::metadata::commit::require_bucket;
 use crate::metadata::keyspace::{
     self as keys, KeyspaceError, ObjectMeta, Snapshot, prefix_end, successor,
 };
-use crate::time;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use http::Response;
 use serde::de::DeserializeOwned;
@@ -200,7 +199,7 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 fn write_object(xml: &mut XmlWriter, key: &str, head: &ObjectMeta, with_owner: bool) {
-    xml.open("Contents").text("Key", key).text("LastModified", &time::iso(head.modified));
+    xml.open("Contents").text("Key", key).text("LastModified", &synod_formats::format_timestamp_ms(head.modified));
     xml.text("ETag", &format!("\"{}\"", head.etag));
     for (kind, sum) in &head.sums {
         xml.text("ChecksumAlgorithm", kind.name()).text("ChecksumType", checksum_type(sum));

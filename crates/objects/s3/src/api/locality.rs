@@ -10,9 +10,7 @@ use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use std::collections::BTreeMap;
 use synod_http::Body;
-use synod_s3_client::cluster::{
-    HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders, PieceHolders,
-};
+use synod_s3_records::cluster::{HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders, PieceHolders};
 
 /// Handles a request with the [`HOLDERS_PARAM`] parameter.
 pub(crate) async fn handle(call: &S3Request) -> S3Result<Response<Body>> {

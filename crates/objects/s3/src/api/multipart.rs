@@ -16,7 +16,8 @@ use crate::api::virtual_host::original_path;
 use crate::api::xml::{self, Element, XmlWriter};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
-use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::blob_id::BlobId;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
     ObjectWrite, WriteResult, commit_write, find_object, require_bucket, trash_blobs,
@@ -25,7 +26,7 @@ use crate::metadata::keyspace::{
     self as keys, ObjectMeta, PartRecord, Snapshot, UploadRecord, WriteBatch,
 };
 use crate::replicas::writer::WrittenBlob;
-use crate::{api::object_lock, api::tagging, time};
+use crate::api::{object_lock, tagging};
 use http::Response;
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
@@ -81,7 +82,7 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
         }
     };
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
-    let started = time::now();
+    let started = synod_clock::now_ms();
     let headers = &call.head.headers;
     let tags = tagging::from_headers(headers)?;
     let locked = object_lock::from_headers(headers, &bucket)?;
@@ -183,7 +184,7 @@ pub async fn record_part(
     let part = PartRecord {
         size: written.as_ref().map_or(0, |written| written.size),
         etag: hex(&sums.md5),
-        modified: time::now(),
+        modified: synod_clock::now_ms(),
         sums: sums
             .checksums
             .iter()
@@ -407,7 +408,7 @@ pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
     ObjectMeta {
         size: parts.iter().map(|part| part.data_size()).sum(),
         etag: format!("{}-{}", hex(&synod_s3_md5::md5(&digests)), parts.len()),
-        modified: time::now(),
+        modified: synod_clock::now_ms(),
         pieces: parts.iter().filter_map(|part| Some((part.blob?, part.size))).collect(),
         ..ObjectMeta::default()
     }
@@ -488,7 +489,7 @@ pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
         let number = String::from_utf8_lossy(&pair.key[prefix.len()..]).into_owned();
         last = number.parse().unwrap_or(last);
         xml.open("Part").value("PartNumber", last).value("Size", part.data_size());
-        xml.text("LastModified", &time::iso(part.modified));
+        xml.text("LastModified", &synod_formats::format_timestamp_ms(part.modified));
         xml.text("ETag", &format!("\"{}\"", part.etag));
         for (algorithm, sum) in &part.sums {
             xml.text(&algorithm.element(), sum);
@@ -546,7 +547,7 @@ pub async fn list_uploads(call: &S3Request) -> S3Result<Response<Body>> {
             xml.open("Upload").text("Key", &encode_key(key)).text("UploadId", id);
             xml.owner("Initiator", &upload.owner).owner("Owner", &upload.owner);
             xml.text("StorageClass", "STANDARD");
-            xml.text("Initiated", &time::iso(upload.started)).close();
+            xml.text("Initiated", &synod_formats::format_timestamp_ms(upload.started)).close();
         }
     }
     for entry in &page.entries {

@@ -14,7 +14,7 @@ use crate::metadata::keyspace::{
     RetentionPeriod, VersioningState,
 };
 use crate::metadata::versioning::{require_version, update_version};
-use crate::time::{self, DAY_MS};
+use synod_formats::DAY_MS;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
@@ -47,7 +47,7 @@ impl ObjectLockConfig {
         let (mode, period) = self.default?;
         let until = match period {
             RetentionPeriod::Days(days) => now + u64::from(days) * DAY_MS,
-            RetentionPeriod::Years(years) => time::years_after(now, u64::from(years)),
+            RetentionPeriod::Years(years) => synod_formats::years_after(now, u64::from(years)),
         };
         Some(Retention { mode, until })
     }
@@ -88,9 +88,9 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
 fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
     let parsed_mode = RetentionMode::parse(mode)
         .ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
-    let until_ms = time::parse_iso(until)
+    let until_ms = synod_formats::parse_timestamp(until)
         .ok_or(format!("Invalid date {until:?}: expected the form 2030-01-31T00:00:00Z."))?;
-    if until_ms > time::now() {
+    if until_ms > synod_clock::now_ms() {
         Ok(Retention { mode: parsed_mode?, until: until_ms })
     } else {
         Err(format!("{until} is not in the future."))
@@ -111,7 +111,7 @@ fn require_lock(bucket: &BucketRecord) -> S3Result<()> {
 pub fn set_headers(headers: &mut HeaderMap, lock_state: &LockState) {
     if let Some(retention) = lock_state.retention {
         headers.insert(MODE_HEADER, HeaderValue::from_static(retention.mode.as_str()));
-        if let Ok(until) = time::iso(retention.until).parse() {
+        if let Ok(until) = synod_formats::format_timestamp_ms(retention.until).parse() {
             headers.insert(RETAIN_UNTIL_HEADER, until);
         }
     }
@@ -138,7 +138,7 @@ pub fn check_deletable(head: &ObjectMeta, bypass: bool, now: u64) -> S3Result<()
         LockState { retention: Some(Retention { mode, until }), .. }
             if until > now && !(bypass && mode == RetentionMode::Governance) =>
         {
-            format!("until {} ({})", time::iso(until), mode.as_str())
+            format!("until {} ({})", synod_formats::format_timestamp_ms(until), mode.as_str())
         }
         _ => return Ok(()),
     };
@@ -243,7 +243,7 @@ pub async fn put_retention(call: &S3Request, request: &Element) -> S3Result<Resp
         if head.lock.retention.is_some_and(|old| !is_extended(old)) {
             // Shortening the retention or changing its mode counts as removing it.
             let lock_state = LockState { hold: None, ..head.lock };
-            check_deletable(&ObjectMeta { lock: lock_state, ..head.clone() }, bypass, time::now())?;
+            check_deletable(&ObjectMeta { lock: lock_state, ..head.clone() }, bypass, synod_clock::now_ms())?;
         }
         head.lock.retention = new;
         Ok(())
@@ -268,7 +268,7 @@ pub async fn get_retention(call: &S3Request) -> S3Result<Response<Body>> {
         load_lock_state(call).await?.retention.ok_or_else(|| not_configured(call, "retention"))?;
     let mut xml = XmlWriter::new("Retention");
     xml.text("Mode", retention.mode.as_str());
-    xml.text("RetainUntilDate", &time::iso(retention.until));
+    xml.text("RetainUntilDate", &synod_formats::format_timestamp_ms(retention.until));
     Ok(xml_response(xml))
 }
 

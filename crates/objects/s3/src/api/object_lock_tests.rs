@@ -6,7 +6,7 @@ use crate::test_nodes::TestCluster;
 const HOUR: u64 = 3_600_000;
 
 fn until(mode: &str, ms: u64) -> String {
-    let date = time::iso(time::now() + ms);
+    let date = synod_formats::format_timestamp_ms(synod_clock::now_ms() + ms);
     format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>")
 }
 
@@ -109,7 +109,7 @@ async fn legal_hold_and_lock_headers_prevent_deletion() {
             ("DELETE", &version_path, "", 204, ""),
         ])
         .await;
-    let date = time::iso(time::now() + HOUR);
+    let date = synod_formats::format_timestamp_ms(synod_clock::now_ms() + HOUR);
     let version =
         put(&nodes, "/locked/z", &[(MODE_HEADER, "GOVERNANCE"), (RETAIN_UNTIL_HEADER, &date)])
             .await;
@@ -162,8 +162,8 @@ async fn default_retention_applies_to_new_versions() {
         nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
     assert_eq!(status, 200, "{reply}");
     let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
-    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).unwrap();
-    assert!(until.abs_diff(time::now() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
+    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(synod_formats::parse_timestamp).unwrap();
+    assert!(until.abs_diff(synod_clock::now_ms() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
     // Existing objects get no retention.
     let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
     assert!(!head.contains_key(MODE_HEADER));

@@ -9,7 +9,7 @@ use crate::api::router::S3Request;
 use crate::api::tagging::{self, Tags};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
     ObjectWrite, WriteResult, commit_write, find_object, require_bucket,
@@ -18,7 +18,7 @@ use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::require_version;
 use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::{api::lifecycle, api::object_lock, time};
+use crate::api::{lifecycle, object_lock};
 use http::header::*;
 use http::{HeaderMap, Response, StatusCode};
 use hyper::body::Incoming;
@@ -213,7 +213,7 @@ pub async fn put_payload(
         size: written.as_ref().map_or(0, |written| cipher::data_size(written.size, key.is_some())),
         encryption: key.map(|key| key.record),
         etag: hex(&sums.md5),
-        modified: time::now(),
+        modified: synod_clock::now_ms(),
         sums: sums
             .checksums
             .iter()
@@ -301,7 +301,7 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
         set(headers, "x-amz-version-id", head.version());
     }
     set(headers, ETAG, &format!("\"{}\"", head.etag));
-    set(headers, LAST_MODIFIED, &time::http(head.modified));
+    set(headers, LAST_MODIFIED, &synod_formats::format_http_date(head.modified));
     for name in [CACHE_CONTROL, EXPIRES] {
         if let Some(value) = head.headers.get(name.as_str()) {
             set(headers, name, value);

@@ -5,7 +5,7 @@ use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher, DeclaredChec
 use crate::api::etag::EtagHasher;
 use crate::api::post_object::FormFileDecoder;
 use crate::auth::sigv4::{PayloadMode, VerifiedSignature};
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, EXPECT};

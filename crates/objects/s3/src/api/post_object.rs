@@ -14,7 +14,8 @@ use crate::auth::post_policy::PostPolicy;
 use crate::auth::signing::Signing;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
-use crate::{api::checksum, api::tagging, auth::audit, auth::sigv4, time};
+use crate::api::{checksum, tagging};
+use crate::auth::{audit, sigv4};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION};
 use http::header::{REFERER, USER_AGENT};
@@ -244,7 +245,7 @@ async fn authenticate_form(
     let text = text.ok_or_else(|| {
         S3Error::bad_request("InvalidPolicyDocument", "The policy is not valid Base64.")
     })?;
-    let policy = PostPolicy::parse(&text, time::now())?;
+    let policy = PostPolicy::parse(&text, synod_clock::now_ms())?;
     // The bucket is in the path, and the policy must name it.
     fields.values.insert("bucket".into(), bucket.to_owned());
     policy.check(&fields.values)?;

@@ -74,7 +74,7 @@ fn policy(conditions: &str) -> String {
 
 /// Returns the fields of a form signed with version 4.
 fn signed_fields(nodes: &TestCluster, conditions: &str) -> Vec<(&'static str, String)> {
-    let date = time::compact(time::now() / 1_000);
+    let date = synod_formats::format_compact(synod_clock::now_ms() / 1_000);
     let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
     let credential = format!("{}/{scope}", nodes.access.access_key);
     let auth_conditions = ["x-amz-algorithm", "x-amz-credential", "x-amz-date"];

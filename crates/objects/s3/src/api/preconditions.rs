@@ -3,7 +3,6 @@
 use crate::api::xml::Element;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::ObjectMeta;
-use crate::time;
 use http::HeaderMap;
 
 /// A request's preconditions.
@@ -28,7 +27,7 @@ impl Preconditions {
             Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
         };
         // Invalid dates are ignored (RFC 9110).
-        let date = |name: &str| time::parse_http(&text(name)?);
+        let date = |name: &str| synod_formats::parse_http_date(&text(name)?);
         Preconditions {
             if_match: text("if-match"),
             if_none_match: text("if-none-match"),
@@ -64,7 +63,7 @@ impl Preconditions {
             S3Error::bad_request("InvalidArgument", message)
         };
         let parse_seconds =
-            |text: &str| time::parse_http(text).or(time::parse_iso(text).map(|ms| ms / 1_000));
+            |text: &str| synod_formats::parse_http_date(text).or(synod_formats::parse_timestamp(text).map(|ms| ms / 1_000));
         self.size = size.map(|text| text.parse().map_err(|_| invalid_value(text))).transpose()?;
         self.modified_at = modified_at
             .map(|text| parse_seconds(text).ok_or_else(|| invalid_value(text)))

@@ -2,7 +2,7 @@
 
 use crate::error::{S3Error, S3Result};
 use percent_encoding::percent_decode_str;
-pub use synod_s3_client::signing::{encode, encode_path};
+pub use synod_s3_records::signing::{encode, encode_path};
 
 /// Decodes percent-encoded UTF-8.
 pub fn decode(text: &str) -> S3Result<String> {

@@ -9,7 +9,8 @@ use crate::auth::loan;
 use crate::auth::signing::Signing;
 use crate::auth::sigv4::{self, VerifiedSignature};
 use crate::context::StoreContext;
-use crate::disk::blob_id::{hex, random};
+use synod_base::hex;
+use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::versioning::is_version_id;
 use crate::replicas::peer_client::PEER_PATH_PREFIX;
@@ -17,10 +18,10 @@ use crate::{
     access, api::attributes, api::buckets, api::copy, api::cors, api::delete_objects, api::explain,
     api::lifecycle, api::list, api::object_lock, api::post_object,
 };
-use crate::{
-    api::multipart, api::objects, api::tagging, api::unsupported, api::versions, registry,
-    repair::scrub, replicas::peer_server, time,
-};
+use crate::api::{multipart, objects, tagging, unsupported, versions};
+use crate::registry;
+use crate::repair::scrub;
+use crate::replicas::peer_server;
 use crate::{auth::audit, auth::credentials, auth::query_headers, auth::rebinding, auth::sigv2};
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
 use http::request::Parts;
@@ -29,7 +30,7 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use std::sync::Arc;
 use synod_http::{Body, Caller, Request, Resource, is_read_only, record_use};
-use synod_s3_client::Loan;
+use synod_s3_records::Loan;
 
 const KEY_BYTES_MAX: usize = 1_024;
 
@@ -394,7 +395,7 @@ async fn authenticate(
             Some((loan, lender)) => ctx.resolve_borrower(terms.insert(loan), lender).await?,
             None => ctx.resolve_signer(access_key.as_deref()).await?,
         };
-        let checked = sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?;
+        let checked = sigv4::verify_request(&head, &query, &access, synod_clock::now_ms() / 1_000)?;
         let signing = Signing::from_request(&head, &query);
         head.extensions.insert(signing);
         (requester, checked)

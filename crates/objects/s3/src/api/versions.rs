@@ -13,7 +13,6 @@ use crate::metadata::keyspace::{
 };
 use crate::metadata::version_cursor::{VersionCursor, VersionEntry};
 use crate::metadata::versioning::{NULL_VERSION, find_version, is_version_id};
-use crate::time;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
@@ -181,7 +180,7 @@ pub async fn list_versions(call: &S3Request) -> S3Result<Response<Body>> {
 fn write_version(xml: &mut XmlWriter, key: &str, head: &ObjectMeta, is_latest: bool) {
     xml.open(if head.is_delete_marker { "DeleteMarker" } else { "Version" });
     xml.text("Key", key).text("VersionId", head.version()).value("IsLatest", is_latest);
-    xml.text("LastModified", &time::iso(head.modified));
+    xml.text("LastModified", &synod_formats::format_timestamp_ms(head.modified));
     if !head.is_delete_marker {
         xml.text("ETag", &format!("\"{}\"", head.etag));
         for (kind, sum) in &head.sums {

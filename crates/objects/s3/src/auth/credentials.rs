@@ -1,10 +1,11 @@
 //! Handlers that return users' key pairs and rotate the secrets from which the pairs are derived.
 
 use crate::api::router::S3Request;
-use crate::disk::blob_id::{hex, random};
+use synod_base::hex;
+use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, ClusterSecret, KeyPair, WriteBatch};
-use crate::{auth::audit, auth::identity, auth::sigv4, time};
+use crate::auth::{audit, identity, sigv4};
 use http::{Response, StatusCode};
 use synod_http::{Body, respond};
 use synod_kv_coordination::txn::mod_revision_eq;
@@ -13,7 +14,7 @@ use synod_kv_coordination::txn::mod_revision_eq;
 async fn reverify_signature(call: &S3Request) -> S3Result<()> {
     let (key_pair, _) =
         call.ctx.resolve_signer(sigv4::claimed_key(&call.head, &call.query).as_deref()).await?;
-    sigv4::verify_request(&call.head, &call.query, &key_pair, time::now() / 1_000).map(drop)
+    sigv4::verify_request(&call.head, &call.query, &key_pair, synod_clock::now_ms() / 1_000).map(drop)
 }
 
 fn json_response(value: &impl serde::Serialize) -> S3Result<Response<Body>> {

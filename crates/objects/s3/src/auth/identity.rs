@@ -11,7 +11,7 @@ use crate::access;
 use crate::api::query::{decode, encode};
 use crate::auth::binding::{CertificateBinding, SEPARATOR};
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
     self as keys, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, WriteBatch,
@@ -25,7 +25,7 @@ use synod_kv_coordination::{
     AuthAction, Principal, RequiredAccess, S3_USERS, UserId, check_roles, prefix_range,
 };
 use synod_kv_state::{AuthStore, KeyPermission};
-use synod_s3_client::Loan;
+use synod_s3_records::Loan;
 
 /// The prefix of a user's access key. The user name follows.
 const USER_KEY_PREFIX: &str = "user-";
@@ -149,7 +149,7 @@ impl StoreContext {
         // A user may have been removed, or the secrets rotated, just before the request.
         self.keys.barrier().await?;
         let cluster = self.cluster_key_pair().await?;
-        let now_s = crate::time::now() / 1_000;
+        let now_s = synod_clock::now_ms() / 1_000;
         if access_key != cluster.access_key
             && let Some((user, binding)) = parse_access_key(access_key)
             && !binding.as_ref().is_some_and(|binding| binding.has_ended(&self.keys.users(), now_s))

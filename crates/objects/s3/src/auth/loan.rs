@@ -10,8 +10,8 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::KeyPair;
 use http::{HeaderMap, Method};
 use synod_kv_coordination::session_key;
-use synod_s3_client::Loan;
-use synod_s3_client::cluster::HOLDERS_PARAM;
+use synod_s3_records::Loan;
+use synod_s3_records::cluster::HOLDERS_PARAM;
 
 impl StoreContext {
     /// Like [`StoreContext::resolve_signer`], for a lent pair. The requester is its lender.

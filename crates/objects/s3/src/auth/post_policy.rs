@@ -1,7 +1,6 @@
 //! POST policies, which restrict what a signed form may upload.
 
 use crate::error::{S3Error, S3Result};
-use crate::time;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -35,11 +34,11 @@ impl PostPolicy {
     /// Parses a policy and checks that it has not expired at `now` (Unix ms).
     pub fn parse(text: &[u8], now: u64) -> S3Result<PostPolicy> {
         let document: Value = serde_json::from_slice(text).map_err(|e| malformed(e.to_string()))?;
-        let until = document["expiration"].as_str().and_then(time::parse_iso);
+        let until = document["expiration"].as_str().and_then(synod_formats::parse_timestamp);
         let until =
             until.ok_or_else(|| malformed("expiration must have the form 2030-01-31T00:00:00Z"))?;
         if now > until {
-            let message = format!("The form's policy expired at {}.", time::iso(until));
+            let message = format!("The form's policy expired at {}.", synod_formats::format_timestamp_ms(until));
             return Err(S3Error::denied("AccessDenied", message));
         }
         let conditions = document["conditions"].as_array().filter(|list| !list.is_empty());

@@ -2,7 +2,6 @@
 
 use crate::api::query::Query;
 use crate::auth::sigv2;
-use crate::time;
 use http::request::Parts;
 use std::collections::BTreeMap;
 
@@ -22,7 +21,7 @@ pub struct Signing {
 }
 
 fn version_4(auth_type: &'static str, date: Option<&str>) -> Signing {
-    let signed_ms = date.and_then(time::parse_compact).unwrap_or_default() * 1_000;
+    let signed_ms = date.and_then(synod_formats::parse_compact).unwrap_or_default() * 1_000;
     Signing { version: VERSION_4, auth_type, signed_ms }
 }
 
@@ -34,7 +33,7 @@ impl Signing {
             Signing { version: VERSION_2, auth_type: "REST-QUERY-STRING", signed_ms: 0 }
         } else if sigv2::parse_header(head).is_some() {
             let date = header("x-amz-date").or_else(|| header("date"));
-            let signed_ms = date.and_then(time::parse_http).unwrap_or_default() * 1_000;
+            let signed_ms = date.and_then(synod_formats::parse_http_date).unwrap_or_default() * 1_000;
             Signing { version: VERSION_2, auth_type: "REST-HEADER", signed_ms }
         } else if query.has("X-Amz-Signature") {
             version_4("REST-QUERY-STRING", query.get("X-Amz-Date"))

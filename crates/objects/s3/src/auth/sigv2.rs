@@ -7,7 +7,6 @@ use crate::api::router::is_subresource;
 use crate::auth::query_headers;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::KeyPair;
-use crate::time;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, DATE};
 use http::request::Parts;
 use ring::hmac;
@@ -70,7 +69,7 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     let amz_date = head.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
     let date = head.headers.get(DATE).and_then(|date| date.to_str().ok()).unwrap_or_default();
     let date_text = amz_date.unwrap_or(date);
-    let signed_at = time::parse_http(date_text).or_else(|| time::parse_compact(date_text));
+    let signed_at = synod_formats::parse_http_date(date_text).or_else(|| synod_formats::parse_compact(date_text));
     let signed_at =
         signed_at.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
     if signed_at.abs_diff(now) > MAX_SKEW_SECS {
@@ -125,7 +124,7 @@ pub fn verify_presigned(head: &Parts, query: &Query, key_pair: &KeyPair, now: u6
         S3Error::denied("AccessDenied", "Expires in the URL is not a number of seconds.")
     })?;
     if now > expires {
-        let message = format!("The URL expired at {}.", time::compact(expires));
+        let message = format!("The URL expired at {}.", synod_formats::format_compact(expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     // Parameters that represent headers are signed as headers.

@@ -5,13 +5,10 @@ use crate::api::virtual_host::original_path;
 use crate::auth::sigv2;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::KeyPair;
-use crate::time;
 use http::header::{AUTHORIZATION, DATE};
 use http::request::Parts;
 use std::collections::BTreeMap;
-use synod_s3_client::signing::{
-    ALGORITHM, SigningKey, UNSIGNED_PAYLOAD, canonical_request, sha256,
-};
+use synod_s3_records::signing::{ALGORITHM, SigningKey, UNSIGNED_PAYLOAD, canonical_request, sha256};
 
 /// The tolerated clock skew, in seconds.
 const MAX_SKEW_SECS: u64 = 15 * 60;
@@ -284,16 +281,16 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
         Some(date) => date.to_owned(),
         None => {
             let date =
-                head.headers.get(DATE).and_then(|date| time::parse_http(date.to_str().ok()?));
-            time::compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
+                head.headers.get(DATE).and_then(|date| synod_formats::parse_http_date(date.to_str().ok()?));
+            synod_formats::format_compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
         }
     };
     let signed_at =
-        time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
+        synod_formats::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
     if signed_at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
             "The request was signed at {date}, but the server's time is {}: synchronize the clocks.",
-            time::compact(now)
+            synod_formats::format_compact(now)
         );
         return Err(S3Error::denied("RequestTimeTooSkewed", message));
     }
@@ -322,7 +319,7 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
     }
     let (access_key, scope) = split_credential(&field("X-Amz-Credential")?)?;
     let date = field("X-Amz-Date")?;
-    let signed_at = time::parse_compact(&date)
+    let signed_at = synod_formats::parse_compact(&date)
         .ok_or_else(|| invalid_query("X-Amz-Date is not a valid date.".into()))?;
     let expires = field("X-Amz-Expires")?.parse::<u64>().ok().filter(|s| *s <= EXPIRES_MAX);
     let expires = expires.ok_or_else(|| {
@@ -333,7 +330,7 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
         return Err(S3Error::denied("AccessDenied", message));
     }
     if now >= signed_at + expires {
-        let message = format!("The URL expired at {}.", time::compact(signed_at + expires));
+        let message = format!("The URL expired at {}.", synod_formats::format_compact(signed_at + expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     let payload = header(head, "x-amz-content-sha256").or(query.get("X-Amz-Content-Sha256"));
@@ -371,7 +368,7 @@ pub fn signed_headers(
     headers: &[(&str, &str)],
     now: u64,
 ) -> Vec<(String, String)> {
-    let date = time::compact(now);
+    let date = synod_formats::format_compact(now);
     let base_headers =
         [("host", host), ("x-amz-content-sha256", UNSIGNED_PAYLOAD), ("x-amz-date", &date)];
     let mut signed: Vec<(String, String)> = base_headers

@@ -4,7 +4,7 @@ use super::*;
 use http::Method;
 use http::Request;
 use http::header::HOST;
-use synod_s3_client::signing::{presign, sign_outgoing};
+use synod_s3_records::signing::{presign, sign_outgoing};
 
 const NOW: u64 = 1_369_353_600;
 const EMPTY: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";

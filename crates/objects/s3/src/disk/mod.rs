@@ -5,4 +5,4 @@ pub(crate) mod frame_pool;
 pub(crate) mod store;
 pub(crate) mod write_buffer;
 
-pub use synod_s3_client::blob_id;
+pub use synod_s3_records::blob_id;

@@ -6,7 +6,6 @@ use crate::disk::blob_id::BlobId;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BucketRecord, KvPair, ObjectMeta, WriteBatch};
 use crate::metadata::versioning::{self, NULL_VERSION};
-use crate::time;
 use http::StatusCode;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq, single_key};
 
@@ -64,7 +63,7 @@ pub async fn find_bucket(ctx: &StoreContext, name: &str) -> S3Result<(BucketReco
 /// Moves unreferenced blobs to the trash.
 pub fn trash_blobs(change: &mut WriteBatch, blobs: &[BlobId]) {
     if !blobs.is_empty() {
-        let now = time::now();
+        let now = synod_clock::now_ms();
         change.put(keys::trash(now, BlobId::new(now)), &blobs);
     }
 }

@@ -34,9 +34,9 @@ use std::sync::Arc;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{change_if, delete, put};
 use synod_kv_state::{AuthStore, Compare, KeyRange, TxnRequest};
-pub use synod_s3_client::KeyPair;
-pub use synod_s3_client::cluster::{Location, NodeRecord, WorkerState, is_default};
-pub use synod_s3_client::records::{BlobRecord, KEY_PAIR_KEY, ROOT};
+pub use synod_s3_records::KeyPair;
+pub use synod_s3_records::cluster::{Location, NodeRecord, WorkerState, is_default};
+pub use synod_s3_records::records::{BlobRecord, KEY_PAIR_KEY, ROOT};
 
 /// A boxed future for a keyspace operation.
 pub type KeyspaceFuture<'a, T> =
@@ -189,7 +189,7 @@ pub const RECORD_KINDS: [&str; 11] = [
     "version",
 ];
 
-pub use synod_s3_client::backup::bucket_grant_prefix;
+pub use synod_s3_records::backup::bucket_grant_prefix;
 
 fn key(kind: &str, rest: &[&str]) -> Vec<u8> {
     debug_assert!(RECORD_KINDS.contains(&kind), "{kind}");

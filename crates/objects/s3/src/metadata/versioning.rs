@@ -11,7 +11,8 @@ use crate::api::objects::set_version;
 use crate::api::preconditions::Preconditions;
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
-use crate::disk::blob_id::{hex, random};
+use synod_base::hex;
+use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
     ObjectWrite, WriteResult, find_object, require_bucket, trash_object,
@@ -20,7 +21,7 @@ use crate::metadata::keyspace::{
     self as keys, BucketRecord, KeyspaceError, KvPair, ObjectMeta, Snapshot, WriteBatch,
 };
 use crate::metadata::keyspace::{VersioningState, prefix_end, successor};
-use crate::{api::object_lock, time};
+use crate::api::object_lock;
 use http::{Response, StatusCode};
 use synod_http::Body;
 use synod_kv_coordination::txn::{
@@ -160,7 +161,7 @@ pub async fn require_version(
         Some(id) => {
             let message = format!("{id:?} is a delete marker of {key:?}: it can only be deleted.");
             let error = S3Error::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message);
-            let modified = time::http(found.head.modified);
+            let modified = synod_formats::format_http_date(found.head.modified);
             error.with_header("allow", "DELETE").with_header("last-modified", modified)
         }
     };
@@ -226,13 +227,13 @@ pub async fn prepare(
         ObjectWrite::Put(head) => {
             let mut new = head.clone();
             let default_retention =
-                record.lock.and_then(|lock| lock.default_retention(time::now()));
+                record.lock.and_then(|lock| lock.default_retention(synod_clock::now_ms()));
             new.lock.retention = new.lock.retention.or(default_retention);
             history.add(new, record.versioning, change).await
         }
         ObjectWrite::Delete => {
             let marker = ObjectMeta {
-                modified: time::now(),
+                modified: synod_clock::now_ms(),
                 is_delete_marker: true,
                 ..ObjectMeta::default()
             };
@@ -271,7 +272,7 @@ impl VersionHistory<'_> {
         change: &mut WriteBatch,
     ) -> S3Result<WriteResult> {
         let newest = self.object.as_ref().or(self.noncurrent.first());
-        new.position = position_before(newest.map(|found| &found.head), time::now());
+        new.position = position_before(newest.map(|found| &found.head), synod_clock::now_ms());
         new.null = versioning != Some(VersioningState::Enabled);
         let object = keys::object(self.bucket, self.key);
         let revision = self.object.as_ref().map_or(0, |found| found.revision);
@@ -343,7 +344,7 @@ impl VersionHistory<'_> {
             |delete_marker| WriteResult { version: Some(id.to_owned()), delete_marker };
         if let Some(object) = self.object.as_ref().filter(|found| found.head.version() == id) {
             conditions.check_write(self.key, Some(&object.head))?;
-            object_lock::check_deletable(&object.head, bypass, time::now())?;
+            object_lock::check_deletable(&object.head, bypass, synod_clock::now_ms())?;
             change.conditions.push(mod_revision_eq(object.key.clone(), object.revision));
             trash_object(change, &object.head);
             if !self.promote(self.noncurrent.first(), change) {
@@ -354,7 +355,7 @@ impl VersionHistory<'_> {
         let found = find_version(self.ctx, self.bucket, self.key, Some(id)).await?;
         conditions.check_write(self.key, found.as_ref().map(|found| &found.head))?;
         let Some(found) = found else { return Ok(write_result(false)) };
-        object_lock::check_deletable(&found.head, bypass, time::now())?;
+        object_lock::check_deletable(&found.head, bypass, synod_clock::now_ms())?;
         change.conditions.push(mod_revision_eq(found.key.clone(), found.revision));
         change.deletes.push(single_key(found.key.clone()));
         if found.head.null {

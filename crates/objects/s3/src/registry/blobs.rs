@@ -6,14 +6,14 @@ use crate::api::preconditions::Preconditions;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
 use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::update_version;
 use crate::repair::probe::{ProbeDepth, Readability};
 use crate::replicas::writer::BlobWriter;
-use crate::{replicas::reader, time};
+use crate::replicas::reader;
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
@@ -57,7 +57,7 @@ pub async fn touch(call: &mut S3Request, digest: &Digest) -> S3Result<bool> {
     call.key = blob_key(digest);
     call.query = Query::default();
     let touched = update_version(call, |head| {
-        head.modified = time::now();
+        head.modified = synod_clock::now_ms();
         Ok(())
     });
     match touched.await {
@@ -151,7 +151,7 @@ pub async fn write_with_headers(
     let head = ObjectMeta {
         size,
         etag,
-        modified: time::now(),
+        modified: synod_clock::now_ms(),
         headers,
         pieces: vec![(written.blob, size)],
         ..ObjectMeta::default()

@@ -15,7 +15,7 @@ use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, find_object, prepare};
 use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, WriteBatch};
-use crate::time::DAY_MS;
+use synod_formats::DAY_MS;
 use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,9 +4,8 @@ use super::*;
 use crate::disk::store::BlobStore;
 use crate::registry::tests::{Docker, manifest};
 use crate::replicas::connector::PeerConnector;
-use crate::time;
 use serde_json::json;
-use synod_s3_client::inventory::{PROVENANCE_HEADER, Provenance, StoredImage};
+use synod_s3_records::inventory::{PROVENANCE_HEADER, Provenance, StoredImage};
 
 /// Runs a collection `hours` in the future, and returns the number of blobs deleted.
 async fn after(docker: &Docker, hours: u64) -> u64 {
@@ -25,7 +24,7 @@ async fn after(docker: &Docker, hours: u64) -> u64 {
     {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let now = time::now() + hours * 3_600_000;
+    let now = synod_clock::now_ms() + hours * 3_600_000;
     let mut known = ReferenceCache::new();
     inventory::expire(&hub, now).await.unwrap();
     collect_garbage(&hub, "jobs/", &mut known, now).await.unwrap()

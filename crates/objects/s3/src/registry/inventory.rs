@@ -12,11 +12,11 @@ use crate::api::bucket_config::no_content;
 use crate::api::router::S3Request;
 use crate::auth::audit::log_image_removal;
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::find_object;
 use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, WriteBatch};
-use crate::time::DAY_MS;
+use synod_formats::DAY_MS;
 use http::{Response, StatusCode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use synod_http::Body;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_kv_coordination::{JOB_RECORDS, JOBS, RELEASES};
 use synod_oci::{Digest, Manifest};
-use synod_s3_client::inventory::{PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
+use synod_s3_records::inventory::{PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
 
 /// The key prefix of the running operations, which may start jobs later.
 pub(super) const OPERATIONS: &str = "synod/backup/operation/active/";
@@ -243,7 +243,7 @@ pub(super) async fn remove_unused(
     }
 
     let revision = call.query.get(UNUSED_PARAM).and_then(|text| text.parse().ok()).unwrap_or(0);
-    if !untag(ctx, &tag_key(name, tag), revision, &digest, crate::time::now()).await? {
+    if !untag(ctx, &tag_key(name, tag), revision, &digest, synod_clock::now_ms()).await? {
         return Err(conflict("has changed meanwhile"));
     }
 

@@ -11,12 +11,11 @@ use crate::api::preconditions::Preconditions;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::error::S3Result;
 use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
 use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::update_version;
-use crate::time;
 use http::Response;
 use http::header::CONTENT_TYPE;
 use serde_json::json;
@@ -60,7 +59,7 @@ pub fn parse_key(key: &str) -> Option<(Digest, Option<Digest>)> {
 
 async fn write_link(ctx: &StoreContext, key: &str) -> S3Result<()> {
     let etag = hex(&synod_s3_md5::md5(b""));
-    let head = ObjectMeta { etag, modified: time::now(), ..ObjectMeta::default() };
+    let head = ObjectMeta { etag, modified: synod_clock::now_ms(), ..ObjectMeta::default() };
     let unconditional = Preconditions::default();
     let nothing = WriteBatch::default();
     commit_write(ctx, (BUCKET, key), ObjectWrite::Put(&head), &unconditional, &nothing)

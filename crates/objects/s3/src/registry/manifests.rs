@@ -18,7 +18,7 @@ use hyper::body::Incoming;
 use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest, Referrer};
-use synod_s3_client::inventory::PROVENANCE_HEADER;
+use synod_s3_records::inventory::PROVENANCE_HEADER;
 
 fn no_manifest(name: &str, digest: &Digest) -> S3Error {
     let message = format!("The manifest {name}@{digest} does not exist.");

@@ -33,7 +33,7 @@ use crate::auth::identity::Requester;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
-use crate::{api::payload, time};
+use crate::api::payload;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, EXPECT, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -47,8 +47,8 @@ use std::sync::Arc;
 use synod_http::{Body, Request};
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::Digest;
-pub use synod_s3_client::cluster::{IMAGES as BUCKET, OWN_PARAM};
-use synod_s3_client::inventory::UNUSED_PARAM;
+pub use synod_s3_records::cluster::{IMAGES as BUCKET, OWN_PARAM};
+use synod_s3_records::inventory::UNUSED_PARAM;
 
 /// Days after which an incomplete push is aborted.
 const UNFINISHED_DAYS: u32 = 1;
@@ -265,7 +265,7 @@ pub async fn ensure_bucket(ctx: &StoreContext) -> S3Result<()> {
     if ctx.keys.get(key.clone()).await?.is_none() {
         let mut change = WriteBatch::default();
         change.conditions.push(mod_revision_eq(key.clone(), 0));
-        change.put(key, &BucketRecord { created: time::now(), ..BucketRecord::default() });
+        change.put(key, &BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() });
         let rule = LifecycleRule::abort_uploads("unfinished pushes", UNFINISHED_DAYS);
         change.put(keys::setting(BUCKET, crate::api::lifecycle::SETTING), &[rule]);
         // A failed condition means that a concurrent push created it.

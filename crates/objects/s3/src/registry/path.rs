@@ -4,7 +4,7 @@ use crate::api::query::decode;
 use crate::error::{S3Error, S3Result};
 use http::StatusCode;
 use synod_oci::{Digest, validate_name, validate_tag};
-use synod_s3_client::inventory::IMAGES_PATH;
+use synod_s3_records::inventory::IMAGES_PATH;
 
 /// A registry endpoint. The first field is the repository name.
 #[derive(Clone, PartialEq, Eq, Debug)]

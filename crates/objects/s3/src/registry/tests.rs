@@ -1,5 +1,5 @@
 use crate::api::checksum::ChecksumAlgorithm;
-use crate::disk::blob_id::hex;
+use synod_base::hex;
 use crate::test_nodes::{Rights, TestCluster};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};

@@ -20,7 +20,7 @@ use crate::metadata::keyspace::{
     self as keys, BlobRecord, ObjectMeta, PartRecord, UploadRecord, WriteBatch,
 };
 use crate::repair::probe::{ProbeDepth, Readability};
-use crate::{replicas::reader, time};
+use crate::replicas::reader;
 use http::header::{CONTENT_TYPE, EXPECT, RANGE};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
@@ -191,7 +191,7 @@ pub async fn start_upload(call: S3Request, name: &str, body: Incoming) -> S3Resu
             ));
         }
     }
-    let started = time::now();
+    let started = synod_clock::now_ms();
     let id = BlobId::new(started).to_string();
     let upload = UploadRecord {
         started,

@@ -4,7 +4,7 @@ use super::*;
 use crate::disk::store::BlobStore;
 use crate::replicas::connector::PeerConnector;
 use crate::test_nodes::{TestCluster, element_text};
-use crate::time::{self, DAY_MS};
+use synod_formats::DAY_MS;
 
 async fn rules(nodes: &TestCluster, rules: &[&str]) {
     let rule = |inner: &&str| format!("<Rule><Status>Enabled</Status>{inner}</Rule>");
@@ -19,7 +19,7 @@ async fn after(nodes: &TestCluster, days: u64) -> u64 {
     let store = BlobStore::open(dir.path()).unwrap();
     let (hub, _damaged) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
     let mut round = LifecycleScan::default();
-    let now = time::now() + days * DAY_MS;
+    let now = synod_clock::now_ms() + days * DAY_MS;
     while round.step(&hub, now).await.unwrap() {}
     round.removed
 }

@@ -14,7 +14,7 @@ use crate::disk::store::run_blocking;
 use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, WriteBatch};
 use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::repairer::MAX_UNCOMMITTED_MS;
-use crate::{registry, time};
+use crate::registry;
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl StoreContext {
                 false => false,
             };
             if !deleted {
-                let unique = BlobId::new(time::now()).to_string();
+                let unique = BlobId::new(synod_clock::now_ms()).to_string();
                 change.put([tombstone_prefix(node), unique.into_bytes()].concat(), &blobs);
             }
         }

@@ -90,7 +90,7 @@ async fn file_without_a_record_is_kept_regardless_of_age() {
     let nodes = TestCluster::start().await;
     let hub = hub(&nodes, "d");
     let old = BlobId::new(1_000);
-    let uploading = BlobId::new(time::now());
+    let uploading = BlobId::new(synod_clock::now_ms());
     for blob in [old, uploading] {
         let image = crate::disk::format::tests::image(blob, 10).0;
         let writing = hub.store.create(blob).unwrap().write(&[image.into()]).await;
@@ -111,7 +111,7 @@ async fn returning_node_applies_deletion_tombstones() {
     give_old_copy(&nodes, &away, blob);
     nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
     let leader = hub(&nodes, "e");
-    leader.empty_trash(time::now() + 1).await.unwrap();
+    leader.empty_trash(synod_clock::now_ms() + 1).await.unwrap();
     leader.delete_blobs(&[blob], &["d".into()]).await.unwrap();
     assert_eq!((nodes.count(&tombstone_prefix("d")), copies(&nodes.node_dir("d")).len()), (1, 1));
     away.apply_tombstones().await.unwrap();

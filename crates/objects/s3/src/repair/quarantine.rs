@@ -13,15 +13,13 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, KeyspaceError};
 use crate::repair::gc::{DELETE_BATCH_SIZE, unavailable};
 use crate::repair::probe::{FileReport, ProbeDepth};
-use crate::{repair::recover, time};
+use crate::repair::recover;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::{Body, respond};
-pub use synod_s3_client::admin::{
-    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
-};
+pub use synod_s3_records::admin::{MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob};
 
 /// A node ends its page after the subdirectory in which it reaches this many files.
 const PAGE_FILES: usize = 2_000;
@@ -86,7 +84,7 @@ async fn list(ctx: &StoreContext, from: u8) -> S3Result<QuarantinePage> {
                 blob,
                 bucket: label.map(|label| label.bucket.clone()).unwrap_or_default(),
                 key: label.map(|label| label.key.clone()).unwrap_or_default(),
-                written: time::iso(blob.created_ms()),
+                written: synod_formats::format_timestamp_ms(blob.created_ms()),
                 size: recover::record_from_files(&files).map(|record| record.size),
                 upload: label.and_then(|label| label.upload.clone()),
                 nodes: files.iter().map(|file| file.node.clone()).collect(),

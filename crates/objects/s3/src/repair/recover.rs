@@ -8,21 +8,23 @@ use crate::api::etag::EtagHasher;
 use crate::api::multipart::PARTS_MAX;
 use crate::api::preconditions::Preconditions;
 use crate::context::StoreContext;
-use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::blob_id::BlobId;
+use synod_base::hex;
 use crate::disk::format::BlobLabel;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
 use crate::metadata::keyspace::{self as keys, BlobRecord, BucketRecord, ObjectMeta, WriteBatch};
 use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::quarantine::first_label;
-use crate::{registry, replicas::reader, time};
+use crate::registry;
+use crate::replicas::reader;
 use http::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
-pub use synod_s3_client::admin::RecoveredObject;
+pub use synod_s3_records::admin::RecoveredObject;
 
 fn conflict(message: String) -> S3Error {
     S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
@@ -125,7 +127,7 @@ pub async fn recover(
     head.etag = content.etag;
     head.encryption = encryption;
     head.size = head.piece_sizes().iter().sum();
-    head.modified = time::now();
+    head.modified = synod_clock::now_ms();
     head.headers.extend(kind.map(|kind| (CONTENT_TYPE.to_string(), kind.to_owned())));
 
     let mut headers = HeaderMap::new();
@@ -165,7 +167,7 @@ async fn create_bucket(ctx: &StoreContext, name: &str) -> S3Result<()> {
         change.conditions.push(mod_revision_eq(keys::bucket(name), 0));
         change.put(
             keys::bucket(name),
-            &BucketRecord { created: time::now(), ..BucketRecord::default() },
+            &BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() },
         );
         ctx.keys.commit(change).await?;
     }

@@ -11,7 +11,6 @@ use crate::repair::gc::{StrayOutcome, tombstone_prefix};
 use crate::replicas::erasure::shard_size;
 use crate::replicas::peer_server::{RateLimiter, receive_file};
 use crate::replicas::shard_reader::rebuild_shard;
-use crate::time;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
@@ -54,7 +53,7 @@ const LOST_AFTER: Duration = Duration::from_secs(600);
 
 /// Runs the repair loop for the lifetime of the node.
 pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
-    let scrubbed_until = time::now() / HOUR_MS - 1;
+    let scrubbed_until = synod_clock::now_ms() / HOUR_MS - 1;
     let mut repairer = Repairer::new(ctx, REPAIR_BYTES_PER_SEC, scrubbed_until);
     let mut next_round = Instant::now();
     let mut known = Vec::new();
@@ -254,7 +253,7 @@ impl Repairer {
         let mut bytes = 0;
         let mut failed = 0_u64;
         // Rounds are more than an hour apart, so cover every hour since the last one.
-        let hours = (self.scrubbed_until + 1, time::now() / HOUR_MS);
+        let hours = (self.scrubbed_until + 1, synod_clock::now_ms() / HOUR_MS);
         let is_scrubbing = self.ctx.repair.scrub().is_running();
         if is_scrubbing {
             self.ctx.repair.scrub().reset();
@@ -313,7 +312,7 @@ impl Repairer {
         }
         self.scrubbed_until = hours.1;
         if is_scrubbing {
-            self.ctx.repair.scrub().ended_ms = time::now();
+            self.ctx.repair.scrub().ended_ms = synod_clock::now_ms();
         }
         Ok(failed == 0 && decided)
     }

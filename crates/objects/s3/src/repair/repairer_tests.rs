@@ -7,7 +7,7 @@ use crate::disk::store::BlobStore;
 use crate::metadata::keyspace::WriteBatch;
 use crate::repair::status::NodeStatus;
 use crate::test_nodes::{TestCluster, wait_until};
-use crate::{metadata::keyspace as keys, time};
+use crate::metadata::keyspace as keys;
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use std::path::{Path, PathBuf};
@@ -165,11 +165,11 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
         crate::replicas::connector::PeerConnector(None),
         store,
     );
-    hub.empty_trash(time::now() - 60_000)
+    hub.empty_trash(synod_clock::now_ms() - 60_000)
         .await
         .expect("emptying the trash works with no old blobs");
     assert_eq!(nodes.count(&keys::trash_prefix()), 2);
-    hub.empty_trash(time::now() + 1).await.unwrap();
+    hub.empty_trash(synod_clock::now_ms() + 1).await.unwrap();
     assert_eq!((nodes.count(&keys::trash_prefix()), nodes.count(&keys::blobs())), (0, 2));
     assert!(["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2));
     assert_eq!(nodes.request(1, Method::GET, "/b/old", &[], b"").await.1, "two");

@@ -8,11 +8,10 @@ use crate::disk::store::run_blocking;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BlobRecord, KvPair, ObjectMeta, Snapshot};
 use crate::repair::integrity::IntegrityAudit;
-use crate::time;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use synod_http::Body;
-pub use synod_s3_client::admin::ScrubProgress;
+pub use synod_s3_records::admin::ScrubProgress;
 
 /// The maximum number of failures reported by name.
 const MAX_REPORTED_FAILURES: usize = 10;
@@ -24,7 +23,7 @@ impl StoreContext {
     pub fn begin_scrub(&self) {
         let mut scrub = self.repair.scrub();
         if !scrub.is_running() {
-            *scrub = ScrubProgress { requested_ms: time::now(), ..ScrubProgress::default() };
+            *scrub = ScrubProgress { requested_ms: synod_clock::now_ms(), ..ScrubProgress::default() };
             self.repair.scrub_requested.notify_one();
         }
     }

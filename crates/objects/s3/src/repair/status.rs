@@ -11,7 +11,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-pub use synod_s3_client::admin::{NodeStatus, StorageStatus};
+pub use synod_s3_records::admin::{NodeStatus, StorageStatus};
 use tokio::sync::Notify;
 
 /// The maximum number of failed repairs tracked. Further ones count only as missing.

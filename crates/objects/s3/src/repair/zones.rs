@@ -4,7 +4,7 @@ use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
 use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, ObjectMeta, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
-pub use synod_s3_client::admin::ObjectLoss;
+pub use synod_s3_records::admin::ObjectLoss;
 
 /// The maximum number of objects and versions examined, and of queued repairs read.
 const EXAMINED_MAX: usize = 100_000;

@@ -4,14 +4,14 @@
 //! without sending it.
 
 use crate::body::StreamBody;
-use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::blob_id::BlobId;
+use synod_base::hex;
 use crate::disk::format::{BlobLabel, LABEL_MAX};
 use crate::metadata::keyspace::{self as keys, ClusterSecret, Keyspace, KeyspaceError, NodeRecord};
 use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::quarantine::NodeQuarantinePage;
 use crate::repair::status::StorageStatus;
 use crate::replicas::connector::{PeerConnector, worker_dialer};
-use crate::time;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -58,7 +58,7 @@ pub fn sign_request(secret: &ClusterSecret, method: &Method, path: &str, seconds
 pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, proof: &str) -> bool {
     let signed_at = proof.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
     let Some(signed_at) =
-        signed_at.filter(|signed_at| signed_at.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS)
+        signed_at.filter(|signed_at| signed_at.abs_diff(synod_clock::now_ms() / 1_000) <= MAX_PROOF_AGE_SECS)
     else {
         return false;
     };
@@ -212,7 +212,7 @@ impl PeerClient {
     ) -> Result<Response<Incoming>, String> {
         let secret = self.signing_key(node, to).await?;
         let path = format!("{PEER_PATH_PREFIX}{path}");
-        let proof = sign_request(&secret, &method, &path, time::now() / 1_000);
+        let proof = sign_request(&secret, &method, &path, synod_clock::now_ms() / 1_000);
         let request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", to.url.trim_end_matches('/')))
@@ -408,7 +408,7 @@ mod tests {
     fn peer_authentication_requires_the_secret() {
         let (secret, other) =
             (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
-        let now = time::now() / 1_000;
+        let now = synod_clock::now_ms() / 1_000;
         let path = "/_synod/blob/1";
         let proof = sign_request(&secret, &Method::GET, path, now);
         assert!(verify_proof(&secret, &Method::GET, path, &proof));

@@ -16,7 +16,6 @@ use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch};
 use crate::repair::repairer::MAX_UNCOMMITTED_MS;
 use crate::replicas::cipher::{Encryptor, stored_size};
 use crate::replicas::erasure::{ShardChunk, StripeEncoder};
-use crate::time;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +61,7 @@ pub struct WrittenBlob {
 impl WrittenBlob {
     /// Adds the blob's record and repair entries to the transaction that commits the object.
     pub fn add_to(&self, change: &mut WriteBatch) -> S3Result<()> {
-        if self.blob.created_ms() + MAX_UNCOMMITTED_MS < time::now() {
+        if self.blob.created_ms() + MAX_UNCOMMITTED_MS < synod_clock::now_ms() {
             // Its files are about to be quarantined.
             let hours = MAX_UNCOMMITTED_MS / 3_600_000;
             let message =
@@ -104,7 +103,7 @@ impl BlobWriter {
         size: Option<u64>,
         encryption: Option<&Unlocked>,
     ) -> S3Result<BlobWriter> {
-        let blob = BlobId::new(time::now());
+        let blob = BlobId::new(synod_clock::now_ms());
         let encryptor = encryption.map(|sse| Encryptor::new(&sse.key, blob)).transpose()?;
         let size = if encryptor.is_some() { size.map(stored_size) } else { size };
         let mut all_nodes = ctx.peers.nodes().await?;

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use synod_http::{Body, respond};
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
-pub use synod_s3_client::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
+pub use synod_s3_records::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 
 const REQUEST_BYTES_MAX: usize = 1 << 10;
 

@@ -1,6 +1,7 @@
 //! A storage worker's calls to a member, and the signing keys that it receives.
 
-use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::blob_id::BlobId;
+use synod_base::hex;
 use crate::metadata::keyspace::{ClusterSecret, KvPair, Location};
 use ring::hmac;
 use serde::{Deserialize, Serialize};

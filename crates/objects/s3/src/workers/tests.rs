@@ -9,7 +9,7 @@ use crate::replicas::peer_client::{PROOF_HEADER, sign_request};
 use crate::server::ObjectStore;
 use crate::test_nodes::{TestCluster, wait_until};
 use crate::workers::protocol::Welcome;
-use crate::{ClusterLink, LinkFuture, StorageWorkerConfig, WorkerCallError, start_worker, time};
+use crate::{ClusterLink, LinkFuture, StorageWorkerConfig, WorkerCallError, start_worker};
 use bytes::Bytes;
 use http::Method;
 use serde_json::{Value, json};
@@ -98,7 +98,7 @@ impl Fixture {
 /// Sends a request between nodes, and returns the response's status.
 async fn status(to: SocketAddr, key: &keys::ClusterSecret, method: Method, path: &str) -> String {
     let path = format!("/_synod/{path}");
-    let proof = sign_request(key, &method, &path, time::now() / 1_000);
+    let proof = sign_request(key, &method, &path, synod_clock::now_ms() / 1_000);
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: x\r\n{PROOF_HEADER}: {proof}\r\nconnection: close\r\n\r\n"
     );
@@ -200,6 +200,6 @@ async fn worker_deletes_a_file_only_when_its_record_is_gone() {
     leader.peers.remove("w", &[blob]).await.unwrap();
     assert_eq!(copies(&nodes.node_dir("w")).len(), 1);
     nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
-    leader.empty_trash(time::now() + 1).await.expect("the trash is emptied");
+    leader.empty_trash(synod_clock::now_ms() + 1).await.expect("the trash is emptied");
     assert_eq!(copies(&nodes.node_dir("w")).len(), 0);
 }

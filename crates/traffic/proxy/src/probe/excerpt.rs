@@ -53,7 +53,7 @@ pub(super) fn of_text(text: &str) -> String {
     let is_token =
         |run: &str| run.len() >= TOKEN_BYTES_MIN && run.contains(|c: char| c.is_ascii_digit());
     let mut line = String::new();
-    for word in synod_notify::mask(text, &[]).split_whitespace() {
+    for word in synod_masking::mask(text, &[]).split_whitespace() {
         let is_private =
             word.contains('@') || word.split(|c: char| !c.is_ascii_alphanumeric()).any(is_token);
         let word = if is_private { "***" } else { word };

@@ -13,7 +13,7 @@ use crate::volumes::placement::grants_with;
 use crate::volumes::switch::next_switch_step;
 use crate::{Job, JobSnapshot, JobWrite, SwitchStep, VolumeKey, VolumeSwitch};
 use std::collections::BTreeMap;
-use synod_client::Change;
+use synod_facts::Change;
 
 /// The next write towards a goal. It is empty during a wait, and `None` at the goal.
 pub type NextWrite = Result<Option<JobWrite>, String>;

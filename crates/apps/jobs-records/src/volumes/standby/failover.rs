@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 pub use status::{FailoverEvent, FailoverStatus, Obstacle, PastFailover};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 
 /// Schedulers and agents of different releases rely on this value, so it must never change.
 pub const LEASE_MS: u64 = 14_000;

@@ -17,7 +17,7 @@ use crate::volumes::status::volume_bytes;
 use crate::volumes::trial::check_volume_quota;
 use crate::{JobSnapshot, NodeState, Stored, VolumeId, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::{Change, Condition};
+use synod_facts::{Change, Condition};
 use synod_jobs_placement::format_bytes;
 
 /// A standby waits for its node for this many intervals, so that a reboot causes no full copy.

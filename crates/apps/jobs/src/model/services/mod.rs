@@ -2,6 +2,7 @@
 
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
+pub mod names;
 pub(crate) mod release;
 pub mod rollout;
 

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use synod_cli_base::note;
 use synod_compose::{Build, Source};
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::Registry;
+use synod_jobs_images::Registry;
 use synod_oci::{Digest, ImageReference};
-use synod_s3_client::inventory::Provenance;
+use synod_s3_records::inventory::Provenance;
 
 /// The programs that can build, in order of preference.
 const ENGINES: [&str; 2] = ["docker", "podman"];

@@ -10,9 +10,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_cli_base::note;
 use synod_compose::{Build, Project};
-use synod_jobs_records::Registry;
+use synod_jobs_images::Registry;
 use synod_oci::{Digest, ImageReference};
-use synod_s3_client::inventory::Provenance;
+use synod_s3_records::inventory::Provenance;
 
 /// The result for one image.
 pub(super) enum Outcome {

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
 use synod_compose::{Answer, BindVolume, Edits, Project};
-use synod_jobs_records::{Archive, JobSnapshot, VolumeKey};
+use synod_jobs_images::Archive;
+use synod_jobs_records::{JobSnapshot, VolumeKey};
 use synod_oci::project_files::{Comparison, Entry, Listing, Preferences, Proposal, Tree};
 use synod_operations::volume_transfer::compare_project_files;
 

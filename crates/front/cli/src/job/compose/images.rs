@@ -13,7 +13,8 @@ use synod_cli_base::{note, printable};
 use synod_compose::{ImageSource, Project, Service};
 use synod_jobs_client::JobClient;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::{JobSnapshot, Registry};
+use synod_jobs_records::JobSnapshot;
+use synod_jobs_images::Registry;
 use synod_oci::Digest;
 use synod_s3_client::PullEvent;
 

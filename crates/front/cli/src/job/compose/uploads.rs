@@ -11,7 +11,8 @@ use synod_cli_base::note;
 use synod_compose::{Project, Service, Source, Upload};
 use synod_jobs_client::ZoneLookup;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::{Archive, JobSnapshot, Registry};
+use synod_jobs_images::{Archive, Registry};
+use synod_jobs_records::JobSnapshot;
 use synod_oci::Mount;
 use synod_oci::project_files::Tree;
 

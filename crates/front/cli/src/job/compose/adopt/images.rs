@@ -9,9 +9,10 @@ use ring::digest::{SHA256, digest};
 use synod_adoption::{Image, UNCHANGED, compose_up};
 use synod_cli_base::note;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::{JobSnapshot, Registry, SavedImage};
+use synod_jobs_records::JobSnapshot;
+use synod_jobs_images::{Registry, SavedImage};
 use synod_oci::Digest;
-use synod_s3_client::inventory::Provenance;
+use synod_s3_records::inventory::Provenance;
 use tempfile::TempDir;
 
 /// Returns whether its digests show that a stored image is Docker's. Depending on Docker's kind of store, an

@@ -13,7 +13,8 @@ use synod_cli_base::printable;
 use synod_compose::{Build, Project};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::api::ImageResponse;
-use synod_jobs_records::{ImageReference, JobSnapshot, PinnedImage, Registry};
+use synod_jobs_records::{ImageReference, JobSnapshot, PinnedImage};
+use synod_jobs_images::Registry;
 
 struct Team<'a> {
     deploy: &'a DeployArgs,

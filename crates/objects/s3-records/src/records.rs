@@ -6,7 +6,16 @@ use serde::{Deserialize, Serialize};
 /// The prefix of all object store keys.
 pub const ROOT: &str = "synod/s3/";
 
-/// The key of the [`crate::KeyPair`] record.
+/// An S3 key pair.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct KeyPair {
+    /// AWS_ACCESS_KEY_ID
+    pub access_key: String,
+    /// AWS_SECRET_ACCESS_KEY
+    pub secret_key: String,
+}
+
+/// The key of the [`KeyPair`] record.
 pub const KEY_PAIR_KEY: &str = synod_kv_coordination::S3_ACCESS;
 
 #[derive(Clone, Serialize, Deserialize, Debug)]

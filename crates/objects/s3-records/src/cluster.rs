@@ -7,7 +7,7 @@ pub const NODES: &str = "synod/s3/node/";
 /// The path at which a node's client listener serves the members' S3 URLs.
 pub const URLS_PATH: &str = "/synod/objects/urls";
 /// The bucket with all images.
-pub const IMAGES: &str = "synod-images";
+pub const IMAGES: &str = synod_kv_coordination::S3_IMAGES_BUCKET;
 /// The query parameter with which a `HEAD` asks only whether the repository itself has a blob or a
 /// manifest. The answer is status 204 or 404. An older node ignores it, and never answers with 204.
 pub const OWN_PARAM: &str = "synod-own";

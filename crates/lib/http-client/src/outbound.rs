@@ -1,10 +1,8 @@
-//! The HTTP client of image pulls, downloads, backups and [`crate::S3Client`].
+//! The HTTP client of S3 stores, registries, DNS providers and downloads.
 
 mod download;
 
 pub use download::download;
-pub use synod_http_client::{Failure, Network, find_cause, is_loopback};
-pub(crate) use synod_http_client::{LoginUrl, error_chain};
 
 use bytes::Bytes;
 use http::header::PROXY_AUTHORIZATION;
@@ -17,7 +15,7 @@ use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
-use synod_http_client::{Body, BoxFuture, Client, Verify, refusal, system_roots};
+use crate::{Failure, Network, error_chain, find_cause, Body, BoxFuture, Client, Verify, refusal, system_roots};
 
 /// The idle timeout of pooled connections, which is shorter than that of servers.
 const POOL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,7 +77,7 @@ impl HttpClient {
         ca_variable: &'static str,
     ) -> Result<HttpClient, String> {
         let tls = trust.tls_config()?;
-        let dialer = network.dialer(tls.clone(), synod_client::detour::connect).with_tls(tls, None);
+        let dialer = network.dialer(tls.clone(), crate::detour::connect).with_tls(tls, None);
         let client = Client::pooled(dialer, pool_size, POOL_TIMEOUT);
 
         Ok(HttpClient { client, network: network.clone(), ca_variable })
@@ -114,7 +112,7 @@ impl HttpClient {
         }
     }
 
-    fn classify(&self, host: &str, error: &synod_http_client::Error) -> Failure {
+    fn classify(&self, host: &str, error: &crate::Error) -> Failure {
         let reason = format!("{host}: {}", error_chain(error.source().unwrap_or(error)));
         match (find_cause::<Failure>(error), find_cause::<rustls::Error>(error)) {
             (Some(failure), _) => failure.clone(),

@@ -1,6 +1,6 @@
 //! IDs of blobs, the units of storage and replication.
 
-pub use crate::signing::hex;
+use synod_base::hex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;

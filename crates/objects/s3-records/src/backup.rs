@@ -4,7 +4,7 @@
 use crate::blob_id::BlobId;
 use crate::records::{Encryption, ROOT};
 use crate::signing::{encode, encode_path, sign_outgoing};
-use crate::{KeyPair, time};
+use crate::KeyPair;
 use bytes::Bytes;
 use http::Method;
 use serde::{Deserialize, Serialize};
@@ -216,7 +216,7 @@ impl UnsignedRequest<'_> {
         }
         let request = request.header("host", host).body(self.body.clone());
         let (mut head, body) = request.map_err(|e| e.to_string())?.into_parts();
-        sign_outgoing(&mut head, key_pair, "us-east-1", &body, time::now() / 1_000)?;
+        sign_outgoing(&mut head, key_pair, "us-east-1", &body, synod_clock::now_ms() / 1_000)?;
         Ok(http::Request::from_parts(head, body))
     }
 }

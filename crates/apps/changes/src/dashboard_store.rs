@@ -4,9 +4,7 @@
 //! ordinary keys, so the caller's key permissions apply. The console's `dashboard_store.js` imports and
 //! removes dashboards in the same way.
 
-use crate::dashboard::{
-    BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name,
-};
+use synod_api_records::dashboard::{BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name};
 use synod_client::{Change, Client, Condition};
 use synod_facts::Error;
 

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 use synod_client::Client;
-use synod_jobs_records::{Job, JobError, PinnedImage, Registry};
+use synod_jobs::{Job, JobError, PinnedImage};
+use synod_jobs_images::Registry;
 
 /// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
 /// same image even if the tag moves. `ca` is a file with the registry's certificate authority.
-pub async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Result<Job, JobError> {
+pub(crate) async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Result<Job, JobError> {
     let Some(PinnedImage { name, digest: None }) =
         job.image.take_if(|image| image.digest.is_none())
     else {
@@ -21,7 +22,7 @@ pub async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Resu
 }
 
 /// Returns the paths that an image declares with `VOLUME`.
-pub async fn image_volumes(
+pub(crate) async fn image_volumes(
     client: &Client,
     image: PinnedImage,
     ca: Option<&Path>,

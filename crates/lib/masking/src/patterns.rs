@@ -10,16 +10,16 @@ const QUOTES: [char; 2] = ['"', '\''];
 /// The words that precede the credential in an `Authorization` header.
 const SCHEMES: &str = "apikey basic bearer bot negotiate ntlm token";
 
-pub(super) fn has_digit(text: &str) -> bool {
+pub(crate) fn has_digit(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_digit())
 }
 
-pub(super) fn long_runs(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn long_runs(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|run| run.len() >= KEY_BYTES_MIN)
 }
 
 /// Tells a credential from the next word of a sentence, as in `bad token: expired`.
-pub(super) fn is_opaque(word: &str) -> bool {
+pub(crate) fn is_opaque(word: &str) -> bool {
     word.len() >= SECRET_BYTES_MIN && has_digit(word) || long_runs(word).next().is_some()
 }
 
@@ -113,7 +113,7 @@ fn labelled_value(text: &str, at: usize) -> Option<Range<usize>> {
 }
 
 /// Finds the values after `password=`, `"token":`, `Authorization:`, `Bearer` and the like.
-pub(super) fn labelled_values(text: &str) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn labelled_values(text: &str) -> impl Iterator<Item = Range<usize>> {
     let named = text.match_indices(['=', ':']).filter_map(|(at, _)| labelled_value(text, at));
 
     let bearers = text.match_indices("Bearer ").chain(text.match_indices("bearer "));
@@ -124,13 +124,13 @@ pub(super) fn labelled_values(text: &str) -> impl Iterator<Item = Range<usize>> 
 }
 
 /// Finds the passwords in URLs, and the labelled values.
-pub(super) fn passwords(text: &str) -> Vec<Range<usize>> {
+pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
     let in_urls = text.match_indices("://").filter_map(|(at, _)| url_password(text, at + 3));
     in_urls.filter(|range| !range.is_empty()).chain(labelled_values(text)).collect()
 }
 
 /// Returns the words of a command line that follow a flag such as `--password`.
-pub(super) fn flag_values(line: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn flag_values(line: &str) -> impl Iterator<Item = &str> {
     let pairs = line.split_whitespace().zip(line.split_whitespace().skip(1));
     pairs.filter_map(|(flag, word)| {
         let value = word.trim_matches(QUOTES);

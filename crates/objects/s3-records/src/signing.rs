@@ -1,12 +1,12 @@
 //! AWS Signature Version 4: the parts that a client and a server compute alike.
 
-use crate::{KeyPair, time};
+use crate::KeyPair;
 use http::Method;
 use http::header::{AUTHORIZATION, HOST, HeaderValue};
 use http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{digest, hmac};
-pub use synod_base::hex;
+use synod_base::hex;
 
 /// The name of the signature algorithm.
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -122,7 +122,7 @@ pub fn presign(
     now: u64,
     expires: u64,
 ) -> String {
-    let date = time::compact(now);
+    let date = synod_formats::format_compact(now);
     let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
     let credential = format!("{}/{scope}", key_pair.access_key);
     let expires = expires.to_string();
@@ -156,7 +156,7 @@ pub fn sign_outgoing(
     body: &[u8],
     now: u64,
 ) -> Result<(), String> {
-    let date = time::compact(now);
+    let date = synod_formats::format_compact(now);
     let payload = sha256(body);
     let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
     head.headers.insert("x-amz-date", value(&date)?);

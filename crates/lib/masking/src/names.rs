@@ -19,7 +19,7 @@ const IDENTIFIERS: &str = "commit digest image release revision sha tag version"
 
 /// How strongly a name suggests that its value is secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Secrecy {
+pub(crate) enum Secrecy {
     Unlikely,
     Likely,
     Certain,
@@ -40,7 +40,7 @@ fn words(name: &str) -> Vec<String> {
     spaced.split_whitespace().map(str::to_owned).collect()
 }
 
-pub(super) fn is_among(word: &str, list: &str) -> bool {
+pub(crate) fn is_among(word: &str, list: &str) -> bool {
     list.split(' ').any(|listed| listed.eq_ignore_ascii_case(word))
 }
 
@@ -55,7 +55,7 @@ fn is_hint(word: &str) -> bool {
         || word.contains("passw")
 }
 
-pub(super) fn secrecy(name: &str) -> Secrecy {
+pub(crate) fn secrecy(name: &str) -> Secrecy {
     let words = words(name);
     let Some(last) = words.last() else { return Secrecy::Unlikely };
 
@@ -71,16 +71,16 @@ pub(super) fn secrecy(name: &str) -> Secrecy {
     if is_likely { Secrecy::Likely } else { Secrecy::Unlikely }
 }
 
-pub(super) fn ends_in(name: &str, list: &str) -> bool {
+pub(crate) fn ends_in(name: &str, list: &str) -> bool {
     words(name).last().is_some_and(|last| is_among(last, list))
 }
 
-pub(super) fn is_identifier(name: &str) -> bool {
+pub(crate) fn is_identifier(name: &str) -> bool {
     ends_in(name, IDENTIFIERS)
 }
 
 /// Returns whether its name makes the value of a variable or a flag secret.
-pub(super) fn marks_secret(name: &str, value: &str) -> bool {
+pub(crate) fn marks_secret(name: &str, value: &str) -> bool {
     // Base64 can begin with a slash too, but hardly lacks capitals.
     let is_path = value.starts_with('/') && !value.contains(char::is_uppercase);
     match secrecy(name) {

@@ -2,14 +2,20 @@
 //!
 //! **Invariant**: a variable that [`is_secret_variable`] hides is also masked where a program has
 //! printed it, unless its value is too short to recognise or is part of a public name.
+//!
+//! **Where to look**: `names.rs` judges the names of variables, `patterns.rs` finds secrets by their form,
+//! and `credentials.rs` finds them in a spec.
+//!
+//! **Must not know**: where a text comes from, and who reads it.
 
 mod credentials;
 mod names;
 mod patterns;
+mod text;
 
 pub use credentials::{credentials_in_argument, credentials_in_variable};
+pub use text::plain;
 
-use crate::text::plain;
 use patterns::{flag_values, has_digit, labelled_values, long_runs, passwords};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;

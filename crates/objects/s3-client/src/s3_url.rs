@@ -1,4 +1,5 @@
-//! `s3://` URLs of objects and prefixes.
+//! `s3://` URLs of objects and prefixes. As in the AWS command line, the key is taken literally: `%`, `?`, `#`
+//! and `..` mean nothing, so a parser of URLs would name another object.
 
 use std::fmt;
 

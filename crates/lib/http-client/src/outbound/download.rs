@@ -1,6 +1,7 @@
 //! Fetches a public file.
 
-use super::{HttpClient, Network, Trust, error_chain, is_loopback};
+use super::{HttpClient, Trust};
+use crate::{Network, error_chain, is_loopback};
 use bytes::Bytes;
 use http::header::{LOCATION, USER_AGENT};
 use http::{Request, Response, StatusCode, Uri};
@@ -8,7 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::io::Write;
 use std::time::Duration;
-use synod_http_client::resolve_redirect;
+use crate::resolve_redirect;
 
 const REDIRECTS_MAX: usize = 5;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
