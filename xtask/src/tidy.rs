@@ -13,6 +13,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-formats", 0, &[]),
     ("synod-facts", 0, &["synod-advice", "synod-base"]),
     ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
@@ -220,6 +221,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "formats",
     "facts",
     "consensus",
     "kv-state",
@@ -251,7 +253,9 @@ pub const PURE: &[&str] = &[
 ];
 
 /// Names banned in pure crates, with the reasons.
-const BANNED: [(&str, &str); 11] = [
+const BANNED: [(&str, &str); 13] = [
+    ("Timestamp::now", "time comes in as a Tick"),
+    ("Zoned::now", "time comes in as a Tick"),
     ("std::time", "time comes in as a Tick"),
     ("Instant::now", "time comes in as a Tick"),
     ("SystemTime", "time comes in as a Tick"),
