@@ -97,6 +97,7 @@ const WITHIN_LAYERS: &[(&str, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "formats",
     "facts",
     "masking",
     "consensus",
@@ -129,7 +130,9 @@ pub const PURE: &[&str] = &[
 ];
 
 /// Names banned in pure crates, with the reasons.
-const BANNED: [(&str, &str); 11] = [
+const BANNED: [(&str, &str); 13] = [
+    ("Timestamp::now", "time comes in as a Tick"),
+    ("Zoned::now", "time comes in as a Tick"),
     ("std::time", "time comes in as a Tick"),
     ("Instant::now", "time comes in as a Tick"),
     ("SystemTime", "time comes in as a Tick"),
@@ -145,6 +148,9 @@ const BANNED: [(&str, &str); 11] = [
 
 /// The pure core of `crates/apps/jobs`. It also leaves logging to its callers.
 const JOBS_MODEL: &str = "crates/apps/jobs/src/model/";
+
+/// The pure core of `crates/data/operations`.
+const OPERATIONS_MODEL: &str = "crates/data/operations/src/model/";
 
 /// The records leave logging to their callers too, who use the one function in [`JOBS_EVENT_LOG`].
 const JOBS_RECORDS: &str = "crates/apps/jobs-records/src/";
@@ -289,12 +295,15 @@ fn check_dependencies(name: &str, dependencies: &[&str], findings: &mut Vec<Stri
     for to in dependencies {
         let Some((its_height, its_layer)) = layer_of(to) else { continue };
         if its_height > height || its_height == height && !listed.contains(to) {
-            findings.push(format!("{name} (layer {layer}) must not depend on {to} (layer {its_layer})"));
+            findings.push(format!(
+                "{name} (layer {layer}) must not depend on {to} (layer {its_layer})"
+            ));
         }
     }
 
     for to in listed.iter().filter(|to| !dependencies.contains(to)) {
-        findings.push(format!("{name} does not depend on {to}: remove that from xtask/src/tidy.rs"));
+        findings
+            .push(format!("{name} does not depend on {to}: remove that from xtask/src/tidy.rs"));
     }
 }
 
@@ -340,8 +349,9 @@ fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
 }
 
 fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
-    let is_model =
-        name.starts_with(JOBS_MODEL) || name.starts_with(JOBS_RECORDS) && name != JOBS_EVENT_LOG;
+    let is_model = name.starts_with(JOBS_MODEL)
+        || name.starts_with(OPERATIONS_MODEL)
+        || name.starts_with(JOBS_RECORDS) && name != JOBS_EVENT_LOG;
     let logging = is_model.then_some(("tracing", "return a JobEvent for the caller to log"));
     let pure = is_model || PURE.iter().any(|p| name.contains(&format!("/{p}/src/")));
     // The conformance suite is test code that stores outside the crate also run.

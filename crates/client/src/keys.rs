@@ -1,6 +1,5 @@
 //! Local mirrors of key ranges, and conditional writes.
 
-use synod_facts::{Change, Condition, Entry};
 use crate::{Client, Error, Sequencer, fenced};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -11,6 +10,7 @@ use synod_api_proto::etcdserverpb::request_op::Request as OneOp;
 use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::mvccpb::event::EventType;
+use synod_facts::{Change, Condition, Entry};
 use synod_kv_coordination::{JOBS, JOBS_HEADER};
 use synod_task::BoxFuture;
 use tokio::sync::mpsc;

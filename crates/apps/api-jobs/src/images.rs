@@ -7,7 +7,11 @@ use synod_jobs_images::Registry;
 
 /// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
 /// same image even if the tag moves. `ca` is a file with the registry's certificate authority.
-pub(crate) async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Result<Job, JobError> {
+pub(crate) async fn pin_image(
+    client: &Client,
+    mut job: Job,
+    ca: Option<&Path>,
+) -> Result<Job, JobError> {
     let Some(PinnedImage { name, digest: None }) =
         job.image.take_if(|image| image.digest.is_none())
     else {

@@ -1,10 +1,10 @@
 //! Reads job state from this node's replica.
 
-use synod_facts::KeyspaceError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_client::Entry;
+use synod_facts::KeyspaceError;
 use synod_jobs::{Entries, JobError, JobSnapshot, Obstacles, Scope, Visibility, now_ms};
 use synod_kv_coordination::Principal;
 use synod_kv_coordination::txn::between;

@@ -1,6 +1,5 @@
 //! The job API: `POST /synod/v1/job/METHOD`, with JSON in both directions.
 
-use synod_facts::{KeyspaceError, ErrorKind};
 use crate::Config;
 use crate::access::{self, Permissions};
 use crate::replica::{Replica, unavailable};
@@ -11,6 +10,7 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+use synod_facts::{ErrorKind, KeyspaceError};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};

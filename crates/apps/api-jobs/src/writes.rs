@@ -1,6 +1,7 @@
 //! The job API's methods that change jobs and volumes.
 
 use crate::access::{Permissions, scope_to_check};
+use crate::images::pin_image;
 use crate::replica::unavailable;
 use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
 use serde_json::{Value, json};
@@ -8,8 +9,10 @@ use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
 use synod_jobs::api::{ChangeResponse, ForgetRequest, ImageRequest, ImageResponse};
 use synod_jobs::model::releases::forget_releases;
-use synod_jobs::{ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility, ZoneLookup, now_ms};
-use crate::images::pin_image;
+use synod_jobs::{
+    ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility,
+    ZoneLookup, now_ms,
+};
 use synod_kv_coordination::{JOBS, prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::{Error, WriteCredentials};

@@ -5,7 +5,6 @@
 //! agent. The protocol is one JSON value per line. The next agent may be a later release, so
 //! messages can only be added.
 
-use synod_jobs::spec::lifecycle::DEFAULT_GRACE;
 use crate::hooks::{Failure, HookSpec, Lifecycle, Runner};
 use crate::main_process::Supervised;
 use crate::run_as::RunAs;
@@ -23,13 +22,13 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
 use synod_jobs::logs::OutputStream;
+use synod_jobs::spec::lifecycle::DEFAULT_GRACE;
 use synod_jobs::{RunEnd, now_ms};
 use synod_jobs_containers::{Network, NetworkSpec};
 use synod_jobs_output::files::OutputWriter;
 use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 use synod_process::{
-    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of,
-    serve_forks,
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of, serve_forks,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;

@@ -2,7 +2,6 @@
 //!
 //! It calls the nodes' job API. Only a snapshot of all jobs is read from the keys themselves.
 
-use synod_facts::{KeyspaceError, ErrorKind};
 use crate::now_ms;
 use crate::{ZoneLookup, masking};
 use serde::Serialize;
@@ -11,6 +10,7 @@ use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror, Reply};
+use synod_facts::{ErrorKind, KeyspaceError};
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_jobs_records::api::{
     ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
@@ -401,7 +401,8 @@ impl JobClient {
         loop {
             // Its ID keeps a repetition from taking effect twice.
             match self.call_once("release", &request).await {
-                Err(JobError::Cluster(KeyspaceError::Unavailable(_))) if attempts.next().is_some() => {}
+                Err(JobError::Cluster(KeyspaceError::Unavailable(_)))
+                    if attempts.next().is_some() => {}
                 done => return done,
             }
         }

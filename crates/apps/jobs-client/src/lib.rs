@@ -22,6 +22,6 @@ mod watch;
 pub use client::{
     ATTEMPTS_MAX, JobClient, dry_run, explain_pending, explain_unplaceable, publish_load,
 };
-pub use synod_clock::now_ms;
 pub use journal::Journal;
+pub use synod_clock::now_ms;
 pub use time_zones::ZoneLookup;

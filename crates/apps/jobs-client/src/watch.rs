@@ -1,9 +1,9 @@
 //! Watches the jobs in a scope.
 
-use synod_facts::KeyspaceError;
 use crate::JobClient;
 use std::time::Duration;
 use synod_client::Mirror;
+use synod_facts::KeyspaceError;
 use synod_jobs_records::api::{ReadRequest, ReadResponse};
 use synod_jobs_records::{Entries, JobError, JobSnapshot, Scope};
 use tokio::sync::watch;

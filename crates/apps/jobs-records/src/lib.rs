@@ -13,7 +13,7 @@
 //! - `api.rs`: the messages of the job API.
 //! - `status/`: reports. `scheduling/` explains why tasks wait, and `scheduling/usage.rs` measures memory.
 //! - `services/`: versions, and the health of instances. `periodic/` has the schedules.
-//! - `releases/`: the records of releases, and their progress. `history/` records who changed what.
+//! - `releases/`: the records of releases, and their progress. `history/` stores who changed what.
 //! - `volumes/`: volumes, standbys and their failover, stored operations, and trials.
 //!
 //! **Must not know**: the scheduler's rounds, how a release advances, the job client, how a task runs.
@@ -84,9 +84,7 @@ pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
 pub use synod_oci::{Digest, ImageReference, PinnedImage};
-pub use volumes::backup::{AutomaticDump, DumpAction, DumpTarget};
 pub use volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
-pub use volumes::flush::RedisFlush;
 pub use volumes::load::{
     DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };

@@ -11,6 +11,7 @@
 //!   with `projection.rs`, which runs the scheduler on a copy.
 //! - `model/services/`: rollouts and autoscaling. `model/periodic/` starts the scheduled jobs.
 //! - `model/releases/`: the releases of whole applications (`docs/internals/releases.md`).
+//! - `model/history/`: derives who changed what from a transaction.
 //! - `model/tests/`: the simulations, which also cover the rules in `synod-jobs-records`.
 //!
 //! **Manual**: `docs/use/jobs.md` and `docs/use/deploy.md`.

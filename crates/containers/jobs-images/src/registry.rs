@@ -5,15 +5,18 @@ mod push;
 
 pub use push::SavedImage;
 
-use synod_oci::{PinnedImage, Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::{Client, connect_tcp};
 use synod_kv_coordination::S3_ACCESS;
+use synod_oci::{
+    Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest,
+    PinnedImage, Platform,
+};
+use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
 use synod_s3_records::KeyPair;
 use synod_s3_records::cluster::{IMAGES, NODES, NodeRecord, URLS_PATH};
-use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
 
 /// The connect timeout, after which the next node is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,13 +14,13 @@ use std::process::Output;
 use std::time::Duration;
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::{Extension, PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE};
+use synod_formats::DAY_MS;
 use synod_jobs_client::now_ms;
 use synod_kv_coordination::txn::{change_if, put};
 use synod_kv_services::Keyspace;
 use synod_kv_state::Command;
 use synod_s3_client::S3Url;
 use synod_s3_records::signing::sha256;
-use synod_formats::DAY_MS;
 
 pub(super) const UPKEEP_KEY: &str = "synod/backup/upkeep";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -33,9 +33,9 @@ use settings::{Identity, MISSING_CREDENTIALS, Settings};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-use synod_s3_client::S3Url;
 use synod_http_client::outbound::{HttpClient, Trust};
 use synod_http_client::{Network, find_cause};
+use synod_s3_client::S3Url;
 use synod_s3_records::signing::encode_path;
 use tokio::runtime::Runtime;
 

@@ -138,7 +138,9 @@ fn end(target: &Target, name: &str) -> Result<()> {
 /// Breaks the locks that are dated in the future, and so would not expire.
 pub(crate) fn end_postdated(target: &Target) -> Result<()> {
     for (name, lock) in list_locks(target)? {
-        if lock.exists && !lock.is_ended && renewed_ms(target, &name, &lock)? > synod_clock::now_ms() + LOCK_TTL_MS
+        if lock.exists
+            && !lock.is_ended
+            && renewed_ms(target, &name, &lock)? > synod_clock::now_ms() + LOCK_TTL_MS
         {
             end(target, &name)?;
         }

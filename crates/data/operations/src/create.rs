@@ -2,6 +2,7 @@
 
 use crate::cluster::{self, ClusterObjects, StateStream};
 use crate::location::Location;
+use crate::model::backup::dump_targets;
 use crate::rebuild::{ReleaseWatch, announce_succession};
 use crate::summary::{has_saved_namesake, report_left_out, to_json};
 use crate::{Backups, Context, OpResult, new_runtime, volumes};
@@ -17,7 +18,6 @@ use synod_base::printable;
 use synod_facts::Record;
 use synod_jobs_client::now_ms;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::volumes::backup::dump_targets;
 use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_s3_records::backup::BlobRange;
 use tokio::runtime::Runtime;

@@ -1,5 +1,6 @@
 //! `synod rollback --with-data`: unpacks a restore point beside the volumes, and switches code and data.
 
+use crate::model::sequence::{Effect, Outcome, Sequence};
 use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::volume_move::{HEALTH_TIMEOUT, run_on_node};
 use crate::volume_transfer::{Reseeder, read_application_keys};
@@ -12,7 +13,7 @@ use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::api::ReleasesRequest;
 use synod_jobs_records::releases::{Action, DataReturn, RunState};
 use synod_jobs_records::volumes::operations::{DataRollback, Wait};
-use synod_jobs_records::volumes::sequence::{Directory, Effect, Health, Outcome, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Directory, Health, Source};
 use synod_jobs_records::{JobSnapshot, Scope, VolumeId, volume_label};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

@@ -1,6 +1,7 @@
 //! Gives an application's volumes their data before the release that mounts them.
 
 use crate::cluster::Jobs;
+use crate::model::sequence::Sequence;
 use crate::sequence::{Runner, new_id};
 use crate::volumes::RemoteCommand;
 use crate::{Context, OpResult, volume_transfer};
@@ -9,7 +10,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs_client::now_ms;
-use synod_jobs_records::volumes::sequence::{Health, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::switch::{plan_replacement, plan_switch};
 use synod_jobs_records::{
     Job, JobSnapshot, Stored, VolumeKey, VolumeRecord, VolumeSwitch, volume_label,

@@ -2,7 +2,7 @@
 
 use crate::transfer::orphan_advice;
 use synod_jobs_records::volumes::orphans::{is_assigned, orphaned_volumes};
-use synod_jobs_records::volumes::sequence::{Directory, Phase, SequenceState, Source};
+use synod_jobs_records::volumes::sequence_state::{Directory, Phase, SequenceState, Source};
 use synod_jobs_records::{JobSnapshot, volume_label};
 
 /// Describes the orphans that exist if a sequence ends now.
@@ -34,7 +34,7 @@ pub(crate) fn describe(state: &SequenceState, view: &JobSnapshot) -> Vec<String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_jobs_records::volumes::sequence::Health;
+    use synod_jobs_records::volumes::sequence_state::Health;
     use synod_jobs_records::{Stored, VolumeId, VolumeRecord};
 
     #[test]

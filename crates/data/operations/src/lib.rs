@@ -9,6 +9,7 @@
 //! - Messages and results leave only as [`Event`]s and return values.
 //!
 //! **Where to look**
+//! - `model/`: the pure decisions: how a backup treats each volume, and the steps of the sequence.
 //! - `context.rs`: how an operation reports events and stores its steps.
 //! - `create.rs`, `trial.rs`, `volume_move.rs`, `recover.rs`: backups, trials, moves and restores.
 //! - `sequence.rs`: runs the steps that give a volume other data.
@@ -29,6 +30,7 @@ pub mod fill;
 mod leftovers;
 mod load;
 mod location;
+pub mod model;
 pub mod objects;
 pub mod ownership;
 pub mod postgres_upgrade;

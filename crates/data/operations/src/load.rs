@@ -1,6 +1,7 @@
 //! Loads dumps into the instances of a running cluster. `synod_jobs` decides each step.
 
 use crate::cluster::call;
+use crate::model::sequence::{Aftermath, Effect, Outcome, Sequence};
 use crate::sequence::{Runner, Turn, new_id};
 use crate::volumes::RemoteCommand;
 use crate::{Context, OpResult};
@@ -8,7 +9,7 @@ use std::time::Duration;
 use synod_backup::{Repository, VolumeCopy};
 use synod_base::printable;
 use synod_jobs_client::JobClient;
-use synod_jobs_records::volumes::sequence::{Aftermath, Effect, Health, Outcome, Sequence};
+use synod_jobs_records::volumes::sequence_state::Health;
 use synod_jobs_records::{
     Database, Job, JobSnapshot, LoadRequest, PendingLoad, RESTORE_VARIABLE, Script, volume_label,
 };

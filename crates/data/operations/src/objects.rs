@@ -39,7 +39,15 @@ pub async fn call_node(
     body: &[u8],
 ) -> OpResult<(u16, Vec<u8>)> {
     let host = address_of(url);
-    let path = presign(key_pair, method, host, path, &[query], synod_clock::now_ms() / 1_000, PRESIGN_TTL_SECS);
+    let path = presign(
+        key_pair,
+        method,
+        host,
+        path,
+        &[query],
+        synod_clock::now_ms() / 1_000,
+        PRESIGN_TTL_SECS,
+    );
     let request = anonymous(method.clone(), url, &path).body(bytes::Bytes::copy_from_slice(body));
     let response = access.exchange(url, request, MAX_RESPONSE_BYTES).await;
     response.map(|r| (r.status().as_u16(), r.into_body().into())).map_err(|e| e.to_string())

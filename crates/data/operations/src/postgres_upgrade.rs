@@ -10,6 +10,8 @@ mod instance;
 mod workbench;
 
 use crate::cluster::{Jobs, call, with_retries};
+use crate::model::postgres_upgrade::{Cutover, NextWrite, Upgrade};
+use crate::model::postgres_upgrade::{is_settled, plan_upgrade};
 use crate::volume_move::wait_for_services;
 use crate::volume_transfer::Reseeder;
 use crate::{Context, OpResult};
@@ -20,7 +22,7 @@ use synod_base::printable;
 use synod_client::SessionOptions;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::volumes::operations::Wait;
-use synod_jobs_records::volumes::postgres_major::{Cutover, DatabaseUpgrade, NextWrite, Upgrade};
+use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
 use synod_jobs_records::volumes::switch::wake_tasks_of;
 use synod_jobs_records::{ApplicationKeys, JobSnapshot, VolumeKey};
 
@@ -84,11 +86,11 @@ fn plan(jobs: &Jobs<'_>, request: &DatabaseUpgrade) -> OpResult<Option<(Upgrade,
     let (view, upgrade) = loop {
         let view = jobs.view()?;
         let is_late = started.elapsed() > SETTLE_TIMEOUT;
-        was_interrupted |= !request.is_settled(&view);
+        was_interrupted |= !is_settled(request, &view);
 
-        match request.plan(&view) {
+        match plan_upgrade(request, &view) {
             Ok(None) => return Ok(None),
-            Ok(Some(upgrade)) if is_late || request.is_settled(&view) => break (view, upgrade),
+            Ok(Some(upgrade)) if is_late || is_settled(request, &view) => break (view, upgrade),
             Err(reason) if is_late || !was_interrupted => return Err(reason),
             _ => std::thread::sleep(POLL_INTERVAL),
         }

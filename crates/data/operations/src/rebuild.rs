@@ -1,17 +1,18 @@
 //! Keeps backups in step with releases, and a rebuilt cluster in step with its original.
 
 use crate::cluster::{Jobs, with_retries};
+use crate::model::backup::DumpTarget;
 use crate::{Context, OpResult};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::lineage::{DISMISSED_KEY, ORIGIN_KEY, Origin, SUCCESSORS_KEY, Successors};
 use synod_backup::release_notes::saved_releases_key;
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_facts::Record;
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::releases::ReleaseStandings;
 use synod_jobs_records::volumes::postgres_major::major_changes;
-use synod_jobs_records::{DumpTarget, VOLUME_COPIES_KEY, VolumeCopies};
-use synod_formats::format_timestamp_ms;
+use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
 
 /// For this long, each extra backup tries to give a volume its first copy.
 const NEW_VOLUME_MS: u64 = 86_400_000;

@@ -1,6 +1,7 @@
 //! Runs the [`Sequence`] that gives volumes other data: reads snapshots, stores states, commits writes and
 //! waits. A driver only plans, and carries out the effects that depend on its source.
 
+use crate::model::sequence::{Aftermath, Effect, Failure, Outcome, Sequence, Step, Wait};
 use crate::volume_move::delete_replaced;
 use crate::volume_transfer::Reseeder;
 use crate::{Context, OpResult, leftovers, with_timeout};
@@ -10,9 +11,8 @@ use synod_client::{Session, SessionOptions};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::volumes::operations;
 use synod_jobs_records::volumes::replicas::reseedable_with;
-use synod_jobs_records::volumes::sequence::{
-    Aftermath, Directory, Effect, Failure, Health, Outcome, Phase, Sequence, SequenceState, Source,
-    Step, Wait,
+use synod_jobs_records::volumes::sequence_state::{
+    Directory, Health, Phase, SequenceState, Source,
 };
 use synod_jobs_records::{
     ApplicationKeys, Job, JobSnapshot, JobWrite, SeedSource, VolumeKey, volume_label,

@@ -2,6 +2,7 @@
 
 use crate::cluster::Jobs;
 use crate::dump::parent_of;
+use crate::model::sequence::{Effect, Sequence};
 use crate::sequence::{Runner, new_id};
 use crate::volume_move::{select as select_volume, wait_for_services};
 use crate::volume_transfer::Reseeder;
@@ -19,7 +20,7 @@ use synod_jobs_client::now_ms;
 use synod_jobs_placement::{format_bytes, validate_name};
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::volumes::replicas::database_with;
-use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::switch::{plan_replacement, plan_switch};
 use synod_jobs_records::{
     DEFAULT_APPLICATION, JobSnapshot, SeedSource, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,

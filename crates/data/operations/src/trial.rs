@@ -25,7 +25,7 @@ use synod_client::claim::{Claim, Terms};
 use synod_client::{Change, SessionOptions};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::JobSnapshot;
-use synod_jobs_records::volumes::backup::job_excluding;
+use synod_jobs_records::volumes::coverage::job_excluding;
 use synod_jobs_records::volumes::operations::Wait;
 use tokio::runtime::Runtime;
 

@@ -3,6 +3,7 @@
 
 mod standby;
 
+use crate::model::sequence::{Effect, Outcome, Sequence};
 use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::{Context, OpResult, volume_transfer, with_timeout};
 use serde_json::json;
@@ -11,9 +12,7 @@ use synod_jobs_client::exec::{FrameKind, VolumeOperation};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::operations::{OldData, VolumeMove};
-use synod_jobs_records::volumes::sequence::{
-    Effect, Health, Outcome, Sequence, SequenceState, Source,
-};
+use synod_jobs_records::volumes::sequence_state::{Health, SequenceState, Source};
 use synod_jobs_records::volumes::standby::planned::plan_move_to_standby;
 use synod_jobs_records::volumes::switch::{plan_move, volume_group};
 use synod_jobs_records::{JobSnapshot, VolumeId, VolumeKey, VolumeSwitch, volume_label};

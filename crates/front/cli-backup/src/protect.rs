@@ -9,9 +9,9 @@ use synod_base::format_timestamp_ms;
 use synod_cli::client::OutputFormat;
 use synod_cli::host;
 use synod_cli_base::{note, printable};
+use synod_formats::DAY_MS;
 use synod_jobs_client::now_ms;
 use synod_operations::{Backups, Location};
-use synod_formats::DAY_MS;
 
 const REPAIR_REACH_MS: u64 = 7 * DAY_MS;
 

@@ -8,7 +8,7 @@ use synod_backup::wal_archive::WalArchive;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
 use synod_jobs_records::releases::ReleaseStandings;
-use synod_jobs_records::volumes::backup::job_excluding;
+use synod_jobs_records::volumes::coverage::job_excluding;
 use synod_jobs_records::volumes::replicas::database_with;
 use synod_jobs_records::{Job, JobSnapshot, VolumeKey, volume_label};
 use synod_kv_coordination::KEYRING;

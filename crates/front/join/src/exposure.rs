@@ -5,8 +5,8 @@
 //! - The list is in the order of repair. Whatever could fetch a new secret comes before that secret.
 //! - Nothing is listed that has ended with the person, such as a pair that is bound to the credential.
 
-use serde::Deserialize;
 use crate::messages::{Creator, CredentialInfo, Leftover, LeftoverKind, TokenInfo};
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_advice::{self as advice, Command};
 use synod_api_records::routes::{certificate_file, certificate_key};

@@ -14,9 +14,9 @@
 mod endings;
 mod errors;
 mod findings;
-mod masking;
 mod harms;
 mod mail;
+mod masking;
 mod records;
 mod round;
 mod routes;
@@ -46,7 +46,8 @@ use synod_notify::NodeReport;
 
 // The record of an application's removal hides its incidents from the name's next owner.
 const _: () = assert!(
-    synod_jobs::history::REMOVAL_RETENTION_MS >= 2 * synod_notify::RETENTION_DAYS * synod_formats::DAY_MS
+    synod_jobs::history::REMOVAL_RETENTION_MS
+        >= 2 * synod_notify::RETENTION_DAYS * synod_formats::DAY_MS
 );
 
 /// Resolves to the body of a response, or to `None` if there is none.

@@ -1,7 +1,7 @@
 //! Sends the weekly report to the receivers that ask for it, while this node leads.
 
-use crate::masking::mask_finding;
 use crate::Service;
+use crate::masking::mask_finding;
 use crate::store::StoredReceiver;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

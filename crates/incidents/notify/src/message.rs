@@ -1,9 +1,9 @@
 //! Findings, and the messages about them.
 
 use crate::text::{head, tail, whole_remedy};
-use synod_masking::plain;
 use crate::{Ending, Signature};
 use serde::{Deserialize, Serialize};
+use synod_masking::plain;
 
 /// The limit on a title, bytes.
 const TITLE_BYTES_MAX: usize = 250;

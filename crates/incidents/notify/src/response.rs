@@ -1,9 +1,9 @@
 //! Interprets a receiver's response.
 
 use crate::text::head;
-use synod_masking::plain;
 use crate::{Format, Post, Receiver};
 use serde_json::Value;
+use synod_masking::plain;
 
 /// Maximum bytes of a response that an error quotes.
 const QUOTED_BYTES_MAX: usize = 200;

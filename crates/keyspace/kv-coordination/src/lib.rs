@@ -58,8 +58,8 @@ pub use auth::reserved_keys::{
     is_reserved, reserved_overlap, split_around_keyring,
 };
 pub use auth::reserved_keys::{
-    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_IMAGES_BUCKET, S3_SECRET,
-    S3_USERS, covers_secret, is_secret,
+    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS,
+    S3_IMAGES_BUCKET, S3_SECRET, S3_USERS, covers_secret, is_secret,
 };
 pub use auth::workers::{
     JOINS, VolumeWrite, WORKER_ROLE, is_worker_txn, worker_name, worker_role_grants, worker_user,

@@ -4,6 +4,10 @@ mod download;
 
 pub use download::download;
 
+use crate::{
+    Body, BoxFuture, Client, Failure, Network, Verify, error_chain, find_cause, refusal,
+    system_roots,
+};
 use bytes::Bytes;
 use http::header::PROXY_AUTHORIZATION;
 use http::{Request, Response, StatusCode};
@@ -15,7 +19,6 @@ use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
-use crate::{Failure, Network, error_chain, find_cause, Body, BoxFuture, Client, Verify, refusal, system_roots};
 
 /// The idle timeout of pooled connections, which is shorter than that of servers.
 const POOL_TIMEOUT: Duration = Duration::from_secs(15);

@@ -27,5 +27,4 @@ mod tests {
     fn colours_and_controls_are_removed() {
         assert_eq!(plain("\n\x1b[1;31mred\x1b[0m\r\n\tx\x07\u{202e}y\x1b[\n"), "red\n\txy");
     }
-
 }

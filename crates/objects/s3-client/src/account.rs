@@ -1,9 +1,9 @@
 //! The endpoint and credentials, from the standard AWS environment variables.
 
-use synod_http_client::outbound::Trust;
 use http::Uri;
-use synod_s3_records::KeyPair;
 use std::path::PathBuf;
+use synod_http_client::outbound::Trust;
+use synod_s3_records::KeyPair;
 
 /// The variables that are read. Processes that act on a user's behalf need them too.
 pub const ENV_VARIABLES: [&str; 8] = [

@@ -10,14 +10,14 @@ pub use settings::{DOCKER_HUB, DOCKER_HUB_NAMES, PullSettings};
 pub use synod_http_client::Login as RegistryLogin;
 
 use crate::S3Account;
-use synod_s3_records::inventory::Provenance;
-use synod_http_client::outbound::{HttpClient, Trust};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use source::{Download, Source};
 use std::time::Duration;
+use synod_http_client::outbound::{HttpClient, Trust};
 use synod_oci::{Descriptor, Digest, MANIFEST_MAX, Manifest, Platform};
+use synod_s3_records::inventory::Provenance;
 
 /// A request to copy an image. Names, tags and digests must be valid.
 pub struct ImageCopy<'a> {

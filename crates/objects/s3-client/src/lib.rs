@@ -30,6 +30,6 @@ pub use images::{
 };
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
+pub use s3_url::S3Url;
 pub use transport::{S3Client, describe_response, is_transient};
 pub use upload::PendingUpload;
-pub use s3_url::S3Url;

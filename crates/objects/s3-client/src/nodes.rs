@@ -1,11 +1,11 @@
 //! Synod-specific queries for node addresses and object locations.
 
 use crate::S3Url;
-use synod_s3_records::cluster::{HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders};
 use crate::transport::{ClientRequest, PendingResponse, S3Client, wait_for_response};
 use http::Method;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+use synod_s3_records::cluster::{HOLDERS_HEADER, HOLDERS_PARAM, NODES_VALUE, ObjectHolders};
 
 /// The maximum number of concurrent queries.
 const MAX_CONCURRENT_QUERIES: usize = 16;

@@ -1,12 +1,12 @@
 //! Listing, reading, writing and batch-deleting objects.
 
 use crate::transport::{ClientRequest, S3Client};
-use synod_s3_records::xml::{self, Element, XmlWriter};
 use crate::{ObjectReader, S3Url};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::Method;
 use percent_encoding::percent_decode_str;
 use std::io::{self, ErrorKind};
+use synod_s3_records::xml::{self, Element, XmlWriter};
 
 /// The maximum number of keys per `DeleteObjects` request.
 const DELETE_BATCH_SIZE: usize = 1_000;

@@ -1,10 +1,6 @@
 //! Signs, sends and retries requests.
 
-use synod_http_client::outbound::{HttpClient, read_body};
-use synod_http_client::Network;
-use synod_s3_records::signing::{encode, encode_path};
 use crate::{S3Account, S3Url};
-use synod_s3_records::{signing, xml};
 use bytes::Bytes;
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -13,6 +9,10 @@ use std::io::{self, ErrorKind};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use synod_http_client::Network;
+use synod_http_client::outbound::{HttpClient, read_body};
+use synod_s3_records::signing::{encode, encode_path};
+use synod_s3_records::{signing, xml};
 use tokio::runtime::Runtime;
 
 /// The number of attempts. Retries use exponential backoff starting at `INITIAL_BACKOFF`.

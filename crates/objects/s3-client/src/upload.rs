@@ -3,11 +3,11 @@
 use crate::S3Url;
 use crate::objects::parse_xml;
 use crate::transport::{ClientRequest, S3Client, response_error};
-use synod_s3_records::xml::XmlWriter;
 use http::Method;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
+use synod_s3_records::xml::XmlWriter;
 
 /// The minimum part size. S3 requires 5 MiB for all parts but the last.
 const PART_BYTES: u64 = 8 << 20;

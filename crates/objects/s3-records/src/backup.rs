@@ -1,10 +1,10 @@
 //! What a backup needs to know of the object store: the blobs that keys refer to, and the requests that
 //! read and write them.
 
+use crate::KeyPair;
 use crate::blob_id::BlobId;
 use crate::records::{Encryption, ROOT};
 use crate::signing::{encode, encode_path, sign_outgoing};
-use crate::KeyPair;
 use bytes::Bytes;
 use http::Method;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,9 @@
 //! IDs of blobs, the units of storage and replication.
 
-use synod_base::hex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
+use synod_base::hex;
 
 /// A blob ID: a timestamp plus random bytes, so generating one needs no coordination.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -20,9 +20,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_http::{Body, respond};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
-pub use synod_s3_records::backup::BACKUP_PARAM;
-use synod_s3_records::backup::{BackupRequest, BlobRange, BlobRef, HOLD_TTL_MS, READ_BYTES_MAX, READ_RANGES_MAX};
 use synod_s3_placement::{Candidate, Redundancy, choose_holders};
+pub use synod_s3_records::backup::BACKUP_PARAM;
+use synod_s3_records::backup::{
+    BackupRequest, BlobRange, BlobRef, HOLD_TTL_MS, READ_BYTES_MAX, READ_RANGES_MAX,
+};
 
 /// The number of blobs that one request reads at the same time.
 const CONCURRENT_READS: usize = 8;
@@ -283,7 +285,9 @@ mod tests {
     use crate::replicas::connector::PeerConnector;
     use crate::test_nodes::TestCluster;
     use http::Method;
-    use synod_s3_records::backup::{ObjectRecord, bucket_key, may_refer_to_blobs, object_prefix, referenced_blobs};
+    use synod_s3_records::backup::{
+        ObjectRecord, bucket_key, may_refer_to_blobs, object_prefix, referenced_blobs,
+    };
 
     #[test]
     fn backups_read_the_keys_and_records_that_the_store_writes() {

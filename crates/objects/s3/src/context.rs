@@ -1,7 +1,6 @@
 //! Shared state of a node's object store.
 
 use crate::disk::blob_id::{BlobId, random};
-use synod_base::hex;
 use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
@@ -12,6 +11,7 @@ use crate::replicas::connector::PeerConnector;
 use crate::replicas::peer_client::PeerClient;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_base::hex;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_s3_placement::Redundancy;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};

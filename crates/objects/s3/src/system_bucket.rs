@@ -51,7 +51,8 @@ impl SystemBucket {
             if ctx.keys.get(keys::bucket(name)).await?.is_none() {
                 let mut change = WriteBatch::default();
                 change.conditions.push(mod_revision_eq(keys::bucket(name), 0));
-                let record = BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() };
+                let record =
+                    BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() };
                 change.put(keys::bucket(name), &record);
                 // A failed condition means that another node has created it.
                 ctx.keys.commit(change).await?;

@@ -1,12 +1,12 @@
 //! An in-process test cluster with an in-memory keyspace.
 
+use crate::auth::sigv4;
+use crate::metadata::keyspace as keys;
 use crate::metadata::keyspace::{
     KEY_PAIR_KEY, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, WriteBatch,
 };
 use crate::metadata::keyspace::{Snapshot, bucket_grant_prefix};
 use crate::server::{ObjectStore, ObjectStoreConfig, start};
-use crate::auth::sigv4;
-use crate::metadata::keyspace as keys;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -240,8 +240,14 @@ impl TestCluster {
         body: &[u8],
     ) -> Response<Incoming> {
         let host = self.serving[node].addresses[0].to_string();
-        let signed =
-            sigv4::signed_headers(&self.access, &method, &host, path, headers, synod_clock::now_ms() / 1_000);
+        let signed = sigv4::signed_headers(
+            &self.access,
+            &method,
+            &host,
+            path,
+            headers,
+            synod_clock::now_ms() / 1_000,
+        );
         self.send(method, &format!("http://{host}{path}"), signed, body).await
     }
 

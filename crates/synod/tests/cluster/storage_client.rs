@@ -59,7 +59,8 @@ impl Storage {
 
     pub fn s3(&self, method: &str, path: &str, query: &[(&str, &str)], body: &str) -> Reply {
         let parsed = method.parse().unwrap();
-        let path = presign(&self.access, &parsed, "x", path, query, synod_clock::now_ms() / 1_000, 600);
+        let path =
+            presign(&self.access, &parsed, "x", path, query, synod_clock::now_ms() / 1_000, 600);
         self.send(method, &path, "", body.as_bytes())
     }
 

@@ -132,13 +132,13 @@ pub struct Entry {
     pub is_manual: bool,
     /// Set for the request that has begun a run.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) run: Option<RunOrigin>,
+    pub run: Option<RunOrigin>,
 }
 
 /// Lets the leader's later writes find the request that they carry out.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
-pub(super) struct RunOrigin {
+pub struct RunOrigin {
     pub id: u64,
     /// By job: the superseded run that has asked for its step.
     pub inherited: BTreeMap<String, u64>,

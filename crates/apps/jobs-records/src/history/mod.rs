@@ -1,7 +1,7 @@
 //! The history of each application: who changed what, and when.
 //!
-//! No command writes an entry. The node that commits a transaction [derives](Commit::record) the
-//! entries from the keys that it writes, and the author from its connection.
+//! No command writes an entry. The node that commits a transaction derives the
+//! entries from the keys that it writes, and the author from its connection (`Commit` in `synod-jobs`).
 //!
 //! **Invariants**
 //! - The keys are below the keyring, which no version of Synod lets a client write.
@@ -9,17 +9,14 @@
 //! - A history is deleted with its application, in the same transaction. If a removal goes
 //!   unrecorded, the name's next owner still sees none of the past.
 
-mod derive;
 mod entry;
-mod runs;
-mod settings;
-mod store;
-mod tenure;
+pub mod settings;
+pub mod store;
+pub mod tenure;
 
 pub use crate::spec::private::HIDDEN;
-pub use derive::{CERTIFICATES, Commit, TRACKED_PREFIXES, Write, tracks};
-pub use entry::{Author, Entry, Kind, Setting, Verb};
+pub use entry::{Author, Entry, Kind, RunOrigin, Setting, Verb};
 pub use settings::is_size;
 pub use settings::{flatten, of_jobs as changed_settings};
 pub use store::{ENTRIES, History, Page, Query, REMOVAL_RETENTION_MS, append, removed_ms};
-pub use tenure::{application_exists, owned_since_ms};
+pub use tenure::{Write, application_exists, owned_since_ms};

@@ -27,7 +27,7 @@ pub fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>)
     }
 }
 
-pub(super) fn shorten(text: &str) -> String {
+pub fn shorten(text: &str) -> String {
     match text.len() > TEXT_BYTES_MAX {
         true => format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]),
         false => text.to_owned(),
@@ -64,7 +64,7 @@ fn compare(sides: [Value; 2], show: &dyn Fn(&str, Vec<String>) -> String) -> Vec
 }
 
 /// Compares records that hold no secret.
-pub(super) fn of_plain(sides: [Value; 2]) -> Vec<Setting> {
+pub fn of_plain(sides: [Value; 2]) -> Vec<Setting> {
     compare(sides, &|_, words| words.join(" "))
 }
 
@@ -125,7 +125,7 @@ pub fn of_jobs(old: &Job, new: &Job) -> Vec<Setting> {
     })
 }
 
-pub(super) fn of_routes(sides: [Value; 2]) -> Vec<Setting> {
+pub fn of_routes(sides: [Value; 2]) -> Vec<Setting> {
     let sides = sides.map(|mut route| {
         if let Some(fields) = route.as_object_mut() {
             if let Some(Value::Object(options)) = fields.remove("options") {

@@ -8,12 +8,13 @@
 //!
 //! Concurrent changes may take the same position. They do not conflict, because their hashes differ.
 
-use super::derive::{application_of_job, service_of_route};
 use super::{Entry, Kind, Setting, Verb, tenure};
+use crate::state::keys;
 use crate::state::records::{decode, encode};
-use crate::{Entries, JobError, ReadRange, Visibility};
+use crate::{Entries, JobError, JobRecord, ReadRange, Visibility};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_base::hash64;
@@ -33,7 +34,7 @@ pub const REMOVAL_RETENTION_MS: u64 = 180 * 86_400_000;
 const PAGE_ENTRIES_MAX: usize = 2 * LANE_ENTRIES_MAX;
 
 /// A `limit` of 0 reads all keys.
-pub(super) fn scan(read: ReadRange<'_>, prefix: &str, limit: usize) -> Result<Entries, JobError> {
+pub fn scan(read: ReadRange<'_>, prefix: &str, limit: usize) -> Result<Entries, JobError> {
     let range = prefix_range(prefix.as_bytes());
     read(range.key, range.end, limit)
 }
@@ -48,6 +49,18 @@ pub(super) fn stored_at(
 
 pub fn get(read: ReadRange<'_>, key: &str) -> Result<Option<Bytes>, JobError> {
     Ok(stored_at(read, key)?.map(|stored| stored.value))
+}
+
+pub fn application_in(job_record: &[u8]) -> Option<String> {
+    Some(decode::<JobRecord>(job_record)?.job.application_name().to_owned())
+}
+
+pub fn application_of_job(read: ReadRange<'_>, job: &str) -> Result<Option<String>, JobError> {
+    Ok(get(read, &keys::job(job))?.and_then(|value| application_in(&value)))
+}
+
+pub fn service_of_route(value: &[u8]) -> Option<String> {
+    Some(decode::<Value>(value)?["service"].as_str()?.to_owned())
 }
 
 fn lane_prefix(application: &str, lane: &str) -> String {
@@ -122,7 +135,7 @@ pub fn insert(read: ReadRange<'_>, entries: Vec<Entry>) -> Result<Vec<Change>, J
 }
 
 /// Returns the changes that replace an application's history with the entry for its removal.
-pub(super) fn close(read: ReadRange<'_>, removal: &Entry) -> Result<Vec<Change>, JobError> {
+pub fn close(read: ReadRange<'_>, removal: &Entry) -> Result<Vec<Change>, JobError> {
     let own_key = removal_key(&removal.application);
     let mut changes = vec![
         Change::DeleteAll(format!("{ENTRIES}{}/", removal.application)),

@@ -10,8 +10,7 @@
 //!   without its anchor marks the history as an earlier owner's.
 //! - Such a history is hidden, not deleted, because the application's jobs may only be unreadable.
 
-use super::derive::{Write, application_in};
-use super::store::{get, removed_ms, scan, stored_at};
+use super::store::{application_in, get, removed_ms, scan, stored_at};
 use crate::state::keys;
 use crate::state::records::{decode, encode};
 use crate::{DEFAULT_APPLICATION, JobError, JobRecord, ReadRange};
@@ -21,6 +20,10 @@ use std::collections::BTreeMap;
 use synod_facts::Change;
 
 const TENURES: &str = "synod/keyring/history/tenure/";
+
+/// A key's values before and after a write.
+pub type Sides = [Option<Bytes>; 2];
+pub type Write = (Bytes, Sides);
 
 #[derive(Serialize, Deserialize)]
 struct Tenure {
@@ -120,7 +123,7 @@ fn choose_anchor(
 }
 
 /// Returns the change that gives an application a tenure which outlasts a transaction, if it needs one.
-pub(super) fn renew(
+pub fn renew(
     read: ReadRange<'_>,
     writes: &[Write],
     application: &str,

@@ -89,7 +89,7 @@ impl JobSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
-        use crate::{Port, Stored, VolumeMount, VolumeRecord};
+    use crate::{Port, Stored, VolumeMount, VolumeRecord};
 
     fn stored<T>(record: T) -> Stored<T> {
         Stored { record, created: 1, modified: 1, session: 0 }

@@ -16,7 +16,7 @@ use synod_facts::{Change, Condition};
 use synod_jobs_placement::validate_name;
 
 /// The preemptor of an instance that a user restarts.
-pub(crate) const RESTART_PREEMPTOR: &str = "~restart";
+pub const RESTART_PREEMPTOR: &str = "~restart";
 
 /// A user's change. In the job API, the variant is the method and its fields are the request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]

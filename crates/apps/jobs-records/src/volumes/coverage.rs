@@ -3,10 +3,10 @@
 //! **Invariant**: a copy counts only for the data that it was made of, and not for a later namesake.
 
 use crate::state::keys;
-use crate::volumes::backup::job_excluding;
 use crate::volumes::replicas::database_with;
 use crate::volumes::wal_archive::is_moment_copy_volume;
 use crate::{Job, JobRecord, JobSnapshot, VolumeCopies, VolumeKey, VolumeRecord};
+use core::time::Duration;
 use std::collections::BTreeMap;
 use std::path::Path;
 use synod_oci::MountSource;
@@ -22,6 +22,13 @@ const VOLATILE_PATHS: [&str; 8] = [
     "/etc/localtime",
     "/etc/timezone",
 ];
+/// The variable in a job's environment that lists the volumes and host paths that need no backup, by
+/// their source or their mount path.
+const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
+/// The variable with the seconds for which a copy of its volumes may pause a job.
+const PAUSE_VARIABLE: &str = "SYNOD_BACKUP_PAUSE_S";
+/// The copies of all other applications wait meanwhile.
+const PAUSE_SECONDS_MAX: u64 = 600;
 
 impl VolumeRecord {
     /// Returns whether a backup that began at this time, and has a volume of this name, has this one.
@@ -44,7 +51,27 @@ pub fn last_backup_ms(view: &JobSnapshot, copies: &VolumeCopies, key: &VolumeKey
     })
 }
 
+/// Returns a job that keeps a volume out of backups. A stopped one has no say over a volume that is in use.
+pub fn job_excluding<'a>(view: &'a JobSnapshot, key: &VolumeKey) -> Option<&'a Job> {
+    let is_unused = view.volume_users(key).is_empty();
+    let jobs = view.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
+    jobs.map(|stored| &stored.record.job).find(|job| job.excludes_from_backups(&key.0))
+}
+
 impl Job {
+    /// Returns the pause to which the job's owner has agreed. A primary would lose its role in it.
+    pub fn permitted_pause(&self) -> Option<Duration> {
+        let seconds: u64 = self.command_in(PAUSE_VARIABLE)?.parse().ok()?;
+        self.primary_check().is_none().then(|| Duration::from_secs(seconds.min(PAUSE_SECONDS_MAX)))
+    }
+
+    /// Returns whether the job declines backups of a volume, or of a host path.
+    pub fn excludes_from_backups(&self, source: &str) -> bool {
+        let volumes = self.volumes.iter().map(|mount| (mount.name.as_str(), mount.path.as_str()));
+        let mut mounts = volumes.chain(self.host_data()).filter(|(own, _)| *own == source);
+        mounts.any(|(_, path)| self.lists_mount(EXCLUDE_VARIABLE, source, path))
+    }
+
     /// Lists the host paths in which the job can keep data, each with its mount path.
     pub fn host_data(&self) -> impl Iterator<Item = (&str, &str)> {
         let mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
@@ -61,7 +88,7 @@ impl Job {
 
 /// How backups treat a host path. Of several jobs that mount it, the greatest decides.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum HostStanding {
+pub enum HostStanding {
     /// Only a stopped service has a dump command for it, whose last dump retention must keep.
     Stopped,
     Undumped,
@@ -70,7 +97,7 @@ pub(super) enum HostStanding {
 }
 
 /// A machine's directory that jobs write to, and the job that decides about its backups.
-pub(super) struct HostData<'a> {
+pub struct HostData<'a> {
     pub node: &'a str,
     pub path: &'a str,
     pub job: &'a Job,
@@ -79,7 +106,7 @@ pub(super) struct HostData<'a> {
     submitted_ms: u64,
 }
 
-pub(super) fn host_data(view: &JobSnapshot) -> Vec<HostData<'_>> {
+pub fn host_data(view: &JobSnapshot) -> Vec<HostData<'_>> {
     let mut all = BTreeMap::<_, HostData<'_>>::new();
     let records = view.jobs.values().map(|stored| &stored.record);
 

@@ -67,7 +67,7 @@ impl Database {
     }
 
     /// Returns whether the job's image is named after this database, and so runs nothing else.
-    pub(crate) fn has_image(self, job: &Job) -> bool {
+    pub fn has_image(self, job: &Job) -> bool {
         let names: &[&str] = match self {
             Database::Postgresql => &["postgres", "pgvector", "postgis", "timescaledb"],
             Database::Mysql => &["mysql", "mariadb"],
@@ -121,7 +121,7 @@ impl Database {
     }
 
     /// Returns whether a job runs this database, provided that it mounts the data directory.
-    pub(super) fn runs_in(self, job: &Job) -> bool {
+    pub fn runs_in(self, job: &Job) -> bool {
         let is_evident = match self {
             _ if self.is_dumped_by(job) => return false,
             // No other program uses their directories.
@@ -212,7 +212,7 @@ impl Database {
 
     /// Returns whether a restore should take the dump instead of the files. Without an append-only
     /// file, the files of Redis may be an hour older than its data.
-    pub(crate) fn prefers_dump(self, job: &Job) -> bool {
+    pub fn prefers_dump(self, job: &Job) -> bool {
         let words = job.shell_words();
         // The server would not start on an empty volume.
         let needs_files = words.iter().any(|word| word.contains("/data/"))
@@ -423,7 +423,7 @@ impl Job {
     }
 
     /// Returns whether a backup may ask a Redis in this job for a snapshot, and may need one.
-    pub(super) fn gets_flushed(&self) -> bool {
+    pub fn gets_flushed(&self) -> bool {
         self.allows_automatic_dumps() && self.has_ports_to_itself() && !appends(&self.shell_words())
     }
 
@@ -467,7 +467,7 @@ impl Job {
 
     /// Returns a script that succeeds if Redis runs, and its volume has nothing but snapshots. Any
     /// image may do that, and its files alone would then lack the last writes.
-    pub(crate) fn redis_probe(&self) -> Option<Script> {
+    pub fn redis_probe(&self) -> Option<Script> {
         let redis = Database::Redis;
         let mounts = self.own_volumes().filter(|mount| redis.keeps_data_in(self, &mount.path));
         let [mount] = Vec::from_iter(mounts)[..] else { return None };

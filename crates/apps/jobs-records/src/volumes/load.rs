@@ -134,7 +134,7 @@ impl JobWrite {
         }
     }
 
-    pub(crate) fn require<T>(&mut self, key: String, stored: Option<&Stored<T>>) {
+    pub fn require<T>(&mut self, key: String, stored: Option<&Stored<T>>) {
         self.conditions.push(Condition::Modified(key, stored.map_or(0, |stored| stored.modified)));
     }
 
@@ -200,7 +200,7 @@ pub fn volume_condition(view: &JobSnapshot, job: &str, key: &VolumeKey) -> Volum
 }
 
 /// Returns the revision at which a request marked its volumes, if the marks are still its own.
-pub(super) fn marked_at(pending_loads: &PendingLoadTable, request: &LoadRequest) -> Option<i64> {
+pub fn marked_at(pending_loads: &PendingLoadTable, request: &LoadRequest) -> Option<i64> {
     let revision = |key: VolumeKey| {
         let own = pending_loads.get(&key).filter(|mark| mark.record == request.load);
         own.map(|mark| mark.modified)

@@ -1,10 +1,8 @@
 //! Volumes: their nodes, their backups and loads, their moves and their orphans.
 
-pub mod backup;
 pub mod coverage;
 pub mod databases;
 pub mod dump_scope;
-pub mod flush;
 pub mod load;
 pub mod operations;
 pub mod orphans;
@@ -14,7 +12,7 @@ pub mod placement;
 pub mod postgres_major;
 pub mod protection;
 pub mod replicas;
-pub mod sequence;
+pub mod sequence_state;
 pub mod standby;
 pub mod stateful;
 pub mod status;

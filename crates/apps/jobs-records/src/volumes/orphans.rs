@@ -221,32 +221,10 @@ pub fn adopt_volume(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::backup::dump_targets;
     use crate::{NodeOffer, PendingLoad, Stored};
 
     fn stored<T>(record: T) -> Stored<T> {
         Stored { record, created: 1, modified: 1, session: 0 }
-    }
-
-    #[test]
-    fn unreadable_record_fails_the_backup_and_makes_no_orphan() {
-        let id = VolumeId { name: "db".into(), instance: 0, created_ms: 1 };
-        for key in [keys::volume("db", 0), keys::pending_load("db", 0), keys::job("db")] {
-            let mut view = JobSnapshot::default();
-            let offer = NodeOffer { orphaned_volumes: vec![id.clone()], ..NodeOffer::default() };
-            view.offers.insert("a".into(), stored(offer));
-            if key != keys::volume("db", 0) {
-                let record = VolumeRecord { node: "a".into(), created_ms: 1, ..Default::default() };
-                view.volumes.insert(id.key(), stored(record));
-            }
-            view.unreadable.insert(key.clone(), 1);
-            let actions = Vec::from_iter(dump_targets(&view).into_iter().map(|one| one.action));
-            assert!(
-                matches!(&actions[..], [crate::DumpAction::Fail(why)] if why.contains(&key)),
-                "{actions:?}"
-            );
-            assert_eq!(orphaned_volumes(&view).count(), 0);
-        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl VolumeSwitch {
 
 impl JobWrite {
     /// Adds the write that makes a service or a schedule start anew with a spec, without its release step.
-    pub(crate) fn replace_spec(&mut self, view: &JobSnapshot, spec: &Job, now_ms: u64) {
+    pub fn replace_spec(&mut self, view: &JobSnapshot, spec: &Job, now_ms: u64) {
         let live = view.record(&spec.name);
         let mut record = JobRecord::from_submission(spec, live, now_ms);
         record.stopped = live.is_some_and(|live| live.stopped);
@@ -78,7 +78,7 @@ pub(super) fn grants_of_held_applications(
 }
 
 /// Returns a job that has to stop before a switch, and has not yet.
-pub(super) fn unstopped_job(view: &JobSnapshot, switch: &VolumeSwitch) -> Option<String> {
+pub fn unstopped_job(view: &JobSnapshot, switch: &VolumeSwitch) -> Option<String> {
     let is_paired = |job: &str| {
         view.record(job).zip(switch.release.as_ref()).is_some_and(|(live, release)| {
             live.job.application_name() == release.application && !live.job.is_temporary()

@@ -203,7 +203,7 @@ pub(crate) fn own_volumes_of<'a>(
 }
 
 /// Returns the placed tasks that own or share a volume.
-pub(crate) fn grants_with<'a>(
+pub fn grants_with<'a>(
     grants: &'a GrantTable,
     key: &'a VolumeKey,
 ) -> impl Iterator<Item = (&'a GrantKey, &'a Stored<Grant>)> {

@@ -1,33 +1,51 @@
 //! PostgreSQL's major versions, each of which reads only its own files.
 //!
 //! **Invariants**
-//! - The data has the version of the last spec that was healthy on it. An [`Upgrade`] changes both at once.
+//! - The data has the version of the last spec that was healthy on it. An upgrade changes both at once.
 //! - A version that is not known refuses nothing.
 
-mod cutover;
-mod script;
-#[cfg(test)]
-mod tests;
-mod upgrade;
-
-pub use cutover::{Cutover, NextWrite};
-pub use script::{Server, Task, compare_inventories};
-pub use upgrade::{DatabaseUpgrade, FormerMajor, Upgrade};
-
 use crate::state::snapshot::VolumeTable;
-use crate::{ImageReference, Job, JobSnapshot, VolumeId, VolumeMount};
+use crate::volumes::sequence_state::Directory;
+use crate::{ImageReference, Job, JobSnapshot, PinnedImage, VolumeId, VolumeMount};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
 /// The variable that states the version of an image whose tag does not. With `off`, nothing is checked.
-const MAJOR_VARIABLE: &str = "SYNOD_POSTGRES_MAJOR";
+pub const MAJOR_VARIABLE: &str = "SYNOD_POSTGRES_MAJOR";
 /// Other numbers in a tag count an application's own builds.
 const MAJORS: RangeInclusive<u32> = 10..=30;
 /// From this version on, the official image keeps each version's data in a directory of its own.
-const FIRST_WITH_OWN_DIRECTORY: u32 = 18;
-const HOME: &str = "/var/lib/postgresql";
-const MANUAL: &str = "docs/operate/postgres-upgrade.md";
+pub const FIRST_WITH_OWN_DIRECTORY: u32 = 18;
+pub const HOME: &str = "/var/lib/postgresql";
+pub const MANUAL: &str = "docs/operate/postgres-upgrade.md";
+
+/// The request of the operation. It has only the settings that must change together with the data,
+/// because a whole spec may hold secrets.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DatabaseUpgrade {
+    pub service: String,
+    pub image: PinnedImage,
+    pub volume: String,
+    /// The volume's mount point.
+    pub path: String,
+    pub pgdata: Option<String>,
+    pub stated_major: Option<String>,
+    /// Whether to return to the data from before the last upgrade.
+    pub undo: bool,
+}
+
+/// The data that a volume has left at its last change of the major version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FormerMajor {
+    pub major: u32,
+    pub directory: Directory,
+    pub left_ms: u64,
+    /// The image that can read the data. The registry keeps it for as long as a record names it.
+    pub image: Option<PinnedImage>,
+}
 
 fn reference_of(job: &Job) -> Option<ImageReference> {
     job.image.as_ref()?.name.parse().ok()
@@ -99,7 +117,7 @@ fn misfit(job: &Job, runs: u32, copied: u32) -> String {
 }
 
 /// Returns the major version of a service's data, and its volume.
-fn postgres_data<'a>(view: &'a JobSnapshot, service: &str) -> Option<(u32, &'a VolumeMount)> {
+pub fn postgres_data<'a>(view: &'a JobSnapshot, service: &str) -> Option<(u32, &'a VolumeMount)> {
     let record = view.record(service).filter(|live| live.job.postgres_major().is_some())?;
     let is_upgraded = |mount: &VolumeMount| former_major(&view.volumes, &mount.name).is_some();
     let proven = match &record.rollout.previous {
@@ -118,11 +136,11 @@ fn postgres_data<'a>(view: &'a JobSnapshot, service: &str) -> Option<(u32, &'a V
 }
 
 /// Like [`postgres_data`], if a new spec still mounts that volume.
-fn postgres_data_for<'a>(view: &'a JobSnapshot, job: &Job) -> Option<(u32, &'a VolumeMount)> {
+pub fn postgres_data_for<'a>(view: &'a JobSnapshot, job: &Job) -> Option<(u32, &'a VolumeMount)> {
     postgres_data(view, &job.name).filter(|(_, mount)| job.mounts(&mount.name))
 }
 
-pub(crate) fn former_major<'a>(volumes: &'a VolumeTable, volume: &str) -> Option<&'a FormerMajor> {
+pub fn former_major<'a>(volumes: &'a VolumeTable, volume: &str) -> Option<&'a FormerMajor> {
     let replicas = volumes.iter().filter(|(key, _)| key.0 == volume);
     let all = replicas.filter_map(|(_, stored)| stored.record.former_major.as_deref());
     all.max_by_key(|former| former.left_ms)

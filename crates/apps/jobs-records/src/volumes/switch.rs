@@ -80,7 +80,7 @@ impl VolumeSwitch {
     }
 
     /// Returns one of the volumes that another session holds.
-    pub(super) fn contended_volume(&self, view: &JobSnapshot, session: i64) -> Option<&VolumeKey> {
+    pub fn contended_volume(&self, view: &JobSnapshot, session: i64) -> Option<&VolumeKey> {
         let mut volumes = self.replaced.keys();
         volumes.find(|key| view.volume_holds.get(*key).is_some_and(|hold| hold.session != session))
     }

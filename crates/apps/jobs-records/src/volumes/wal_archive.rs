@@ -85,7 +85,7 @@ impl Job {
 
 /// Returns whether only a [copy](Job::copy_at) mounts a volume. If another service has taken the
 /// volume over, its data is there to stay.
-pub(super) fn is_moment_copy_volume(view: &JobSnapshot, name: &str) -> bool {
+pub fn is_moment_copy_volume(view: &JobSnapshot, name: &str) -> bool {
     let jobs = view.jobs.values().map(|stored| &stored.record.job);
     let users = jobs.filter(|job| job.volumes.iter().any(|mount| mount.name == name));
 
@@ -160,7 +160,6 @@ pub fn has_begun_copy(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::backup::dump_targets;
     use crate::{Stored, VolumeMount};
 
     #[test]
@@ -179,33 +178,6 @@ mod tests {
         assert_eq!(after(1, 11, true), None);
         assert_eq!(after(REPLAY_FAILED, 9, true), None);
         assert_eq!(after(REPLAY_FAILED, 11, false), None);
-    }
-
-    #[test]
-    fn volume_of_a_copy_is_backed_up_only_if_another_service_mounts_it() {
-        fn stored<T>(record: T) -> Stored<T> {
-            Stored { record, created: 1, modified: 1, session: 0 }
-        }
-
-        let add = |view: &mut JobSnapshot, job: Job| {
-            let json = serde_json::json!({ "job": job, "submitted_ms": 1 });
-            view.jobs.insert(job.name, stored(serde_json::from_value(json).unwrap()));
-        };
-        let original = Job {
-            isolation: Some(Isolation::default()),
-            volumes: vec![VolumeMount::new("data", "/data")],
-            ..Job::service("db")
-        };
-        let copy = original.copy_at(0).unwrap();
-
-        let mut view = JobSnapshot::default();
-        view.volumes.insert(("data-at-000000".into(), 0), stored(VolumeRecord::default()));
-        add(&mut view, copy.clone());
-        assert!(dump_targets(&view).is_empty());
-        assert!(without_temporary_jobs(view.clone()).volumes.is_empty());
-
-        add(&mut view, Job { volumes: copy.volumes, ..original });
-        assert_eq!(dump_targets(&view).len(), 1);
     }
 
     #[test]

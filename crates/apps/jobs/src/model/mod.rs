@@ -2,6 +2,7 @@
 //!
 //! The hidden modules are public only for the nodes' crates.
 
+pub mod history;
 pub(crate) mod periodic;
 pub mod releases;
 #[doc(hidden)]
@@ -11,6 +12,6 @@ pub mod services;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use synod_jobs_records::{history, units};
+pub use synod_jobs_records::units;
 #[doc(hidden)]
 pub use synod_jobs_records::{spec, state, volumes};

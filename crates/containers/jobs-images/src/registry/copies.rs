@@ -3,10 +3,10 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Digest, ImageReference};
-use synod_s3_records::inventory::StoredImage;
 use synod_s3_client::{
     DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
 };
+use synod_s3_records::inventory::StoredImage;
 
 /// Returns the host and repository that an image is pulled from, by Docker's rules.
 fn origin(reference: &ImageReference) -> (&str, String) {

@@ -56,7 +56,8 @@ impl Bucket {
     /// Reads the store's clock. A lock cannot be shortened, so this machine's must not decide its end.
     pub(super) fn time_ms(&self) -> io::Result<u64> {
         let response = self.send(&Call { query: &[("object-lock", "")], ..Call::default() })?;
-        let date = response.headers().get("date").and_then(|date| parse_http_date(date.to_str().ok()?));
+        let date =
+            response.headers().get("date").and_then(|date| parse_http_date(date.to_str().ok()?));
         let seconds = date.ok_or_else(|| io::Error::other("the store's answer has no date"))?;
         Ok(seconds * 1_000)
     }

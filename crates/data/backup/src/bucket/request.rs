@@ -9,9 +9,9 @@ use object_store::aws::AwsAuthorizer;
 use object_store::client::{HttpRequest, HttpRequestBody};
 use std::io;
 use std::time::Duration;
+use synod_formats::parse_timestamp;
 use synod_s3_client::describe_response;
 use synod_s3_records::signing::{encode, encode_path};
-use synod_formats::parse_timestamp;
 use synod_s3_records::xml::{self, Element};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);

@@ -91,7 +91,9 @@ fn lock_is_renewed_and_broken_where_nothing_can_be_deleted() {
 fn renewed_lock_of_version_0_4_is_held() {
     let (store, repository) = Store::start(Policy::Open);
     store.state().change("locks/backup-0a-1", Some("1".into()));
-    store.state().change("locks/backup-0a-1.renewed", Some(synod_clock::now_ms().to_string().into()));
+    store
+        .state()
+        .change("locks/backup-0a-1.renewed", Some(synod_clock::now_ms().to_string().into()));
 
     let pruning = repository.lock(LockKind::Prune).unwrap();
     assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);

@@ -5,14 +5,14 @@ use super::instance::Instance;
 use super::workbench::{self, Side, Workbench};
 use crate::OpResult;
 use crate::cluster::Jobs;
+use crate::model::postgres_upgrade::{Task, Upgrade, compare_inventories};
 use crate::transfer::Metered;
 use crate::volumes::RemoteCommand;
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, BufWriter, Write};
 use std::path::Path;
 use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
-use synod_jobs_records::volumes::postgres_major::{Task, Upgrade, compare_inventories};
-use synod_jobs_records::volumes::sequence::Directory;
+use synod_jobs_records::volumes::sequence_state::Directory;
 use synod_jobs_records::{VolumeSwitch, volume_label};
 
 /// An upgrade whose new version has accepted the database's settings and schema.

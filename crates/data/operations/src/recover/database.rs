@@ -14,15 +14,15 @@ use crate::volumes::RemoteCommand;
 use crate::{OpResult, replicas};
 use synod_backup::wal_archive::WalArchive;
 use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_records::releases::ROLLED_FORWARD;
 use synod_jobs_records::volumes::load::volume_condition;
-use synod_jobs_records::volumes::sequence::Source;
+use synod_jobs_records::volumes::sequence_state::Source;
 use synod_jobs_records::{
     ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
     etcd_prefix, volume_label,
 };
-use synod_formats::format_timestamp_ms;
 
 /// The restore of one database.
 pub(super) struct DatabaseRestore<'a> {
@@ -261,7 +261,10 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpRes
         plan.is_destructive |= displaces;
         let source = match &replay {
             Some(replay) => {
-                format!("its WAL archive, to {} or later", format_timestamp_ms(replay.window.mark.time_ms))
+                format!(
+                    "its WAL archive, to {} or later",
+                    format_timestamp_ms(replay.window.mark.time_ms)
+                )
             }
             None => format!("{source}, from replica {seed}, {why}"),
         };

@@ -4,6 +4,7 @@
 use super::dumps::Plan;
 use crate::OpResult;
 use crate::load::Loader;
+use crate::model::sequence::{Effect, Sequence};
 use crate::sequence::{Runner, new_id};
 use crate::summary::describe_copy;
 use crate::volumes::RemoteCommand;
@@ -13,7 +14,7 @@ use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::volumes::placement::volume_user;
-use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::standby::is_out_of_reach;
 use synod_jobs_records::volumes::switch::plan_replacement;
 use synod_jobs_records::{

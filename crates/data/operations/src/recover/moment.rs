@@ -4,19 +4,20 @@ use super::Recovery;
 use super::replay::{self, Replay};
 use crate::OpResult;
 use crate::load::Loader;
+use crate::model::sequence::{Effect, Sequence};
 use crate::saved::application_keys;
 use crate::sequence::{Runner, new_id, stored_states};
 use crate::volume_transfer::Reseeder;
 use serde_json::json;
 use std::time::Duration;
 use synod_backup::wal_archive::Window;
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::postgres_major::check_postgres_archive;
-use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::switch::plan_replacement;
 use synod_jobs_records::volumes::wal_archive::has_begun_copy;
 use synod_jobs_records::{ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeRecord};
-use synod_formats::format_timestamp_ms;
 
 /// How long after a moment its WAL is waited for, and the delay between two looks.
 const ARCHIVE_DELAY_MS: u64 = 90_000;
@@ -68,8 +69,9 @@ fn find_window(
         };
         let is_recent = now_ms().checked_sub(time_ms).is_some_and(|age| age < ARCHIVE_DELAY_MS);
         if time_ms < *end_ms || !is_recent {
-            let spans =
-                spans.iter().map(|(start, end)| format!("{} to {}", format_timestamp_ms(*start), format_timestamp_ms(*end)));
+            let spans = spans.iter().map(|(start, end)| {
+                format!("{} to {}", format_timestamp_ms(*start), format_timestamp_ms(*end))
+            });
             return Err(format!(
                 "the archive of {name} does not have {}. It has:\n  {}",
                 format_timestamp_ms(time_ms),
@@ -183,7 +185,8 @@ pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> OpResu
         reseeder.run(&recovery.runtime, &mut runner, &mut |_| Ok(()))?;
     }
 
-    if !records.iter().any(|(_, stored)| stored.record.loaded_from == format_timestamp_ms(time_ms)) {
+    if !records.iter().any(|(_, stored)| stored.record.loaded_from == format_timestamp_ms(time_ms))
+    {
         return Err(format!(
             "database {name} has returned to its earlier data, or was moved or restored meanwhile: check its data before you restore it again"
         ));

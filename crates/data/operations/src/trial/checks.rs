@@ -11,10 +11,10 @@ use crate::recover::replay::Replay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_backup::trials::{Outcome, VolumeTrials};
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::exec::{Builtin, SqliteReport};
 use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{Database, Job, Script};
-use synod_formats::format_timestamp_ms;
 
 /// The exit codes of a built-in check that cannot be made, or that finds no shell or program.
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];

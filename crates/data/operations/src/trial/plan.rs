@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 use synod_backup::trials::{Sample, Trials, WAL_KIND};
 use synod_backup::{Manifest, VolumeCopy};
-use synod_jobs_records::volumes::backup::job_excluding;
+use synod_jobs_records::volumes::coverage::job_excluding;
 use synod_jobs_records::volumes::status::volume_bytes;
 use synod_jobs_records::{
     CommandCheck, DEFAULT_APPLICATION, Database, ExtraResources, Isolation, Job, JobSnapshot,

@@ -1,5 +1,6 @@
 //! The client's side of giving a replicated database other data. `synod_jobs` plans the switch.
 
+use crate::model::sequence::{Effect, Outcome, Sequence};
 use crate::sequence::{Runner, new_id};
 use crate::{Context, OpResult, with_timeout};
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::volumes::placement::lacks_volume_data;
 use synod_jobs_records::volumes::postgres_major::check_postgres_orphan;
 use synod_jobs_records::volumes::replicas::{plan_reseed, reseed_progress, sole_primary};
-use synod_jobs_records::volumes::sequence::{Effect, Health, Outcome, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::{
     ApplicationKeys, Job, JobSnapshot, Reseed, ReseedProgress, SeedSource, VolumeKey, VolumeSwitch,
     etcd_prefix, volume_label,

@@ -3,13 +3,13 @@
 use super::output::Stored;
 use super::{Purpose, RemoteCommand, VolumeSaver};
 use crate::exec::CommandError;
+use crate::model::backup::{AutomaticDump, DumpTarget};
+use crate::model::backup::{automatic_dumps, has_kept_running};
+use crate::model::flush::RedisFlush;
+use crate::model::flush::redis_flushes;
 use std::time::{Duration, Instant};
 use synod_backup::{BackupError, Dump, InstanceVolumes, VolumeData};
-use synod_jobs_records::volumes::backup::{automatic_dumps, has_kept_running};
-use synod_jobs_records::volumes::flush::redis_flushes;
-use synod_jobs_records::{
-    AUTOMATIC_DUMP_VARIABLE, AutomaticDump, Database, DumpTarget, Job, RedisFlush, Script, VolumeId,
-};
+use synod_jobs_records::{AUTOMATIC_DUMP_VARIABLE, Database, Job, Script, VolumeId};
 
 /// The exit code of a script that has nothing to do.
 const EXIT_SKIPPED: u8 = 77;

@@ -1,9 +1,9 @@
 //! Chooses the earlier copy of files on which a new one builds. The node compares the volumes with that
 //! copy's index, so a poor choice only costs time.
 
+use crate::model::backup::DumpTarget;
 use std::collections::BTreeMap;
 use synod_backup::{Dump, InstanceVolumes, Repository};
-use synod_jobs_records::DumpTarget;
 
 /// The number of backups that are searched, from the latest.
 const BACKUPS_MAX: usize = 200;

@@ -8,7 +8,9 @@ use synod_cli_base::input::Confirmation;
 use synod_jobs_records::JobSnapshot;
 use synod_jobs_records::releases::{Action, Deployment, Intent, Plan};
 use synod_jobs_records::volumes::operations::Command;
-use synod_jobs_records::volumes::postgres_major::{DatabaseUpgrade, Upgrade};
+use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
+use synod_operations::model::postgres_upgrade::Upgrade;
+use synod_operations::model::postgres_upgrade::{plan_upgrade, upgrade_before};
 use synod_operations::postgres_upgrade;
 
 /// The databases whose major version a deployment changes.
@@ -20,8 +22,8 @@ impl Upgrades {
         let mut found = Vec::new();
         for job in deployment.services.iter().filter_map(|service| service.spec.as_ref()) {
             let refusal = |reason: String| format!("nothing was deployed: {}: {reason}", job.name);
-            if let Some(request) = DatabaseUpgrade::before(view, job, undo).map_err(refusal)?
-                && let Some(upgrade) = request.plan(view).map_err(refusal)?
+            if let Some(request) = upgrade_before(view, job, undo).map_err(refusal)?
+                && let Some(upgrade) = plan_upgrade(&request, view).map_err(refusal)?
             {
                 found.push((request, upgrade));
             }

@@ -1,6 +1,5 @@
 //! Streams a job's output.
 
-use synod_facts::KeyspaceError;
 use super::log_search::SearchArgs;
 use super::output::OutputClient;
 use super::terminal_filter::TerminalFilter;
@@ -13,6 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
 use synod_client::address_of;
+use synod_facts::KeyspaceError;
 use synod_jobs_client::{JobClient, explain_pending};
 use synod_jobs_logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs_records::api::OFFSET_HEADER;

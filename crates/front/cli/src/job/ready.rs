@@ -1,6 +1,5 @@
 //! Waits, within the command's timeout, for a cluster that is starting.
 
-use synod_facts::KeyspaceError;
 use super::{never_fits, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use synod_cli_base::connect::is_worth_waiting_for;
 use synod_cli_base::{access, note};
 use synod_client::Error;
+use synod_facts::KeyspaceError;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::{Job, JobError, JobSnapshot, NodeState};
 use tokio::time::{Instant, sleep};
@@ -35,7 +35,9 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
     let mut last = None;
     let waited = with_timeout(connect, async {
         // The command's own request reports any other error.
-        while let Err(JobError::Cluster(KeyspaceError::Unavailable(reason))) = jobs.check_ready().await {
+        while let Err(JobError::Cluster(KeyspaceError::Unavailable(reason))) =
+            jobs.check_ready().await
+        {
             let is_first = last.replace(reason).is_none();
             if !may_be_starting(connect).await {
                 break;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use synod_cli_base::note;
 use synod_client::Client;
 use synod_compose::PathPatterns;
-use synod_jobs_placement::format_bytes;
 use synod_jobs_images::{Archive, Registry};
+use synod_jobs_placement::format_bytes;
 use synod_jobs_records::Job;
 use synod_oci::{Content, Mount, MountSource};
 

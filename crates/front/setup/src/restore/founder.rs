@@ -15,6 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use synod_cli_base::note;
 use synod_client::Client;
+use synod_formats::{DAY_MS, format_timestamp_ms, parse_timestamp};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::releases::ReleaseStandings;
 use synod_jobs_records::volumes::replicas::database_with;
@@ -22,7 +23,6 @@ use synod_jobs_records::{JobSnapshot, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
-use synod_formats::{DAY_MS, format_timestamp_ms, parse_timestamp};
 
 /// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";

@@ -2,7 +2,7 @@
 
 use crate::apply::Attempt;
 use serde::{Deserialize, Serialize};
-use synod_jobs_records::volumes::backup::job_excluding;
+use synod_jobs_records::volumes::coverage::job_excluding;
 use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::{Job, JobSnapshot, VolumeKey};
 

@@ -15,9 +15,9 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 use synod_cli_base::note;
 use synod_client::Access;
+use synod_formats::parse_timestamp;
 use synod_jobs_records::releases::ReleaseStandings;
 use synod_join::messages::CLIENT_PORT;
-use synod_formats::parse_timestamp;
 use tempfile::NamedTempFile;
 use tokio::task::JoinSet;
 

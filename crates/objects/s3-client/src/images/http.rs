@@ -1,12 +1,12 @@
 //! Requests to registries.
 
-use synod_http_client::Failure;
-use synod_http_client::outbound::{HttpClient, read_body};
 use bytes::Bytes;
 use http::Response;
 use http::header::{HeaderName, USER_AGENT};
 use http::request::Builder;
 use hyper::body::Incoming;
+use synod_http_client::Failure;
+use synod_http_client::outbound::{HttpClient, read_body};
 use synod_oci::MANIFEST_MAX;
 
 pub(super) async fn send(

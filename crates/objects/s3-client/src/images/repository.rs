@@ -3,10 +3,6 @@
 use super::http::{header, read_small, send};
 use super::source::Download;
 use crate::S3Account;
-use synod_s3_records::cluster::OWN_PARAM;
-use synod_s3_records::inventory::{IMAGES_PATH, PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
-use synod_http_client::outbound::{HttpClient, read_body};
-use synod_http_client::Network;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION};
@@ -16,7 +12,13 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use std::io::Read;
 use std::time::Duration;
+use synod_http_client::Network;
+use synod_http_client::outbound::{HttpClient, read_body};
 use synod_oci::{Digest, Manifest};
+use synod_s3_records::cluster::OWN_PARAM;
+use synod_s3_records::inventory::{
+    IMAGES_PATH, PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM,
+};
 
 /// The time limit for a response to any other request than a chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

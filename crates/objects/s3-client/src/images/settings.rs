@@ -1,7 +1,7 @@
 //! The variables that say how other registries are reached.
 
-use synod_http_client::{LoginUrl, Network, is_loopback};
 use std::time::Duration;
+use synod_http_client::{LoginUrl, Network, is_loopback};
 
 /// The variable with the mirrors: `[REGISTRY=]URL`, separated by commas.
 const MIRRORS_VARIABLE: &str = "SYNOD_REGISTRY_MIRRORS";

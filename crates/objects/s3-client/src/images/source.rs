@@ -1,12 +1,8 @@
 //! Reads an image from another registry. Failed requests are retried with exponential backoff, and
 //! a broken download resumes where it stopped.
 
-use url::Url;
 use super::http::{header, read_small, send};
 use super::{PullEvent, RegistryLogin};
-use synod_http_client::{Failure, LoginUrl, error_chain};
-use synod_http_client::outbound::HttpClient;
-use synod_s3_records::signing::encode;
 use bytes::Bytes;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, RETRY_AFTER,
@@ -17,7 +13,11 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
 use std::time::{Duration, SystemTime};
+use synod_http_client::outbound::HttpClient;
+use synod_http_client::{Failure, LoginUrl, error_chain};
 use synod_oci::{Descriptor, Digest, MEDIA_TYPES};
+use synod_s3_records::signing::encode;
+use url::Url;
 
 /// Maximum number of requests in one attempt, including redirects.
 const REQUESTS_MAX: usize = 10;

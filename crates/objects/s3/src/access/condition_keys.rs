@@ -4,13 +4,13 @@ use super::condition::{
     COPY_SOURCE, OBJECT_TAG, PRINCIPAL_ARN, REQUEST_TAG, REQUEST_TAG_KEYS, USER_ARN,
 };
 use crate::api::bucket_config::PropertyDocument;
+use crate::api::copy;
 use crate::api::object_lock::{LEGAL_HOLD_HEADER, MODE_HEADER, RETAIN_UNTIL_HEADER};
 use crate::api::router::{S3Request, subresource_of};
 use crate::api::tagging::{self, Tags};
 use crate::api::xml::Element;
 use crate::auth::identity::Requester;
 use crate::auth::signing::Signing;
-use crate::api::copy;
 use synod_http::Caller;
 
 /// A request and its target object.
@@ -39,7 +39,8 @@ impl ConditionKeys<'_> {
             Some(document) => document?.get(element).map(str::to_owned),
             None => header(name),
         };
-        let retain_until = || synod_formats::parse_timestamp(&lock_value("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
+        let retain_until =
+            || synod_formats::parse_timestamp(&lock_value("RetainUntilDate", RETAIN_UNTIL_HEADER)?);
         let found = match key {
             "aws:principalisawsservice" | "aws:viaawsservice" => signing.map(|_| "false".into()),
             "aws:principaltype" => Some(
@@ -53,9 +54,8 @@ impl ConditionKeys<'_> {
             PRINCIPAL_ARN => self.requester.name().map(|name| format!("{USER_ARN}{name}")),
             "s3:authtype" => signing.map(|signing| signing.auth_type.into()),
             "s3:signatureversion" => signing.map(|signing| signing.version.into()),
-            "s3:signatureage" => {
-                signing.map(|signing| synod_clock::now_ms().saturating_sub(signing.signed_ms).to_string())
-            }
+            "s3:signatureage" => signing
+                .map(|signing| synod_clock::now_ms().saturating_sub(signing.signed_ms).to_string()),
             // Only a signature in a header can cover the body.
             "s3:x-amz-content-sha256" => match signing.map(|signing| signing.auth_type) {
                 Some("REST-HEADER") => header("x-amz-content-sha256"),
@@ -71,9 +71,12 @@ impl ConditionKeys<'_> {
             }
             "s3:object-lock-mode" => lock_value("Mode", MODE_HEADER),
             "s3:object-lock-legal-hold" => lock_value("Status", LEGAL_HOLD_HEADER),
-            "s3:object-lock-retain-until-date" => retain_until().map(synod_formats::format_timestamp_ms),
-            "s3:object-lock-remaining-retention-days" => retain_until()
-                .map(|ms| ms.saturating_sub(synod_clock::now_ms()).div_ceil(synod_formats::DAY_MS).to_string()),
+            "s3:object-lock-retain-until-date" => {
+                retain_until().map(synod_formats::format_timestamp_ms)
+            }
+            "s3:object-lock-remaining-retention-days" => retain_until().map(|ms| {
+                ms.saturating_sub(synod_clock::now_ms()).div_ceil(synod_formats::DAY_MS).to_string()
+            }),
             "aws:currenttime" => Some(synod_formats::format_timestamp_ms(synod_clock::now_ms())),
             "aws:epochtime" => Some((synod_clock::now_ms() / 1_000).to_string()),
             "aws:referer" => header("referer"),

@@ -1,10 +1,10 @@
 //! Implied actions, refused and stored policies, owners, presigned headers and rotation.
 
 use super::tests::{assert_as_user, with_ann};
+use crate::KeyPair;
 use crate::metadata::keyspace::WriteBatch;
 use crate::test_nodes::Rights;
 use crate::test_nodes::TestCluster;
-use crate::KeyPair;
 use serde_json::{Value, json};
 use synod_s3_records::signing::presign;
 
@@ -360,7 +360,9 @@ async fn conditions_see_properties_in_headers_and_in_documents() {
     let too_long = json!({"NumericGreaterThan": {"s3:object-lock-remaining-retention-days": 10}});
     deny_if(&nodes, &["s3:PutObjectRetention"], too_long).await;
     for (days, status) in [(11, 403), (9, 200)] {
-        let until = synod_formats::format_timestamp_ms(synod_clock::now_ms() + days * synod_formats::DAY_MS);
+        let until = synod_formats::format_timestamp_ms(
+            synod_clock::now_ms() + days * synod_formats::DAY_MS,
+        );
         let body = format!(
             "<Retention><Mode>GOVERNANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>"
         );

@@ -1,11 +1,11 @@
 //! The `aws-chunked` encoding: chunks with lengths and signatures, followed by trailers.
 
 use crate::auth::sigv4::ChunkVerifier;
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use ring::digest::{self, SHA256};
 use std::collections::VecDeque;
+use synod_base::hex;
 
 /// The maximum length of a chunk header or trailer line.
 const LINE_MAX: usize = 4 << 10;

@@ -77,7 +77,10 @@ pub async fn create(
     let lock = ObjectLockConfig { default: None };
     let versions = lock_enabled.then_some(versions);
     let lock = lock_enabled.then_some(lock);
-    change.put(key, &BucketRecord { created: synod_clock::now_ms(), location, versioning: versions, lock });
+    change.put(
+        key,
+        &BucketRecord { created: synod_clock::now_ms(), location, versioning: versions, lock },
+    );
     if rules != access::AccessRules::default() {
         change.put(access::rules_key(&call.bucket), &rules);
     }

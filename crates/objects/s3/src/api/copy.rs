@@ -13,17 +13,17 @@ use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::query::decode;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
+use crate::api::{object_lock, tagging};
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{WriteResult, require_bucket};
 use crate::metadata::keyspace::ObjectMeta;
 use crate::metadata::versioning::{is_version_id, require_version};
 use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::api::{object_lock, tagging};
 use http::{Response, StatusCode};
 use std::sync::Arc;
+use synod_base::hex;
 use synod_http::Body;
 
 struct CopySource {

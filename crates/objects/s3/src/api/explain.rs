@@ -10,8 +10,8 @@ use crate::replicas::peer_server;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use synod_http::Body;
-pub use synod_s3_records::admin::{ObjectReport, PieceReport, ReplicaReport};
 use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
+pub use synod_s3_records::admin::{ObjectReport, PieceReport, ReplicaReport};
 
 /// The maximum number of pieces checked, since every holder reads each in full.
 const PIECES_MAX: usize = 100;

@@ -8,15 +8,15 @@ use crate::api::tagging::{Tags, parse_tag};
 use crate::api::xml::{Element, XmlWriter};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{ObjectMeta, is_default};
-use synod_formats::DAY_MS;
 use http::{HeaderMap, Response};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use synod_base::hex;
+use synod_formats::DAY_MS;
 use synod_http::Body;
 
 /// S3's limits on rules per bucket, ID length and retained noncurrent versions.
@@ -309,7 +309,9 @@ impl LifecycleRule {
             if let Some(expiration) = self.expiration {
                 match expiration {
                     Expiration::Days(days) => xml.value("Days", days),
-                    Expiration::From(date) => xml.text("Date", &synod_formats::format_timestamp_ms(date)),
+                    Expiration::From(date) => {
+                        xml.text("Date", &synod_formats::format_timestamp_ms(date))
+                    }
                     Expiration::LoneMarkers => xml.value("ExpiredObjectDeleteMarker", true),
                 };
             }

@@ -199,7 +199,9 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 fn write_object(xml: &mut XmlWriter, key: &str, head: &ObjectMeta, with_owner: bool) {
-    xml.open("Contents").text("Key", key).text("LastModified", &synod_formats::format_timestamp_ms(head.modified));
+    xml.open("Contents")
+        .text("Key", key)
+        .text("LastModified", &synod_formats::format_timestamp_ms(head.modified));
     xml.text("ETag", &format!("\"{}\"", head.etag));
     for (kind, sum) in &head.sums {
         xml.text("ChecksumAlgorithm", kind.name()).text("ChecksumType", checksum_type(sum));

@@ -14,10 +14,10 @@ use crate::api::query::encode_path;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::virtual_host::original_path;
 use crate::api::xml::{self, Element, XmlWriter};
+use crate::api::{object_lock, tagging};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
     ObjectWrite, WriteResult, commit_write, find_object, require_bucket, trash_blobs,
@@ -26,10 +26,10 @@ use crate::metadata::keyspace::{
     self as keys, ObjectMeta, PartRecord, Snapshot, UploadRecord, WriteBatch,
 };
 use crate::replicas::writer::WrittenBlob;
-use crate::api::{object_lock, tagging};
 use http::Response;
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
+use synod_base::hex;
 use synod_http::Body;
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq, single_key};

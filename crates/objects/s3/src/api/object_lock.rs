@@ -14,9 +14,9 @@ use crate::metadata::keyspace::{
     RetentionPeriod, VersioningState,
 };
 use crate::metadata::versioning::{require_version, update_version};
-use synod_formats::DAY_MS;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
+use synod_formats::DAY_MS;
 use synod_http::Body;
 
 /// S3's limits on a bucket's default retention.
@@ -243,7 +243,11 @@ pub async fn put_retention(call: &S3Request, request: &Element) -> S3Result<Resp
         if head.lock.retention.is_some_and(|old| !is_extended(old)) {
             // Shortening the retention or changing its mode counts as removing it.
             let lock_state = LockState { hold: None, ..head.lock };
-            check_deletable(&ObjectMeta { lock: lock_state, ..head.clone() }, bypass, synod_clock::now_ms())?;
+            check_deletable(
+                &ObjectMeta { lock: lock_state, ..head.clone() },
+                bypass,
+                synod_clock::now_ms(),
+            )?;
         }
         head.lock.retention = new;
         Ok(())

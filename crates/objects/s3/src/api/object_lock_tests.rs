@@ -162,8 +162,12 @@ async fn default_retention_applies_to_new_versions() {
         nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
     assert_eq!(status, 200, "{reply}");
     let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
-    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(synod_formats::parse_timestamp).unwrap();
-    assert!(until.abs_diff(synod_clock::now_ms() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
+    let until =
+        head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(synod_formats::parse_timestamp).unwrap();
+    assert!(
+        until.abs_diff(synod_clock::now_ms() + DAY_MS) < 60_000
+            && head[MODE_HEADER] == "COMPLIANCE"
+    );
     // Existing objects get no retention.
     let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
     assert!(!head.contains_key(MODE_HEADER));

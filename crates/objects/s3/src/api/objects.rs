@@ -7,9 +7,9 @@ use crate::api::payload::{BodyChecksums, Payload};
 use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::router::S3Request;
 use crate::api::tagging::{self, Tags};
+use crate::api::{lifecycle, object_lock};
 use crate::auth::sigv4::VerifiedSignature;
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
     ObjectWrite, WriteResult, commit_write, find_object, require_bucket,
@@ -18,12 +18,12 @@ use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
 use crate::metadata::versioning::require_version;
 use crate::replicas::cipher;
 use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::api::{lifecycle, object_lock};
 use http::header::*;
 use http::{HeaderMap, Response, StatusCode};
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use synod_base::hex;
 use synod_http::Body;
 
 /// S3's size limit for a single request. Larger objects need a multipart upload.

@@ -5,7 +5,6 @@ use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher, DeclaredChec
 use crate::api::etag::EtagHasher;
 use crate::api::post_object::FormFileDecoder;
 use crate::auth::sigv4::{PayloadMode, VerifiedSignature};
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, EXPECT};
@@ -14,6 +13,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use ring::digest::{self, SHA256};
+use synod_base::hex;
 use synod_http::{BODY_IDLE_TIMEOUT, drain_body};
 
 /// A body's framing.

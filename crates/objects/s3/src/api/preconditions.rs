@@ -62,8 +62,10 @@ impl Preconditions {
             let message = format!("{text:?} is not a valid size or time.");
             S3Error::bad_request("InvalidArgument", message)
         };
-        let parse_seconds =
-            |text: &str| synod_formats::parse_http_date(text).or(synod_formats::parse_timestamp(text).map(|ms| ms / 1_000));
+        let parse_seconds = |text: &str| {
+            synod_formats::parse_http_date(text)
+                .or(synod_formats::parse_timestamp(text).map(|ms| ms / 1_000))
+        };
         self.size = size.map(|text| text.parse().map_err(|_| invalid_value(text))).transpose()?;
         self.modified_at = modified_at
             .map(|text| parse_seconds(text).ok_or_else(|| invalid_value(text)))

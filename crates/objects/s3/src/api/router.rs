@@ -4,24 +4,23 @@ use crate::api::bucket_config::PropertyDocument;
 use crate::api::query::{Query, decode};
 use crate::api::xml::XmlWriter;
 use crate::api::{encryption, payload};
+use crate::api::{multipart, objects, tagging, unsupported, versions};
 use crate::auth::identity::Requester;
 use crate::auth::loan;
 use crate::auth::signing::Signing;
 use crate::auth::sigv4::{self, VerifiedSignature};
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::versioning::is_version_id;
+use crate::registry;
+use crate::repair::scrub;
 use crate::replicas::peer_client::PEER_PATH_PREFIX;
+use crate::replicas::peer_server;
 use crate::{
     access, api::attributes, api::buckets, api::copy, api::cors, api::delete_objects, api::explain,
     api::lifecycle, api::list, api::object_lock, api::post_object,
 };
-use crate::api::{multipart, objects, tagging, unsupported, versions};
-use crate::registry;
-use crate::repair::scrub;
-use crate::replicas::peer_server;
 use crate::{auth::audit, auth::credentials, auth::query_headers, auth::rebinding, auth::sigv2};
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
 use http::request::Parts;
@@ -29,6 +28,7 @@ use http::{Method, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use std::sync::Arc;
+use synod_base::hex;
 use synod_http::{Body, Caller, Request, Resource, is_read_only, record_use};
 use synod_s3_records::Loan;
 

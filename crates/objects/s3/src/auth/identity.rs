@@ -11,7 +11,6 @@ use crate::access;
 use crate::api::query::{decode, encode};
 use crate::auth::binding::{CertificateBinding, SEPARATOR};
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{
     self as keys, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, WriteBatch,
@@ -20,6 +19,7 @@ use crate::metadata::keyspace::{ClusterSecret, Snapshot};
 use http::StatusCode;
 use ring::hmac;
 use std::sync::Arc;
+use synod_base::hex;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_kv_coordination::{
     AuthAction, Principal, RequiredAccess, S3_USERS, UserId, check_roles, prefix_range,

@@ -38,7 +38,10 @@ impl PostPolicy {
         let until =
             until.ok_or_else(|| malformed("expiration must have the form 2030-01-31T00:00:00Z"))?;
         if now > until {
-            let message = format!("The form's policy expired at {}.", synod_formats::format_timestamp_ms(until));
+            let message = format!(
+                "The form's policy expired at {}.",
+                synod_formats::format_timestamp_ms(until)
+            );
             return Err(S3Error::denied("AccessDenied", message));
         }
         let conditions = document["conditions"].as_array().filter(|list| !list.is_empty());

@@ -33,7 +33,8 @@ impl Signing {
             Signing { version: VERSION_2, auth_type: "REST-QUERY-STRING", signed_ms: 0 }
         } else if sigv2::parse_header(head).is_some() {
             let date = header("x-amz-date").or_else(|| header("date"));
-            let signed_ms = date.and_then(synod_formats::parse_http_date).unwrap_or_default() * 1_000;
+            let signed_ms =
+                date.and_then(synod_formats::parse_http_date).unwrap_or_default() * 1_000;
             Signing { version: VERSION_2, auth_type: "REST-HEADER", signed_ms }
         } else if query.has("X-Amz-Signature") {
             version_4("REST-QUERY-STRING", query.get("X-Amz-Date"))

@@ -69,7 +69,8 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     let amz_date = head.headers.get("x-amz-date").and_then(|date| date.to_str().ok());
     let date = head.headers.get(DATE).and_then(|date| date.to_str().ok()).unwrap_or_default();
     let date_text = amz_date.unwrap_or(date);
-    let signed_at = synod_formats::parse_http_date(date_text).or_else(|| synod_formats::parse_compact(date_text));
+    let signed_at = synod_formats::parse_http_date(date_text)
+        .or_else(|| synod_formats::parse_compact(date_text));
     let signed_at =
         signed_at.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
     if signed_at.abs_diff(now) > MAX_SKEW_SECS {

@@ -8,7 +8,9 @@ use crate::metadata::keyspace::KeyPair;
 use http::header::{AUTHORIZATION, DATE};
 use http::request::Parts;
 use std::collections::BTreeMap;
-use synod_s3_records::signing::{ALGORITHM, SigningKey, UNSIGNED_PAYLOAD, canonical_request, sha256};
+use synod_s3_records::signing::{
+    ALGORITHM, SigningKey, UNSIGNED_PAYLOAD, canonical_request, sha256,
+};
 
 /// The tolerated clock skew, in seconds.
 const MAX_SKEW_SECS: u64 = 15 * 60;
@@ -280,13 +282,17 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
     let date = match header(head, "x-amz-date") {
         Some(date) => date.to_owned(),
         None => {
-            let date =
-                head.headers.get(DATE).and_then(|date| synod_formats::parse_http_date(date.to_str().ok()?));
-            synod_formats::format_compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
+            let date = head
+                .headers
+                .get(DATE)
+                .and_then(|date| synod_formats::parse_http_date(date.to_str().ok()?));
+            synod_formats::format_compact(
+                date.ok_or_else(|| malformed("The header x-amz-date is missing."))?,
+            )
         }
     };
-    let signed_at =
-        synod_formats::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
+    let signed_at = synod_formats::parse_compact(&date)
+        .ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
     if signed_at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
             "The request was signed at {date}, but the server's time is {}: synchronize the clocks.",
@@ -330,7 +336,8 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
         return Err(S3Error::denied("AccessDenied", message));
     }
     if now >= signed_at + expires {
-        let message = format!("The URL expired at {}.", synod_formats::format_compact(signed_at + expires));
+        let message =
+            format!("The URL expired at {}.", synod_formats::format_compact(signed_at + expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     let payload = header(head, "x-amz-content-sha256").or(query.get("X-Amz-Content-Sha256"));

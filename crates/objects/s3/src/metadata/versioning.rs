@@ -7,11 +7,11 @@
 //! - Each transaction is conditional on the state it was computed from, so concurrent changes
 //!   cannot interleave.
 
+use crate::api::object_lock;
 use crate::api::objects::set_version;
 use crate::api::preconditions::Preconditions;
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::disk::blob_id::random;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{
@@ -21,8 +21,8 @@ use crate::metadata::keyspace::{
     self as keys, BucketRecord, KeyspaceError, KvPair, ObjectMeta, Snapshot, WriteBatch,
 };
 use crate::metadata::keyspace::{VersioningState, prefix_end, successor};
-use crate::api::object_lock;
 use http::{Response, StatusCode};
+use synod_base::hex;
 use synod_http::Body;
 use synod_kv_coordination::txn::{
     between, key_exists, mod_revision_eq, range_is_empty, single_key,

@@ -15,11 +15,11 @@ use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, find_object, prepare};
 use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, WriteBatch};
-use synod_formats::DAY_MS;
 use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_formats::DAY_MS;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
 

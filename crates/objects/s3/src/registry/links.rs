@@ -11,7 +11,6 @@ use crate::api::preconditions::Preconditions;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
-use synod_base::hex;
 use crate::error::S3Result;
 use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
 use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
@@ -20,6 +19,7 @@ use http::Response;
 use http::header::CONTENT_TYPE;
 use serde_json::json;
 use std::sync::Arc;
+use synod_base::hex;
 use synod_http::Body;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Referrer};
 

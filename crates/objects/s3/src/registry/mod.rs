@@ -27,13 +27,13 @@ pub(crate) mod quota;
 mod uploads;
 
 use crate::api::lifecycle::LifecycleRule;
+use crate::api::payload;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::auth::identity::Requester;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
-use crate::api::payload;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, EXPECT, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
@@ -265,7 +265,8 @@ pub async fn ensure_bucket(ctx: &StoreContext) -> S3Result<()> {
     if ctx.keys.get(key.clone()).await?.is_none() {
         let mut change = WriteBatch::default();
         change.conditions.push(mod_revision_eq(key.clone(), 0));
-        change.put(key, &BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() });
+        change
+            .put(key, &BucketRecord { created: synod_clock::now_ms(), ..BucketRecord::default() });
         let rule = LifecycleRule::abort_uploads("unfinished pushes", UNFINISHED_DAYS);
         change.put(keys::setting(BUCKET, crate::api::lifecycle::SETTING), &[rule]);
         // A failed condition means that a concurrent push created it.

@@ -1,8 +1,8 @@
 use crate::api::checksum::ChecksumAlgorithm;
-use synod_base::hex;
 use crate::test_nodes::{Rights, TestCluster};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
+use synod_base::hex;
 use synod_oci::{Digest, MEDIA_TYPES};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -19,7 +19,9 @@ use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::{Body, respond};
-pub use synod_s3_records::admin::{MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob};
+pub use synod_s3_records::admin::{
+    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+};
 
 /// A node ends its page after the subdirectory in which it reaches this many files.
 const PAGE_FILES: usize = 2_000;

@@ -23,7 +23,8 @@ impl StoreContext {
     pub fn begin_scrub(&self) {
         let mut scrub = self.repair.scrub();
         if !scrub.is_running() {
-            *scrub = ScrubProgress { requested_ms: synod_clock::now_ms(), ..ScrubProgress::default() };
+            *scrub =
+                ScrubProgress { requested_ms: synod_clock::now_ms(), ..ScrubProgress::default() };
             self.repair.scrub_requested.notify_one();
         }
     }

@@ -5,7 +5,6 @@
 
 use crate::body::StreamBody;
 use crate::disk::blob_id::BlobId;
-use synod_base::hex;
 use crate::disk::format::{BlobLabel, LABEL_MAX};
 use crate::metadata::keyspace::{self as keys, ClusterSecret, Keyspace, KeyspaceError, NodeRecord};
 use crate::repair::probe::{FileReport, ProbeDepth};
@@ -19,6 +18,7 @@ use ring::hmac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use synod_base::hex;
 use synod_http_client::{Body, Client, read_limited};
 use synod_s3_placement::Candidate;
 
@@ -57,9 +57,9 @@ pub fn sign_request(secret: &ClusterSecret, method: &Method, path: &str, seconds
 /// Returns whether a proof is valid and recent.
 pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, proof: &str) -> bool {
     let signed_at = proof.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
-    let Some(signed_at) =
-        signed_at.filter(|signed_at| signed_at.abs_diff(synod_clock::now_ms() / 1_000) <= MAX_PROOF_AGE_SECS)
-    else {
+    let Some(signed_at) = signed_at.filter(|signed_at| {
+        signed_at.abs_diff(synod_clock::now_ms() / 1_000) <= MAX_PROOF_AGE_SECS
+    }) else {
         return false;
     };
     // Compare HMACs of both values, so that timing reveals nothing.

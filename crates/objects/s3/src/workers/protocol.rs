@@ -1,11 +1,11 @@
 //! A storage worker's calls to a member, and the signing keys that it receives.
 
 use crate::disk::blob_id::BlobId;
-use synod_base::hex;
 use crate::metadata::keyspace::{ClusterSecret, KvPair, Location};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use synod_base::hex;
 
 /// The body of a worker's request. Every call is safe to retry.
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The steps that an operation has stored, from which a later attempt resumes.
 
 use super::Wait;
-use crate::volumes::sequence::SequenceState;
+use crate::volumes::sequence_state::SequenceState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

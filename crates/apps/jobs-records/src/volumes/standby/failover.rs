@@ -34,7 +34,7 @@ use synod_facts::{Change, Condition};
 /// Schedulers and agents of different releases rely on this value, so it must never change.
 pub const LEASE_MS: u64 = 14_000;
 /// The excess over the lease allows for clocks that run at different rates.
-pub(crate) const WAIT_MS: u64 = LEASE_MS + 1_000;
+pub const WAIT_MS: u64 = LEASE_MS + 1_000;
 /// A node that was stopped on purpose is likely to return with all its data.
 const STOPPED_WAIT_MS: u64 = 180_000;
 /// After a longer gap between two rounds the wait starts anew, because the quorum may have been lost.

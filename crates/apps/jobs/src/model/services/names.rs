@@ -4,7 +4,9 @@ use super::applications::NAMED_INSTANCES_MAX;
 use crate::Job;
 use crate::spec::isolation::instance_host;
 use std::collections::BTreeMap;
-use synod_jobs_relay::{Announcement, Endpoint, RelayKeys, Route, Services, TlsSupport, derive_key};
+use synod_jobs_relay::{
+    Announcement, Endpoint, RelayKeys, Route, Services, TlsSupport, derive_key,
+};
 use synod_kv_coordination::InstanceRecord;
 
 /// The services on each application network, by network ID.
@@ -111,8 +113,10 @@ mod tests {
 
     #[test]
     fn record_reserves_the_names_that_resolve() {
-        let edge = NetworkMembership { name: "edge".into(), shared: true, aliases: vec!["sql".into()] };
-        let isolation = Isolation { names: vec!["db".into()], networks: vec![edge], ..Isolation::default() };
+        let edge =
+            NetworkMembership { name: "edge".into(), shared: true, aliases: vec!["sql".into()] };
+        let isolation =
+            Isolation { names: vec!["db".into()], networks: vec![edge], ..Isolation::default() };
 
         for count in [0, 1, 3, NAMED_INSTANCES_MAX + 5] {
             let job = Job { count, isolation: Some(isolation.clone()), ..Job::service("db") };

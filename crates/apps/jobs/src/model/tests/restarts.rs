@@ -8,13 +8,14 @@ use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
 use crate::model::tests::volume::{database, lose, run};
-use crate::model::volumes::backup::dump_targets;
 use crate::model::volumes::placement::admit;
 use crate::{
-    Attempt, DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored,
-    TaskRecord, TaskState,
+    Attempt, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored, TaskRecord,
+    TaskState,
 };
 use synod_oci::{Mount, MountSource};
+use synod_operations::model::backup::DumpAction;
+use synod_operations::model::backup::dump_targets;
 
 fn limited(command: &str, limit: u32) -> Job {
     Job { restart_limit: Some(limit), stop_first: true, ..job(command, 1) }

@@ -6,14 +6,13 @@ use crate::model::tests::rollout::World;
 use crate::model::tests::volume::{database, lose, run};
 use crate::model::volumes::orphans::is_assigned;
 use crate::model::volumes::replicas;
-use crate::model::volumes::sequence::{
-    Aftermath, Effect, Health, Outcome, Phase, Sequence, Source, Step,
-};
+use crate::model::volumes::sequence_state::{Health, Phase, Source};
 use crate::model::volumes::switch::{plan_move, plan_replacement};
 use crate::{
     Attempt, Isolation, Job, LoadRequest, PendingLoad, Reseed, RunEnd, SeedSource, VolumeKey,
     VolumeMount, VolumeRecord, VolumeSwitch,
 };
+use synod_operations::model::sequence::{Aftermath, Effect, Outcome, Sequence, Step};
 
 const SESSION: i64 = 77;
 const HEALTH: Health = Health::Services { timeout_ms: 60_000 };

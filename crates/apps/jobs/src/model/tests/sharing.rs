@@ -4,13 +4,14 @@ use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
 use crate::model::tests::volume::{database, lose, nodes, run};
-use crate::model::volumes::backup::dump_targets;
 use crate::model::volumes::placement::{admit, check_volume_removal, successor_of};
 use crate::model::volumes::switch::{next_switch_step, plan_move, plan_switch, volume_group};
-use crate::{DumpAction, Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
+use crate::{Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
 use std::collections::BTreeSet;
 use synod_base::Rng;
 use synod_client::Change;
+use synod_operations::model::backup::DumpAction;
+use synod_operations::model::backup::dump_targets;
 
 const CLIENT: i64 = 77;
 

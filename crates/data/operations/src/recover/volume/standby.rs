@@ -2,6 +2,7 @@
 
 use super::{Counts, NodeRecovery};
 use crate::cluster::Jobs;
+use crate::model::sequence::{Effect, Sequence};
 use crate::sequence::{Runner, new_id};
 use crate::{Context, OpResult, volume_transfer};
 use serde_json::json;
@@ -10,7 +11,7 @@ use synod_backup::History;
 use synod_base::format_timestamp;
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::now_ms;
-use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};
+use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::standby::recovery::{
     has_newer_backups, uncopied_additions, without_volumes,
 };

@@ -18,10 +18,10 @@ use crate::model::releases::{
     Action, Dependency, Deployment, Intent, RunState, Service, unfinished_release,
 };
 use crate::model::state::keys;
-use crate::model::volumes::backup::has_kept_running;
 use crate::{Job, JobChange};
 use std::collections::BTreeSet;
 use synod_client::Change;
+use synod_operations::model::backup::has_kept_running;
 use world::{File, SHOP, TYPO, World, file, secret};
 
 const ROLLBACK: Intent = Intent::Rollback { to: None, keep_secrets: false, widen_access: true };

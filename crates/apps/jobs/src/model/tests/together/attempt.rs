@@ -5,22 +5,20 @@ use super::clients::HEALTH_TIMEOUT_S;
 use super::upgrade::Upgrading;
 use super::world::World;
 use super::{Checked, Rule, ensure};
-use crate::model::volumes::backup::dump_targets;
 use crate::model::volumes::operations::{self, Command, Operation, Report};
 use crate::model::volumes::orphans;
 use crate::model::volumes::orphans::check_orphan_removal;
 use crate::model::volumes::postgres_major::DatabaseUpgrade;
-use crate::model::volumes::sequence::{
-    Aftermath, Directory, Effect, Failure, Health, Outcome, Phase, Sequence, SequenceState, Source,
-    Step, Wait,
-};
+use crate::model::volumes::sequence_state::{Directory, Health, Phase, SequenceState, Source};
 use crate::model::volumes::standby::planned::plan_move_to_standby;
 use crate::model::volumes::standby::{is_out_of_reach, plan_promotion, standby_copy};
 use crate::model::volumes::status::newest_replica_ms;
 use crate::model::volumes::switch::{plan_move, plan_replacement, volume_group};
-use crate::{
-    DumpAction, JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,
-    volume_label,
+use crate::{JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, volume_label};
+use synod_operations::model::backup::DumpAction;
+use synod_operations::model::backup::dump_targets;
+use synod_operations::model::sequence::{
+    Aftermath, Effect, Failure, Outcome, Sequence, Step, Wait,
 };
 
 #[derive(Clone, Default)]

@@ -11,9 +11,10 @@ use crate::model::releases::{
 };
 use crate::model::volumes::operations::{Command, DataRollback};
 use crate::model::volumes::orphans::orphaned_volumes;
-use crate::model::volumes::sequence::{Directory, Health, Sequence, Source};
+use crate::model::volumes::sequence_state::{Directory, Health, Source};
 use crate::{ApplicationKeys, VolumeId};
 use std::collections::BTreeMap;
+use synod_operations::model::sequence::Sequence;
 
 #[derive(Clone)]
 pub struct PointPart {

@@ -8,10 +8,11 @@ use super::machine::{Machine, SESSION_TTL_MS};
 use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::releases::{Action, Intent, Run, StepState};
-use crate::model::volumes::sequence::{SequenceState, Wait};
+use crate::model::volumes::sequence_state::SequenceState;
 use crate::model::volumes::standby::failover::{LEASE_MS, Obstacle, plan_failover};
 use crate::model::volumes::switch::volume_group;
 use crate::{Job, JobChange, VolumeId, VolumeKey};
+use synod_operations::model::sequence::Wait;
 
 /// How long the leader may take to confirm a fence.
 const DOUBT_MS: u64 = 4 * ROUND_MS;

@@ -5,9 +5,10 @@ use super::application::{SHOP, WEB, data};
 use super::clients::{Client, Started};
 use super::world::World;
 use crate::model::volumes::operations::Command;
-use crate::model::volumes::postgres_major::{Cutover, DatabaseUpgrade, NextWrite};
+use crate::model::volumes::postgres_major::DatabaseUpgrade;
 use crate::model::volumes::switch::plan_switch;
 use crate::{Job, JobWrite, PinnedImage, VolumeId, VolumeRecord};
+use synod_operations::model::postgres_upgrade::{Cutover, NextWrite};
 
 /// The progress of one attempt.
 #[derive(Clone, Default)]

@@ -1,30 +1,22 @@
 //! Chooses how a backup saves each volume: by its owner's dump command, or else as files.
 
-use crate::state::keys::{Key, parse};
-use crate::state::snapshot::VolumeTable;
-use crate::volumes::coverage::{HostData, HostStanding, host_data};
-use crate::volumes::load::running_instance;
-use crate::volumes::orphans::{check_volume_readable, orphaned_volumes};
-use crate::volumes::placement::{lacks_volume_data, volume_user};
-use crate::volumes::postgres_major::former_major;
-use crate::volumes::switch::volume_group;
-use crate::volumes::trial::is_trial_volume;
-use crate::volumes::wal_archive::is_moment_copy_volume;
-use crate::{
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::is_planted;
+use synod_jobs_records::state::keys::{Key, parse};
+use synod_jobs_records::state::snapshot::VolumeTable;
+use synod_jobs_records::volumes::coverage::{HostData, HostStanding, host_data, job_excluding};
+use synod_jobs_records::volumes::load::running_instance;
+use synod_jobs_records::volumes::orphans::{check_volume_readable, orphaned_volumes};
+use synod_jobs_records::volumes::placement::{lacks_volume_data, volume_user};
+use synod_jobs_records::volumes::postgres_major::former_major;
+use synod_jobs_records::volumes::switch::volume_group;
+use synod_jobs_records::volumes::trial::is_trial_volume;
+use synod_jobs_records::volumes::wal_archive::is_moment_copy_volume;
+use synod_jobs_records::{
     DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, Script, VolumeId, VolumeKey,
     VolumeRecord,
 };
-use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
-use synod_base::is_planted;
 
-/// The variable in a job's environment that lists the volumes and host paths that need no backup, by
-/// their source or their mount path.
-const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
-/// The variable with the seconds for which a copy of its volumes may pause a job.
-const PAUSE_VARIABLE: &str = "SYNOD_BACKUP_PAUSE_S";
-/// The copies of all other applications wait meanwhile.
-const PAUSE_SECONDS_MAX: u64 = 600;
 const UNLOADED: &str = "its dump from an earlier backup has not been loaded";
 
 /// The volumes of one instance, and how a backup treats them.
@@ -68,28 +60,6 @@ pub struct AutomaticDump {
     pub probe: Option<Script>,
     /// Whether a restore should take it instead of the files, provided that they are dedicated.
     pub is_preferred: bool,
-}
-
-impl Job {
-    /// Returns the pause to which the job's owner has agreed. A primary would lose its role in it.
-    pub fn permitted_pause(&self) -> Option<Duration> {
-        let seconds: u64 = self.command_in(PAUSE_VARIABLE)?.parse().ok()?;
-        self.primary_check().is_none().then(|| Duration::from_secs(seconds.min(PAUSE_SECONDS_MAX)))
-    }
-
-    /// Returns whether the job declines backups of a volume, or of a host path.
-    pub fn excludes_from_backups(&self, source: &str) -> bool {
-        let volumes = self.volumes.iter().map(|mount| (mount.name.as_str(), mount.path.as_str()));
-        let mut mounts = volumes.chain(self.host_data()).filter(|(own, _)| *own == source);
-        mounts.any(|(_, path)| self.lists_mount(EXCLUDE_VARIABLE, source, path))
-    }
-}
-
-/// Returns a job that keeps a volume out of backups. A stopped one has no say over a volume that is in use.
-pub fn job_excluding<'a>(view: &'a JobSnapshot, key: &VolumeKey) -> Option<&'a Job> {
-    let is_unused = view.volume_users(key).is_empty();
-    let jobs = view.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
-    jobs.map(|stored| &stored.record.job).find(|job| job.excludes_from_backups(&key.0))
 }
 
 /// Decides how a backup treats the volumes that an instance owns. Returns `None` if all are copied as
@@ -264,7 +234,7 @@ pub fn dump_targets(view: &JobSnapshot) -> Vec<DumpTarget> {
 }
 
 fn describe_skipped_orphan(volumes: &VolumeTable, node: &str, orphan: &VolumeId) -> String {
-    let label = crate::volume_label(&orphan.key());
+    let label = synod_jobs_records::volume_label(&orphan.key());
     let removal = synod_advice::volume_remove_orphan(label, orphan.created_ms);
 
     match former_major(volumes, &orphan.name).filter(|former| former.directory.id == *orphan) {
@@ -306,5 +276,61 @@ fn add_host_paths(view: &JobSnapshot, targets: &mut Vec<DumpTarget>) {
                 action,
             }),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs_records::state::keys;
+    use synod_jobs_records::volumes::wal_archive::without_temporary_jobs;
+    use synod_jobs_records::{Isolation, NodeOffer, Stored, VolumeMount};
+
+    fn stored<T>(record: T) -> Stored<T> {
+        Stored { record, created: 1, modified: 1, session: 0 }
+    }
+
+    #[test]
+    fn unreadable_record_fails_the_backup_and_makes_no_orphan() {
+        let id = VolumeId { name: "db".into(), instance: 0, created_ms: 1 };
+        for key in [keys::volume("db", 0), keys::pending_load("db", 0), keys::job("db")] {
+            let mut view = JobSnapshot::default();
+            let offer = NodeOffer { orphaned_volumes: vec![id.clone()], ..NodeOffer::default() };
+            view.offers.insert("a".into(), stored(offer));
+            if key != keys::volume("db", 0) {
+                let record = VolumeRecord { node: "a".into(), created_ms: 1, ..Default::default() };
+                view.volumes.insert(id.key(), stored(record));
+            }
+            view.unreadable.insert(key.clone(), 1);
+            let actions = Vec::from_iter(dump_targets(&view).into_iter().map(|one| one.action));
+            assert!(
+                matches!(&actions[..], [DumpAction::Fail(why)] if why.contains(&key)),
+                "{actions:?}"
+            );
+            assert_eq!(orphaned_volumes(&view).count(), 0);
+        }
+    }
+
+    #[test]
+    fn volume_of_a_copy_is_backed_up_only_if_another_service_mounts_it() {
+        let add = |view: &mut JobSnapshot, job: Job| {
+            let json = serde_json::json!({ "job": job, "submitted_ms": 1 });
+            view.jobs.insert(job.name, stored(serde_json::from_value(json).unwrap()));
+        };
+        let original = Job {
+            isolation: Some(Isolation::default()),
+            volumes: vec![VolumeMount::new("data", "/data")],
+            ..Job::service("db")
+        };
+        let copy = original.copy_at(0).unwrap();
+
+        let mut view = JobSnapshot::default();
+        view.volumes.insert(("data-at-000000".into(), 0), stored(VolumeRecord::default()));
+        add(&mut view, copy.clone());
+        assert!(dump_targets(&view).is_empty());
+        assert!(without_temporary_jobs(view.clone()).volumes.is_empty());
+
+        add(&mut view, Job { volumes: copy.volumes, ..original });
+        assert_eq!(dump_targets(&view).len(), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! The commands that an upgrade runs in containers, and their answers.
 
-use crate::{Database, Job, Script};
 use std::collections::BTreeSet;
+use synod_jobs_records::{Database, Job, Script};
 
 /// The differences that an error lists.
 const DIFFERENCES_MAX: usize = 6;

@@ -1,8 +1,8 @@
 //! What a sequence asks of its caller, and what the caller answers.
 
-use crate::state::keys;
-use crate::{JobWrite, VolumeKey, VolumeSwitch};
 use std::fmt;
+use synod_jobs_records::state::keys;
+use synod_jobs_records::{JobWrite, VolumeKey, VolumeSwitch};
 
 #[derive(Clone, PartialEq, Debug)]
 pub enum Step {

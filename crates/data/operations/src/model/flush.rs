@@ -1,7 +1,7 @@
 //! Finds the instances in which Redis must write its data to a volume before a backup copies the files.
 
-use crate::{Database, Job, JobSnapshot, Script, TaskState, VolumeId, VolumeKey};
 use std::collections::BTreeSet;
+use synod_jobs_records::{Database, Job, JobSnapshot, Script, TaskState, VolumeId, VolumeKey};
 
 /// A running instance that may have a Redis. Its scripts exit with 77 if they have nothing to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +57,7 @@ pub fn redis_flushes(view: &JobSnapshot, copied: &[VolumeId]) -> Vec<RedisFlush>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AUTOMATIC_DUMP_VARIABLE, Isolation, VolumeMount};
+    use synod_jobs_records::{AUTOMATIC_DUMP_VARIABLE, Isolation, VolumeMount};
 
     fn service(program: &str, path: &str) -> Job {
         Job {

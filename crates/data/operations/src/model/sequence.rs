@@ -22,21 +22,23 @@ mod steps;
 
 pub use steps::{Aftermath, Effect, Failure, Outcome, Step, Wait};
 
-use crate::state::keys;
-use crate::volumes::load::{finish_load, marked_at, next_load_step, volume_condition};
-use crate::volumes::orphans::{check_volume_readable, is_assigned};
-use crate::volumes::pairing::unstopped_job;
-use crate::volumes::placement::volume_user;
-use crate::volumes::standby::{failover, is_out_of_reach};
-use crate::volumes::switch::{next_switch_step, volume_group, wake_tasks_of};
-use crate::volumes::wal_archive::set_fallback;
-use crate::{
+use std::collections::BTreeSet;
+use synod_facts::Condition;
+use synod_jobs_records::state::keys;
+use synod_jobs_records::volumes::load::{finish_load, marked_at, next_load_step, volume_condition};
+use synod_jobs_records::volumes::orphans::{check_volume_readable, is_assigned};
+use synod_jobs_records::volumes::pairing::unstopped_job;
+use synod_jobs_records::volumes::placement::volume_user;
+use synod_jobs_records::volumes::sequence_state::{
+    Directory, Health, Phase, SequenceState, Source,
+};
+use synod_jobs_records::volumes::standby::{failover, is_out_of_reach};
+use synod_jobs_records::volumes::switch::{next_switch_step, volume_group, wake_tasks_of};
+use synod_jobs_records::volumes::wal_archive::set_fallback;
+use synod_jobs_records::{
     Job, JobSnapshot, JobWrite, LoadRequest, LoadStep, SwitchStep, VolumeId, VolumeKey,
     VolumeSwitch,
 };
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use synod_facts::Condition;
 
 /// How long the holds of an interrupted command may take to expire.
 const CONTENTION_MAX_MS: u64 = 30_000;
@@ -44,93 +46,6 @@ const CONTENTION_MAX_MS: u64 = 30_000;
 const READY_TIMEOUT_MS: u64 = 600_000;
 /// How long a sequence outlasts a cluster that does not answer, unless it only awaits health.
 const OUTAGE_MAX_MS: u64 = 30_000;
-
-/// Where the new data comes from.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[serde(rename_all = "snake_case")]
-pub enum Source {
-    /// The volumes' own directories, whose last changes are copied after the stop.
-    Move { deletes_old: bool },
-    /// The standby of volumes that are out of reach.
-    Standby,
-    /// Files from a backup or an import, or an orphan.
-    Files,
-    /// A base backup and its WAL. If the replay fails, the database returns to its former primary's data.
-    Moment,
-    /// A dump in this backup.
-    Dump { backup: String },
-}
-
-/// What shows that the new data works.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[serde(rename_all = "snake_case")]
-pub enum Health {
-    /// The services may need further volumes, so the caller awaits them after its last sequence.
-    Deferred,
-    /// Each instance that mounts one of the volumes is healthy. After a move, it must stay so for as long
-    /// as a new version must.
-    Services { timeout_ms: u64 },
-    /// The replica that got the data is the primary, and the others have copied it.
-    Database { job: String, timeout_ms: u64 },
-    /// A service that is created for the data becomes healthy in its first run.
-    NewService { job: String, timeout_ms: u64 },
-}
-
-impl Health {
-    pub fn of_database(job: &Job) -> Health {
-        Health::Database { job: job.name.clone(), timeout_ms: job.catch_up_millis() }
-    }
-
-    fn timeout_ms(&self) -> u64 {
-        match self {
-            Health::Deferred => 0,
-            Health::Services { timeout_ms }
-            | Health::Database { timeout_ms, .. }
-            | Health::NewService { timeout_ms, .. } => *timeout_ms,
-        }
-    }
-}
-
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[serde(rename_all = "snake_case")]
-pub enum Phase {
-    Stage,
-    Verify,
-    Stop,
-    Switch,
-    Start,
-    AwaitHealth,
-    /// Looks for the former primary's directory. The phases from `Stop` on then repeat with that.
-    GoBack,
-    Finish,
-    Done,
-}
-
-/// A directory on a node.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Directory {
-    pub node: String,
-    pub id: VolumeId,
-}
-
-/// What outlives an attempt. It has no spec and no application's keys, because those may hold secrets.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct SequenceState {
-    /// A random number other than 0.
-    pub id: u64,
-    pub source: Source,
-    pub health: Health,
-    pub phase: Phase,
-    pub volumes: Vec<VolumeKey>,
-    /// The directories that the volumes had at the start.
-    pub old: Vec<Directory>,
-    /// The directories with the new data. Those of a dump are the scheduler's choice, and not listed.
-    pub new: Vec<Directory>,
-    /// Once the sequence goes back: the directories to which it returns, as soon as they are found.
-    pub back: Option<Vec<Directory>>,
-    /// Whether a database was seen to have a primary with the new data.
-    pub has_served: bool,
-}
 
 #[derive(Clone, Debug)]
 enum Plan {

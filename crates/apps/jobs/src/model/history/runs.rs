@@ -3,11 +3,11 @@
 //! The author of a step comes from its request's entry, because an administrator can write any name
 //! into a target.
 
-use super::derive::{Sides, application_of_operation, readable, recovers_many};
-use super::entry::RunOrigin;
+use super::derive::{application_of_operation, readable, recovers_many};
 use super::settings::shorten;
 use super::store::{get, scan};
-use super::{Commit, Entry, History, Kind, Verb};
+use super::tenure::Sides;
+use super::{Commit, Entry, History, Kind, RunOrigin, Verb};
 use crate::JobError;
 use crate::releases::{
     Action, Release, ReleaseKind, Run, RunKind, RunState, StepState, Target, release_key,
@@ -16,20 +16,18 @@ use crate::state::keys;
 use crate::state::records::decode;
 use crate::volumes::operations::{ACTIVE, Operation};
 
-impl History {
-    fn request(&self, id: u64) -> Option<(&Entry, &RunOrigin)> {
-        let mut requests = self.0.iter().filter_map(|entry| Some((entry, entry.run.as_ref()?)));
-        requests.find(|(_, origin)| origin.id == id)
-    }
+fn request_in(history: &History, id: u64) -> Option<(&Entry, &RunOrigin)> {
+    let mut requests = history.0.iter().filter_map(|entry| Some((entry, entry.run.as_ref()?)));
+    requests.find(|(_, origin)| origin.id == id)
+}
 
-    /// Returns the run that has asked for a run's step, or without a job for its routes and secrets.
-    fn asker(&self, id: u64, job: Option<&str>) -> u64 {
-        let earlier = self.request(id).and_then(|(_, origin)| match job {
-            Some(job) => origin.inherited.get(job).copied(),
-            None => origin.routes_from,
-        });
-        earlier.unwrap_or(id)
-    }
+/// Returns the run that has asked for a run's step, or without a job for its routes and secrets.
+fn asker_in(history: &History, id: u64, job: Option<&str>) -> u64 {
+    let earlier = request_in(history, id).and_then(|(_, origin)| match job {
+        Some(job) => origin.inherited.get(job).copied(),
+        None => origin.routes_from,
+    });
+    earlier.unwrap_or(id)
 }
 
 fn is_waiting(run: &Run, job: &str) -> bool {
@@ -100,11 +98,11 @@ impl Commit<'_> {
             let history = History::read(self.read, application)?;
             for step in run.steps.iter().filter(|step| is_waiting(superseded, &step.job)) {
                 if superseded.step(&step.job).is_some_and(|old| old.spec == step.spec) {
-                    let asker = history.asker(superseded.id, Some(&step.job));
+                    let asker = asker_in(&history, superseded.id, Some(&step.job));
                     origin.inherited.insert(step.job.clone(), asker);
                 }
             }
-            origin.routes_from = sets_variables.then(|| history.asker(superseded.id, None));
+            origin.routes_from = sets_variables.then(|| asker_in(&history, superseded.id, None));
         }
 
         let reason = kind.map(|kind| match previous {
@@ -163,7 +161,7 @@ impl Commit<'_> {
                 matches!(entry.kind, Kind::Service | Kind::Job).then_some(entry.name.as_str());
             let Some(run) = acting_run(&old, new.as_ref(), job) else { continue };
 
-            if let Some((request, _)) = history.request(history.asker(run.id, job)) {
+            if let Some((request, _)) = request_in(&history, asker_in(&history, run.id, job)) {
                 entry.author = request.author.clone();
                 entry.is_manual = request.is_manual;
                 entry.reason = (run.number() > 0).then(|| run.kind.to_string());

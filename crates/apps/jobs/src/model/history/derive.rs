@@ -1,8 +1,10 @@
 //! Derives the entries of a transaction from the values that it replaces.
 
 use super::settings::{self, is_size, shorten};
-use super::store::{close, get, insert, scan};
-use super::tenure;
+use super::store::{
+    application_in, application_of_job, close, get, insert, scan, service_of_route,
+};
+use super::tenure::{self, Sides, Write};
 use super::{Author, Entry, Kind, Verb};
 use crate::releases::Target;
 use crate::state::change::RESTART_PREEMPTOR;
@@ -37,10 +39,6 @@ pub const TRACKED_PREFIXES: &[&str] = &[
     CERTIFICATES,
     ACTIVE,
 ];
-
-/// A key's values before and after a write.
-pub(super) type Sides = [Option<Bytes>; 2];
-pub type Write = (Bytes, Sides);
 
 /// Returns the application and the name of the secret at a key.
 fn secret_at(key: &[u8]) -> Option<(&str, &str)> {
@@ -81,21 +79,6 @@ fn verb_of(sides: &Sides) -> Verb {
         [_, None] => Verb::Removed,
         _ => Verb::Changed,
     }
-}
-
-pub(super) fn application_in(job_record: &[u8]) -> Option<String> {
-    Some(decode::<JobRecord>(job_record)?.job.application_name().to_owned())
-}
-
-pub(super) fn application_of_job(
-    read: ReadRange<'_>,
-    job: &str,
-) -> Result<Option<String>, JobError> {
-    Ok(get(read, &keys::job(job))?.and_then(|value| application_in(&value)))
-}
-
-pub(super) fn service_of_route(value: &[u8]) -> Option<String> {
-    Some(decode::<Value>(value)?["service"].as_str()?.to_owned())
 }
 
 fn job_entry(record: &JobRecord, verb: Verb) -> Entry {

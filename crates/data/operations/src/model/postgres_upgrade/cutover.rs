@@ -7,13 +7,13 @@
 //!   session ends, the old spec starts on the old directories, and the switch can no longer commit.
 //! - One transaction writes the spec and the volumes, and leaves the rollout nothing to return to.
 
-use crate::state::keys;
-use crate::state::records::encode;
-use crate::volumes::placement::grants_with;
-use crate::volumes::switch::next_switch_step;
-use crate::{Job, JobSnapshot, JobWrite, SwitchStep, VolumeKey, VolumeSwitch};
 use std::collections::BTreeMap;
 use synod_facts::Change;
+use synod_jobs_records::state::keys;
+use synod_jobs_records::state::records::encode;
+use synod_jobs_records::volumes::placement::grants_with;
+use synod_jobs_records::volumes::switch::next_switch_step;
+use synod_jobs_records::{Job, JobSnapshot, JobWrite, SwitchStep, VolumeKey, VolumeSwitch};
 
 /// The next write towards a goal. It is empty during a wait, and `None` at the goal.
 pub type NextWrite = Result<Option<JobWrite>, String>;

@@ -1,10 +1,9 @@
 use super::*;
-use crate::volumes::postgres_major::{
+use synod_jobs_records::volumes::postgres_major::{
     check_postgres_archive, check_postgres_copy, check_postgres_major, check_postgres_orphan,
     major_changes,
 };
-use crate::volumes::sequence::Directory;
-use crate::{JobRecord, PinnedImage, Stored, VolumeRecord};
+use synod_jobs_records::{JobRecord, PinnedImage, Stored, VolumeMount};
 
 const OLD_PATH: &str = "/var/lib/postgresql/data";
 
@@ -75,8 +74,7 @@ fn tag_that_never_became_healthy_says_nothing_about_the_data() {
 #[test]
 fn version_18_needs_its_own_mount_point() {
     let view = running("postgres:17");
-    let request =
-        |path: &str| DatabaseUpgrade::before(&view, &database("postgres:18", path), false);
+    let request = |path: &str| upgrade_before(&view, &database("postgres:18", path), false);
 
     assert!(request(OLD_PATH).unwrap_err().contains("mount that at /var/lib/postgresql,"));
     assert_eq!(request(HOME).unwrap().unwrap().path, HOME);

@@ -1,0 +1,8 @@
+//! The pure core: what an operation does next, with no clock, socket, file or thread.
+//!
+//! The simulations in `synod-jobs` run it together with the scheduler.
+
+pub mod backup;
+pub mod flush;
+pub mod postgres_upgrade;
+pub mod sequence;
