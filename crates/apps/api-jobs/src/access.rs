@@ -260,7 +260,7 @@ impl Permissions<'_> {
             is_service: _, at_most_once: _, check_path: _, check: _, tcp: _, stop_first: _, stop: _,
             user: _, schedule: _, release_command: _, every_node: _, restart_unhealthy_ms: _,
             restart_limit: _, min_healthy_ms: _, auto_rollback: _, absent_volumes: _, volume_group: _,
-            remedies: _,
+            remedies: _, upload: _, is_attached: _,
         } = job;
         let application = job.application_name();
         let default = Job::default();

@@ -64,7 +64,7 @@ fn may_see(keyspace: &Keyspace, permissions: Permissions<'_>, spec: &Value) -> b
         return true;
     }
 
-    Job::deserialize(spec)
+    <Job as Deserialize>::deserialize(spec)
         .is_ok_and(|job| permissions.has_application(job.application_name(), KeyPermission::Write))
 }
 

@@ -65,7 +65,8 @@ pub(crate) fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
     fields.extend(overrides);
     let mut given = Value::Object(fields);
     *spec = json!(
-        Job::deserialize(&given).map_err(|e| JobError::Invalid(format!("invalid request: {e}")))?
+        <Job as Deserialize>::deserialize(&given)
+            .map_err(|e| JobError::Invalid(format!("invalid request: {e}")))?
     );
     let mut dropped = Vec::new();
     let mut known = BTreeSet::new();
@@ -80,7 +81,7 @@ pub(crate) fn complete_spec(spec: &mut Value) -> Result<(), JobError> {
             continue;
         };
         let value = std::mem::replace(slot, json!([[[[[]]]]]));
-        if Job::deserialize(&given).is_ok() || known.len() == DEFAULT_FIELDS_MAX {
+        if <Job as Deserialize>::deserialize(&given).is_ok() || known.len() == DEFAULT_FIELDS_MAX {
             return Err(JobError::Invalid(format!(
                 "this node does not recognize the job field {field:?}; check its spelling, or upgrade the node"
             )));

@@ -65,7 +65,7 @@ pub(crate) fn apply(
     for value in section.list("proxy_protocol") {
         if let Some(port) = findings.check(&section.path_of("proxy_protocol"), port_number(&value))
         {
-            service.job.add_proxy_protocol(port);
+            service.job.isolation.get_or_insert_default().proxy_protocol.push(port);
         }
     }
     let job = &service.job;

@@ -289,8 +289,8 @@ impl Container {
         cgroup: &Cgroup,
         spec: &mut LaunchSpec,
     ) -> Result<Option<Container>, String> {
-        spec.is_attached = job.is_attached();
-        if let Some(content) = job.upload() {
+        spec.is_attached = job.is_attached;
+        if let Some(content) = job.upload.clone() {
             crate::upload::unpack(shared, content, spec).await?;
         }
         let Some(image) = &job.image else { return Ok(None) };

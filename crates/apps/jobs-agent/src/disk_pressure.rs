@@ -102,7 +102,7 @@ impl State {
         tracing::warn!(job, task, reason, "killing a task that uses too much disk space");
 
         let is_own_limit = matches!(verdict.cause, Cause::Limit(..));
-        let _ = sender.send(RunEnd::killed(reason, is_own_limit));
+        let _ = sender.send(RunEnd::Killed { reason: reason.into(), is_own_limit });
         if run.is_service {
             let hold = Hold { version: run.version, verdict, asked_at: Instant::now() };
             self.held.insert((run.job, run.task), hold);

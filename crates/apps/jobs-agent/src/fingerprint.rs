@@ -5,14 +5,7 @@ use crate::cgroups::ParentCgroup;
 use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
-use synod_jobs::model::releases::POINTS_ATTRIBUTE;
-use synod_jobs::model::spec::features::{
-    ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE, PROXY_PROTOCOL_ATTRIBUTE,
-    UPLOAD_ATTRIBUTE,
-};
-use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
-use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
-use synod_jobs::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
+use synod_jobs::model::spec::features::{ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE};
 use synod_jobs::{Gpu, NodeOffer, now_ms};
 use tokio::process::Command;
 
@@ -112,17 +105,7 @@ pub(crate) async fn build_offer(
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
     let level = synod_base::Version::CURRENT.to_string();
-    let builtin = BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([
-        SERVICES_ATTRIBUTE,
-        VOLUMES_ATTRIBUTE,
-        SHARING_ATTRIBUTE,
-        POINTS_ATTRIBUTE,
-        HOST_ATTRIBUTE,
-        ATTACH_ATTRIBUTE,
-        UPLOAD_ATTRIBUTE,
-        PROXY_PROTOCOL_ATTRIBUTE,
-        (LEVEL_ATTRIBUTE, &level),
-    ]);
+    let builtin = BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([(LEVEL_ATTRIBUTE, &*level)]);
     let builtin = builtin.chain(overrides.task_user.as_ref().map(|_| ISOLATED_ONLY_ATTRIBUTE));
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {

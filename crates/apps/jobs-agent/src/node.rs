@@ -19,7 +19,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client, Error, Session, SessionOptions};
 use synod_jobs::NodeOffer;
-use synod_jobs::model::services::applications::RELAY_TLS_ATTRIBUTE;
 use synod_jobs_placement::{
     CONTAINER_ERROR_ATTRIBUTE, IMAGES_ATTRIBUTE, INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE,
 };
@@ -300,7 +299,6 @@ async fn detect_machine(
     match &mut containers {
         Ok(containers) => {
             advertise(IMAGES_ATTRIBUTE);
-            advertise(RELAY_TLS_ATTRIBUTE);
             if synod_jobs_containers::find_init().is_some() {
                 advertise(INIT_ATTRIBUTE);
             }

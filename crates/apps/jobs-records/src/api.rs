@@ -98,7 +98,10 @@ impl ReadEntry {
     /// Converts a key, without its value if that is unchanged since the revision `since`.
     pub fn new(key: &[u8], entry: &Entry, since: i64) -> ReadEntry {
         let Entry { created, modified, session, .. } = *entry;
-        let value = (modified > since).then(|| String::from_utf8_lossy(&entry.value).into_owned());
+        let value = (modified > since).then(|| {
+            let converted = crate::previous::to_previous(key, &entry.value);
+            String::from_utf8_lossy(converted.as_deref().unwrap_or(&entry.value)).into_owned()
+        });
         let key = String::from_utf8_lossy(key).into_owned();
         ReadEntry { key, value, created, modified, session }
     }

@@ -11,6 +11,7 @@
 //! - `spec/`, `state/`: what a user asks for, and what the cluster stores. `state/snapshot.rs` holds all of it
 //!   at one revision, and `state/change.rs` turns a user's change into a write.
 //! - `api.rs`: the messages of the job API.
+//! - `previous.rs`: the formats of the previous version, which no other module knows.
 //! - `status/`: reports. `scheduling/` explains why tasks wait, and `scheduling/usage.rs` measures memory.
 //! - `services/`: versions, and the health of instances. `periodic/` has the schedules.
 //! - `releases/`: the records of releases, and their progress. `history/` records who changed what.
@@ -24,6 +25,7 @@ mod event_log;
 pub mod history;
 pub mod periodic;
 pub mod permission_keys;
+pub mod previous;
 pub mod releases;
 pub mod scheduling;
 pub mod services;
@@ -67,8 +69,8 @@ pub use state::event::{JobEvent, ScalingSignal};
 pub use state::keys::label as volume_label;
 pub use state::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
 pub use state::records::{
-    Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
-    TaskRecord, TaskState,
+    Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, Preemptor, RunEnd,
+    StopReason, TaskRecord, TaskState,
 };
 pub use state::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
 pub use state::snapshot::{JobSnapshot, Stored};

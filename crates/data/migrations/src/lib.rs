@@ -10,12 +10,14 @@
 //! **Where to look**
 //! - `list.rs`: the migrations.
 //! - `plan.rs`: decides the next step. `runner.rs` takes it, on the leader.
-//! - `nodes.rs`: finds the nodes that are not upgraded, and refuses workers that are too old.
+//! - `nodes.rs`: finds the nodes that are not upgraded.
+//! - `guard.rs`: refuses workers and schedulers that are too old, and converts what others write.
 //! - `sealing.rs`: seals the specs that were stored in clear text.
 //! - `snapshot.rs`: saves the way back.
 //!
 //! **Must not know**: the node's settings, or how a program is installed.
 
+mod guard;
 mod list;
 mod nodes;
 mod plan;
@@ -31,9 +33,9 @@ use synod_kv_coordination::RequiredAccess;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::{Keyspace, Result};
 
-/// Starts the leader's job and the guard against old workers, and serves the [`status`].
+/// Starts the leader's job and the guard of the jobs' keys, and serves the [`status`].
 pub fn start(router: &mut Router, keyspace: &Keyspace) {
-    keyspace.set_put_guard(nodes::OFFER_GUARD);
+    keyspace.set_put_guard(guard::GUARD);
     keyspace.jobs().add(runner::Migrator::new(keyspace.clone()));
 
     let handle = keyspace.handle().clone();

@@ -1,45 +1,33 @@
-//! Finds the members and workers that are not upgraded, and refuses workers that are too old.
+//! Finds the members and workers that are not upgraded.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
 use synod_api_records::upgrade::Holdout;
 use synod_base::Version;
-use synod_jobs_records::NodeOffer;
-use synod_jobs_records::state::keys::OFFERS;
+use synod_jobs_records::state::keys::{NODES, OFFERS};
+use synod_jobs_records::{NodeOffer, NodeRecord};
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
-use synod_kv_services::put_guard::PutGuard;
-use synod_kv_services::{Error, Keyspace, Result};
-use synod_kv_state::PutRequest;
+use synod_kv_services::Result;
 
-/// A worker that was down during an upgrade does not delay it, so it is refused when it returns.
-pub const OFFER_GUARD: PutGuard = PutGuard { prefix: OFFERS, admit: admit_offer };
-
-fn admit_offer(keyspace: &Keyspace, put: &PutRequest) -> Result<()> {
-    let oldest = keyspace.handle().cluster_version().version;
-    let offer = synod_facts::if_readable::<NodeOffer>(&put.value);
-    if offer.is_none_or(|offer| offer.version() >= oldest) {
-        return Ok(());
-    }
-
-    // The worker retries in silence, so this is the only report. One for each session is enough.
-    static REPORTED_SESSION: AtomicI64 = AtomicI64::new(0);
-    let node = String::from_utf8_lossy(&put.key[OFFERS.len()..]);
-    if REPORTED_SESSION.swap(put.lease, Ordering::Relaxed) != put.lease {
-        tracing::warn!(%node, "a worker is too old for the cluster, and gets no work: upgrade it");
-    }
-
-    Err(Error::Precondition(format!("the cluster has version {oldest}: upgrade {node}")))
-}
-
-/// Returns the members, and the connected workers, that are not known to run this version.
+/// Returns the members, and the connected or reloading workers, that are not known to run this version.
 pub async fn holdouts(handle: &MemberHandle) -> Result<Vec<Holdout>> {
     let mut nodes = handle.member_versions().await;
 
-    let offers = prefix_range(OFFERS.as_bytes());
-    for pair in handle.published().page(&offers, usize::MAX, usize::MAX)? {
+    let state = handle.published();
+    let read = |prefix: &str| state.page(&prefix_range(prefix.as_bytes()), usize::MAX, usize::MAX);
+    for pair in read(OFFERS)? {
         let name = String::from_utf8_lossy(&pair.key[OFFERS.len()..]).into_owned();
         let offer = synod_facts::if_readable::<NodeOffer>(&pair.value);
         nodes.push((name, offer.map(|offer| offer.version())));
+    }
+
+    // A worker has no offer while it reloads, and may return with the same program.
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
+    for pair in read(NODES)? {
+        let name = String::from_utf8_lossy(&pair.key[NODES.len()..]).into_owned();
+        let record = synod_facts::if_readable::<NodeRecord>(&pair.value);
+        let reloading = record.filter(|record| record.is_reloading(now_ms));
+        nodes.extend(reloading.map(|record| (name, Some(record.version()))));
     }
 
     // A machine's member and its worker may have one name.

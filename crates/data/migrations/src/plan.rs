@@ -39,16 +39,7 @@ pub struct Batch {
     pub next: Bytes,
 }
 
-/// Plans the batch that begins at the key `from`. Returns `None` after the migration's last record.
-pub fn next_batch<V: StoreView>(
-    state: &PublishedState<V>,
-    migration: &Migration,
-    from: &Bytes,
-) -> Result<Option<Batch>, StoreError> {
-    plan_batch(state, migration.prefix, from, |pair| Ok((migration.edit)(&pair.key, &pair.value)))
-}
-
-/// Like [`next_batch`], for an edit that needs more than a key and a value.
+/// Plans the batch that begins at the key `from`. Returns `None` after the prefix's last record.
 pub fn plan_batch<V: StoreView, E: From<StoreError>>(
     state: &PublishedState<V>,
     prefix: &str,
@@ -79,8 +70,11 @@ pub fn plan_batch<V: StoreView, E: From<StoreError>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
     use std::collections::BTreeMap;
     use synod_base::{NodeId, Rng};
+    use synod_jobs_records::Job;
+    use synod_jobs_records::state::keys;
     use synod_kv_state::{Command, MemStore, Outcome, StateLimits, StateMachine, VersionChange};
 
     const RECORDS: u64 = 150;
@@ -90,8 +84,8 @@ mod tests {
         Migration {
             number: Version(13),
             summary: "rename",
-            prefix: "r/",
-            edit: |_, value| match value.strip_prefix(b"a") {
+            prefixes: &["r/"],
+            edit: |pair| match pair.value.strip_prefix(b"a") {
                 Some(rest) => Edit::Replace([b"b", rest].concat().into()),
                 None => Edit::Keep,
             },
@@ -99,10 +93,37 @@ mod tests {
         Migration {
             number: Version(14),
             summary: "delete",
-            prefix: "r/",
-            edit: |_, value| if value.ends_with(b"0") { Edit::Delete } else { Edit::Keep },
+            prefixes: &["r/"],
+            edit: |pair| if pair.value.ends_with(b"0") { Edit::Delete } else { Edit::Keep },
         },
+        crate::list::TYPE_RECORDS,
     ];
+
+    const JOBS: u64 = 70;
+
+    /// Stores jobs and grants as the previous version does, and returns what they have to become.
+    fn add_jobs(cluster: &mut Cluster) -> BTreeMap<String, String> {
+        let mut expected = BTreeMap::new();
+        for number in 0..JOBS {
+            let mut old = json!(Job::default());
+            old["constraints"] = json!([{ "attribute": "synod.attach", "is": true, "value": "1" }]);
+            let key = keys::job(&number.to_string());
+            cluster.put(&key, &json!({ "job_v2": old, "submitted_ms": 1 }).to_string());
+
+            let mut spec = json!(Job::default());
+            spec["attached"] = true.into();
+            let written = cluster.state.reader().published().revision();
+            let record = json!({ "job": spec, "submitted_ms": 1, "written": written });
+            expected.insert(key, record.to_string());
+
+            let grant =
+                |by: Value| json!({ "leave": { "why": "preempted", "by": by } }).to_string();
+            let key = keys::grant("n1", &number.to_string(), 0);
+            cluster.put(&key, &grant(json!("~drain")));
+            expected.insert(key, grant(json!({ "kind": "drain" })));
+        }
+        expected
+    }
 
     /// The cluster's version is kept apart, because a state refuses one that no program has.
     struct Cluster {
@@ -146,10 +167,11 @@ mod tests {
                     expected.insert(format!("r/{number}"), format!("b{number}"));
                 }
             }
+            expected.extend(add_jobs(&mut cluster));
             let before = cluster.records();
 
             // Only the leader knows the cursor. A dead leader's last batch may still arrive.
-            let mut cursor: Option<Bytes> = None;
+            let mut cursor: Option<(usize, Bytes)> = None;
             let mut delayed: Vec<TxnRequest> = Vec::new();
             loop {
                 if rng.below(4) == 0 {
@@ -167,14 +189,25 @@ mod tests {
                     }
                 };
 
-                let from = cursor.take().unwrap_or(migration.prefix.into());
+                let prefixes = migration.prefixes;
+                let (index, from) = cursor.take().unwrap_or((0, prefixes[0].into()));
                 let state = cluster.state.reader().published();
-                let Some(batch) = next_batch(&state, migration, &from).unwrap() else {
-                    if rng.below(3) != 0 {
+                let edit = |pair: &KeyValue| Ok::<_, StoreError>((migration.edit)(pair));
+                let Some(batch) = plan_batch(&state, prefixes[index], &from, edit).unwrap() else {
+                    cursor = prefixes.get(index + 1).map(|&next| (index + 1, next.into()));
+                    if cursor.is_none() && rng.below(3) != 0 {
                         cluster.version.apply(VersionChange::Migrated(migration.number));
                     }
                     continue;
                 };
+
+                // A job that is changed meanwhile is stored in the new form, and is the latest.
+                if rng.below(3) == 0 {
+                    let key = keys::job(&rng.below(JOBS).to_string());
+                    let value = json!({ "job": Job::default(), "submitted_ms": 2 }).to_string();
+                    cluster.put(&key, &value);
+                    expected.insert(key, value);
+                }
 
                 if rng.below(2) == 0 {
                     let key = format!("r/{}", rng.below(RECORDS));
@@ -186,7 +219,8 @@ mod tests {
                 if rng.below(5) == 0 {
                     delayed.push(batch.txn);
                 } else {
-                    cursor = Some(if cluster.commit(batch.txn) { batch.next } else { from });
+                    let next = if cluster.commit(batch.txn) { batch.next } else { from };
+                    cursor = Some((index, next));
                 }
             }
 
@@ -205,7 +239,7 @@ mod tests {
 
         let resumed = next_step(cluster(13, 12), LIST);
         assert!(matches!(resumed, Step::Migrate(migration) if migration.number == Version(13)));
-        assert!(matches!(next_step(cluster(13, 13), LIST), Step::Raise(Version(14))));
-        assert!(matches!(next_step(cluster(14, 14), LIST), Step::Done));
+        assert!(matches!(next_step(cluster(13, 13), LIST), Step::Raise(Version(15))));
+        assert!(matches!(next_step(cluster(15, 15), LIST), Step::Done));
     }
 }

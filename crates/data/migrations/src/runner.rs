@@ -116,10 +116,18 @@ impl Migrator {
     async fn migrate(&self, migration: &'static Migration) -> Result<()> {
         self.keyspace.barrier().await?;
 
-        self.rewrite(migration.prefix, move |state, from| {
-            Ok(plan::next_batch(state, migration, from)?)
-        })
-        .await?;
+        for &prefix in migration.prefixes {
+            let handle = self.keyspace.handle().clone();
+            let plan = move |state: &PublishedState<HostView>, from: &Bytes| {
+                plan::plan_batch(state, prefix, from, |pair| {
+                    // The history would take a sealed value for a changed one. The commit seals again.
+                    let mut pair = pair.clone();
+                    handle.open(&mut pair);
+                    Ok::<_, Error>((migration.edit)(&pair))
+                })
+            };
+            self.rewrite(prefix, plan).await?;
+        }
 
         if migration.number == Version::SEALED_SPECS && self.keyspace.seals_fields() {
             self.seal_specs().await?;

@@ -4,8 +4,7 @@
 use crate::list::Edit;
 use synod_jobs_records::releases::archive::is_source_key;
 use synod_jobs_records::spec::private;
-use synod_jobs_records::state::keys;
-use synod_jobs_records::state::records::{WRITTEN_FIELD, decode};
+use synod_jobs_records::state::records::decode;
 use synod_kv_services::Result;
 use synod_kv_services::sealing::is_sealed;
 use synod_kv_state::KeyValue;
@@ -25,18 +24,13 @@ pub fn edit(pair: &KeyValue, seal: impl Fn(&KeyValue) -> Result<bytes::Bytes>) -
         return Ok(Edit::Keep);
     }
 
-    // The order of the jobs' last writes decides which of them has last owned a volume.
-    if pair.key.starts_with(keys::JOBS.as_bytes())
-        && let Some(fields) = record.as_object_mut()
-    {
-        fields.entry(WRITTEN_FIELD).or_insert(pair.mod_revision.into());
-    }
-    Ok(Edit::Replace(record.to_string().into()))
+    Ok(Edit::keeping_order(pair, record.to_string().into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use synod_jobs_records::state::keys;
     use synod_jobs_records::state::records::encode;
     use synod_jobs_records::{Job, JobRecord, Stored};
 

@@ -18,8 +18,6 @@ const REPAIR_MS: u64 = 90_000;
 /// Maximum jobs, and maximum variables of a release, that a verdict names.
 const JOBS_MAX: usize = 3;
 const VARIABLES_MAX: usize = 8;
-/// The variable in which a service's uploaded files are recorded.
-const UPLOAD_VARIABLE: &str = "SYNOD_UPLOAD";
 
 /// What a verdict needs to know about a job or a service.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -175,14 +173,15 @@ fn changed_keys(old: &Value, new: &Value) -> BTreeSet<String> {
 }
 
 fn differences(old: &Job, new: &Job) -> String {
-    let [old, new] = [old, new].map(|job| serde_json::to_value(job).unwrap_or_default());
+    let has_new_files = old.upload != new.upload;
+    let [old, new] = [old, new].map(|job| serde_json::json!(Job { upload: None, ..job.clone() }));
     let changed = |path: &str| {
         let [old, new] = [&old, &new].map(|job| job.pointer(path).unwrap_or(&Value::Null));
         changed_keys(old, new)
     };
     let mut variables = changed("/env");
     variables.extend(changed("/env_from"));
-    let mut parts = Vec::from_iter(variables.remove(UPLOAD_VARIABLE).then(|| "files".to_owned()));
+    let mut parts = Vec::from_iter(has_new_files.then(|| "files".to_owned()));
     let fields = ["", "/isolation", "/isolation/container"].into_iter().flat_map(changed);
     let is_group = |field: &str| matches!(field, "env" | "env_from" | "isolation" | "container");
     parts.extend(fields.filter(|field| !is_group(field)).map(|field| field.replace('_', " ")));
@@ -342,9 +341,11 @@ mod tests {
     #[test]
     fn release_names_its_variables_but_not_their_values() {
         let job = |password: &str, files: &str, memory| Job {
-            env: [("DB_PASSWORD", password), ("LANG", "C"), (UPLOAD_VARIABLE, files)]
+            env: [("DB_PASSWORD", password), ("LANG", "C")]
                 .map(|(name, value)| (name.into(), value.into()))
                 .into(),
+            upload: serde_json::from_value(serde_json::json!({ "size": 1, "fingerprint": files }))
+                .unwrap(),
             memory,
             ..Job::default()
         };

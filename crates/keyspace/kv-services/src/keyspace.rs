@@ -350,9 +350,13 @@ impl Keyspace {
         if encoded.len() > max_bytes {
             return Err(Error::TooLarge);
         }
-        if let Some(guard) = self.0.put_guard.get() {
-            guard.check(self, command)?;
+
+        let converted = self.0.put_guard.get().map_or(Ok(None), |it| it.apply(self, command))?;
+        let command = converted.as_deref().unwrap_or(command);
+        if converted.is_some() {
+            encoded = self.authorize_and_encode(command, &permit)?;
         }
+
         self.0.disk_guard.admit(|| command_bytes(command))?;
         let charges = key_quota::charges(command);
         if !charges.is_empty() {

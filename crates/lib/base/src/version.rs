@@ -11,9 +11,11 @@ pub struct Version(pub u32);
 
 impl Version {
     /// This program's version.
-    pub const CURRENT: Version = Version(14);
+    pub const CURRENT: Version = Version(15);
     /// The version from which the variables and arguments of jobs are sealed.
     pub const SEALED_SPECS: Version = Version(14);
+    /// The version from which the records of jobs are stored with types in place of marks.
+    pub const TYPED_RECORDS: Version = Version(15);
     /// The oldest version whose nodes may share a cluster with this program.
     pub const PREVIOUS: Version = Version(12);
     /// The version of a cluster that has never stored one.

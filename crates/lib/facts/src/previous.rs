@@ -5,8 +5,6 @@
 /// The refusal by which a member learns that a survivor has replaced its cluster.
 pub const SUPERSEDED: &str =
     "this member was removed from the cluster, which has continued from its last survivor";
-/// Marks a kill in a task's record.
-pub const KILLED: &str = "killed: ";
 /// The exit reason of a node that was stopped gracefully. Members exchange it as text.
 pub const GRACEFUL_STOP: &str = "it was told to stop";
 /// Ends the exit reason of a node that has run out of inodes.
@@ -18,11 +16,6 @@ pub const CHECK_TIMED_OUT: &str = "no result within";
 pub fn is_data_missing(error: &str, volume: &str, number: u32) -> bool {
     error.starts_with(&format!("volume {volume}/{number}: "))
         && error.contains("its data is missing, and the instance will not start")
-}
-
-/// Returns whether the stored error of an unhealthy run says that its node has killed it.
-pub fn is_kill(error: &str) -> bool {
-    error.starts_with(KILLED)
 }
 
 /// Returns whether a node has exited for lack of inodes.

@@ -28,7 +28,9 @@ const UPDATES_MAX: usize = 1_000;
 pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSettings) {
     let node = &*settings.name;
     loop {
-        let options = LockOptions { owner: node.to_owned(), ..LockOptions::default() };
+        // The members refuse a candidate that does not state the cluster's version.
+        let value = synod_base::Version::CURRENT.to_string().into();
+        let options = LockOptions { owner: node.to_owned(), value, ..LockOptions::default() };
         match session.lock_with(keys::LEADER_LOCK, options).await {
             Ok(leadership) => {
                 tracing::info!(node, "this node became the scheduler leader");

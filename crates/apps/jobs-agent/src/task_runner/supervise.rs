@@ -98,7 +98,7 @@ impl TaskRunner {
                     }
                 }
                 () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
-                    hung = Some(RunEnd::Unhealthy { error: health.error.clone(), is_own_limit: false });
+                    hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
                     draining = deregister(instance.take(), SHUTDOWN_DRAIN_TIMEOUT, false);
                 }
                 () = await_pending(&mut draining) => {

@@ -5,12 +5,11 @@ use super::store::{close, get, insert, scan};
 use super::tenure;
 use super::{Author, Entry, Kind, Verb};
 use crate::releases::Target;
-use crate::state::change::RESTART_PREEMPTOR;
 use crate::state::keys::{self, Key};
 use crate::state::records::decode;
 use crate::volumes::operations::{ACTIVE, Command, Operation};
 use crate::{
-    DEFAULT_APPLICATION, Grant, JobError, JobRecord, PendingLoad, ReadRange, StopReason,
+    DEFAULT_APPLICATION, Grant, JobError, JobRecord, PendingLoad, Preemptor, ReadRange, StopReason,
     TRIAL_VARIABLE, VolumeRecord,
 };
 use bytes::Bytes;
@@ -55,7 +54,7 @@ pub fn tracks(key: &[u8], value: &[u8]) -> bool {
 
     // The scheduler writes too many grants to decode them all.
     if key.starts_with(keys::GRANTS.as_bytes()) {
-        let marks = [RESTART_PREEMPTOR, "\"rebalancing\":"];
+        let marks = ["restart\"", "\"rebalancing\":"];
         return std::str::from_utf8(value)
             .is_ok_and(|json| marks.iter().any(|mark| json.contains(mark)));
     }
@@ -310,7 +309,7 @@ impl Commit<'_> {
     ) -> Result<Option<Entry>, JobError> {
         let [Some(old), Some(new)] = readable::<Grant>(sides) else { return Ok(None) };
         let changed_move = new.rebalancing.filter(|new| old.rebalancing.as_ref() != Some(new));
-        let restart = Some(StopReason::Preempted { preemptor: RESTART_PREEMPTOR.into() });
+        let restart = Some(StopReason::Preempted { preemptor: Preemptor::Restart });
         if changed_move.is_none() && (new.stop_reason != restart || old.stop_reason == restart) {
             return Ok(None);
         }

@@ -26,8 +26,8 @@ pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use migrations::awaited_seeder;
 pub use passwords::{ReplacedPasswords, keep_passwords, settings_with_passwords};
 pub use points::{
-    POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints, has_point,
-    migration_warning, point_report,
+    PointReport, PointSettings, RestorePoint, RestorePoints, has_point, migration_warning,
+    point_report,
 };
 pub use ports::{BalancerPorts, balancer_user};
 pub use probes::{ProbeRequest, ProbeResults};

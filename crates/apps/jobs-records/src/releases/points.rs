@@ -13,8 +13,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::format_timestamp;
 
-/// The attribute of a node that takes restore points, and obeys the hold of an application.
-pub const POINTS_ATTRIBUTE: (&str, &str) = ("synod.restore-points", "1");
 const UNREADABLE_DATA: &str =
     ", but the previous version may be unable to read data that this one has migrated";
 /// How long a full disk spares the newest point, although its release has succeeded, ms.

@@ -8,9 +8,6 @@ use synod_jobs_placement::{
     ClusterState, Constraint, Explanation, Operator, PlacementRequest, explain, plan,
 };
 
-/// The pseudo job name that marks a preemption as a drain. Older versions know no other stop
-/// reason.
-pub const DRAIN_PREEMPTOR: &str = "~drain";
 /// The attribute added to a draining node's offer.
 const ATTRIBUTE: (&str, &str) = ("drained", "yes");
 

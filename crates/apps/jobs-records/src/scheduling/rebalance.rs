@@ -1,11 +1,10 @@
 //! The move of one healthy instance: whether it may move, where it would go, and the write that begins it.
 
-use crate::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::state::keys;
 use crate::state::records::encode;
 use crate::state::snapshot::GrantKey;
 use crate::state::transaction::{Transaction, request_stop};
-use crate::{Grant, JobEvent, JobRecord, JobSnapshot, JobWrite, StopReason, Stored};
+use crate::{Grant, JobEvent, JobRecord, JobSnapshot, JobWrite, Preemptor, StopReason, Stored};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use synod_client::{Change, Condition};
@@ -143,7 +142,7 @@ pub fn begin_move(
 
     let mut txn = if view.stops_first(&stored.record) {
         // A mark would stop the instance later, when the others may be gone.
-        let reason = StopReason::Preempted { preemptor: DRAIN_PREEMPTOR.into() };
+        let reason = StopReason::Preempted { preemptor: Preemptor::Drain };
         let mut txn = request_stop(place, &marked, reason);
         let mut others = view.grants.iter().filter(|(key, _)| key.1 == job && key.2 != task);
         let ((other_node, _, other), serving) = others.next()?;

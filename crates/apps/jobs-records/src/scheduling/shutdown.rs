@@ -1,12 +1,9 @@
 //! The order in which a machine that shuts down stops its tasks. It needs no quorum, because all
 //! machines may shut down at once.
 
-use crate::{Job, StopReason};
+use crate::{Job, Preemptor, StopReason};
 use core::time::Duration;
 
-/// The pseudo job name that marks a preemption as a shutdown. Older versions know no other stop
-/// reason.
-pub const SHUTDOWN_PREEMPTOR: &str = "~shutdown";
 /// How long a stage can delay the next. Clouds cut the power after a minute or two, and the last
 /// stage has the data.
 pub const STAGE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,7 +45,7 @@ impl ShutdownStage {
 
 /// Returns the reason that requeues a task, whatever its exit code and restart policy.
 pub fn stop_reason() -> StopReason {
-    StopReason::Preempted { preemptor: SHUTDOWN_PREEMPTOR.into() }
+    StopReason::Preempted { preemptor: Preemptor::Shutdown }
 }
 
 pub fn is_cause_of(reason: &StopReason) -> bool {

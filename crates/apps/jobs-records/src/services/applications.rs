@@ -11,9 +11,6 @@ use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 /// The number of a service's instances that have a name of their own.
 const NAMED_INSTANCES_MAX: u32 = 128;
 
-/// The attribute without which the previous version's relays would accept clear text from a node.
-pub const RELAY_TLS_ATTRIBUTE: (&str, &str) = ("synod.relay-tls", "1");
-
 /// The services on each application network, by network ID.
 pub type Applications = BTreeMap<String, Services>;
 

@@ -57,7 +57,7 @@ impl Job {
     fn uploaded_files(&self) -> Vec<String> {
         let mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
         let mounted = mounts.filter_map(|mount| Some(mount.content()?.fingerprint.clone()));
-        mounted.chain(self.upload().map(|content| content.fingerprint)).collect()
+        mounted.chain(self.upload.iter().map(|content| content.fingerprint.clone())).collect()
     }
 
     /// Returns whether both have the same image, command and uploaded files.

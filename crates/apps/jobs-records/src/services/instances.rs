@@ -1,18 +1,15 @@
 //! The instances of a service: how many it needs, which are healthy, and why a version fails.
 
-use crate::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::services::canary::CanaryComparison;
 use crate::state::snapshot::GrantKey;
 use crate::volumes::replicas::sole_primary;
 use crate::{
-    Grant, Job, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, RunEnd, Stored, TaskRecord,
-    TaskState,
+    Grant, Job, JobRecord, JobSnapshot, Preemptor, ReleaseStep, RolloutFailure, RunEnd, Stored,
+    TaskRecord, TaskState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
 
-/// Separates service name and version in the preemptor name of a replaced instance.
-pub const VERSION_SEPARATOR: &str = ", version ";
 /// Consecutive exits of one instance that fail a version.
 const CRASHES_MAX: u32 = 3;
 /// Maximum crashing services reported.
@@ -69,7 +66,7 @@ impl Instance<'_> {
         let last = record.attempts.last().filter(|_| !self.is_stopping())?;
         let was_planned = match &last.end {
             // A service waits for a machine that reboots just as for one that has crashed.
-            RunEnd::Preempted { preemptor } => preemptor != SHUTDOWN_PREEMPTOR,
+            RunEnd::Preempted { preemptor } => *preemptor != Preemptor::Shutdown,
             end => *end == RunEnd::Stopped,
         };
         // Counting from the new run's start would interrupt the report of a long outage.

@@ -5,10 +5,7 @@ use crate::volumes::placement::NODE_ATTRIBUTE;
 use crate::{Job, JobConstraint, JobSnapshot, RELAY_PORT};
 use synod_oci::{Mount, MountSource};
 
-/// The attribute by which a node advertises support for host resources and for restart limits.
-pub const HOST_ATTRIBUTE: (&str, &str) = ("synod.host", "1");
-/// The name of the machine's network. It is not a valid name for any other network, so an older
-/// release refuses the job. It would drop a new field without a word.
+/// The name of the machine's network. It is not a valid name for any other network.
 pub const HOST_NETWORK: &str = "@host";
 
 impl Job {
@@ -60,15 +57,6 @@ impl Job {
         let attribute = NODE_ATTRIBUTE.into();
         let value = node.into();
         self.constraints.push(JobConstraint { attribute, equals: true, value });
-    }
-
-    /// Returns whether the job may run only on nodes with [`HOST_ATTRIBUTE`].
-    pub(crate) fn needs_host_support(&self) -> bool {
-        self.uses_host()
-            || self.restart_limit.is_some()
-            || self.is_replicated()
-            || self.uses_gateway()
-            || self.volumes.iter().any(|mount| mount.limit.is_some())
     }
 
     pub(crate) fn validate_host_network(&self) -> Result<(), String> {

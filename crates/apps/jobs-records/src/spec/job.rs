@@ -1,8 +1,6 @@
 //! The job spec.
 
-use crate::spec::host::HOST_ATTRIBUTE;
 use crate::spec::isolation::{Isolation, RELAY_PORT};
-use crate::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,14 +9,12 @@ use synod_jobs_placement::{
     Constraint, GpuRequest, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, Operator, Preferences,
     Requirements, Resources, validate_name,
 };
-use synod_oci::ImageReference;
+use synod_oci::{Content, ImageReference};
 
 /// Maximum tasks per job.
 pub const TASKS_MAX: u32 = 10_000;
 /// Maximum tasks in a gang-scheduled job, which is placed in one transaction.
 pub const GANG_MAX: u32 = 40;
-/// The attribute by which a node advertises support for services.
-pub const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
 /// Maximum length of a health check path, bytes.
 const CHECK_PATH_MAX: usize = 1_024;
 /// Maximum time that an instance may be unhealthy before it is restarted, ms.
@@ -35,6 +31,7 @@ const SERVICE_SPEC_BYTES_MAX: usize = 384 << 10;
 
 /// A job: a command that runs as one task or as many.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+#[serde(remote = "Self")]
 pub struct Job {
     /// The job's unique name.
     pub name: String,
@@ -159,6 +156,13 @@ pub struct Job {
     /// The container image. With an image, the command may be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<PinnedImage>,
+    /// The archive that fills the working directory of a task without an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload: Option<Content>,
+    /// Whether a batch task's program starts only when a client attaches, uses that client's streams,
+    /// and ends when the client is gone.
+    #[serde(rename = "attached", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_attached: bool,
 }
 
 fn is_default(preferences: &Preferences) -> bool {
@@ -257,6 +261,8 @@ impl Default for Job {
             isolation: None,
             env_from: BTreeMap::new(),
             image: None,
+            upload: None,
+            is_attached: false,
         }
     }
 }
@@ -478,32 +484,24 @@ impl Job {
     /// Returns the job in its stored form, with constraints that name what its node must support.
     pub fn to_stored(&self) -> Job {
         let mut job = self.clone();
-        for ((name, value), is_needed) in [
-            (SERVICES_ATTRIBUTE, job.is_service),
-            (IMAGES_ATTRIBUTE, job.image.is_some()),
-            (VOLUMES_ATTRIBUTE, job.needs_volume_support() || job.needs_lifecycle_support()),
-            (SHARING_ATTRIBUTE, job.shares_volumes()),
-            (HOST_ATTRIBUTE, job.needs_host_support()),
-        ] {
-            let supports =
-                JobConstraint { attribute: name.into(), equals: true, value: value.into() };
-            job.constraints.retain(|existing| *existing != supports);
-            job.constraints.extend(is_needed.then_some(supports));
-        }
+        job.set_requirement(IMAGES_ATTRIBUTE, job.image.is_some());
+        job.set_requirement(ISOLATION_ATTRIBUTE, job.isolation.is_some());
         job.application =
             if job.isolation.is_some() { String::new() } else { job.stored_application() };
-        job.add_isolation_requirements();
+        job.add_relay_port();
         job
     }
 
-    /// Adds the constraint of an isolated job, and the relay port of an isolated service.
-    fn add_isolation_requirements(&mut self) {
-        let (name, value) = ISOLATION_ATTRIBUTE;
+    fn set_requirement(&mut self, (name, value): (&str, &str), is_needed: bool) {
         let supports = JobConstraint { attribute: name.into(), equals: true, value: value.into() };
         self.constraints.retain(|existing| *existing != supports);
+        self.constraints.extend(is_needed.then_some(supports));
+    }
+
+    /// Adds the relay port of an isolated service.
+    fn add_relay_port(&mut self) {
         self.extras.ports.retain(|port| port.name != RELAY_PORT);
         if self.isolation.is_some() {
-            self.constraints.push(supports);
             // Unpublished services are often databases, whose connections never drain.
             self.tcp |= self.is_service && self.extras.ports.is_empty();
             let relay = Port { name: RELAY_PORT.into(), number: None };

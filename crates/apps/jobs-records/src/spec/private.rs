@@ -34,7 +34,7 @@ const SETTINGS: [&str; 13] = [
     "SYNOD_POSTGRES_MAJOR",
     "SYNOD_RECORD_CALLS",
     "SYNOD_SURVEY_DATABASE",
-    "SYNOD_UPLOAD",
+    crate::previous::UPLOAD_VARIABLE,
 ];
 
 /// The names of the fields, at any depth, that map variables to values, and of those that hold commands.

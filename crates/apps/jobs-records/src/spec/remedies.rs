@@ -5,10 +5,6 @@ use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 use synod_oci::MountSource;
 
-/// The preemptors of the instances that a remedy restarts.
-pub(crate) const HANG_PREEMPTOR: &str = "~hang";
-pub const LEAK_PREEMPTOR: &str = "~leak";
-
 /// The directories in which no program expects its files to outlast a restart.
 const SCRATCH_DIRS: [&str; 6] = ["/tmp", "/run", "/var/tmp", "/var/run", "/var/cache", "/dev/shm"];
 /// Servers besides the recognised databases that keep data in memory.
@@ -86,6 +82,6 @@ impl Job {
 impl crate::StopReason {
     /// Returns the reason for the restart of an instance that hangs.
     pub fn hang() -> crate::StopReason {
-        crate::StopReason::Preempted { preemptor: HANG_PREEMPTOR.into() }
+        crate::StopReason::Preempted { preemptor: crate::Preemptor::Hang }
     }
 }

@@ -8,15 +8,12 @@ use crate::volumes::load::cancel_load;
 use crate::volumes::orphans::adopt_volume;
 use crate::volumes::placement::{admit, volume_removal, volumes_on};
 use crate::{
-    Drain, Job, JobError, JobRecord, JobSnapshot, LicencePool, QueueShare, Scope, StopReason,
-    Stored, Visibility, VolumeId,
+    Drain, Job, JobError, JobRecord, JobSnapshot, LicencePool, Preemptor, QueueShare, Scope,
+    StopReason, Stored, Visibility, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 use synod_client::{Change, Condition};
 use synod_jobs_placement::validate_name;
-
-/// The preemptor of an instance that a user restarts.
-pub(crate) const RESTART_PREEMPTOR: &str = "~restart";
 
 /// A user's change. In the job API, the variant is the method and its fields are the request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
@@ -364,7 +361,7 @@ impl JobSnapshot {
                 "instance {instance} of {name} is not running: restart the whole service instead"
             )));
         };
-        let reason = StopReason::Preempted { preemptor: RESTART_PREEMPTOR.into() };
+        let reason = StopReason::Preempted { preemptor: Preemptor::Restart };
         let mut txn = request_stop(key, grant, reason);
         txn.conditions.push(Condition::Modified(keys::job(name), stored.modified));
         Ok(JobWrite { conditions: txn.conditions, changes: txn.changes, record: None })

@@ -1,10 +1,11 @@
 //! Log events that record each decision and its reason.
 
 use crate::releases::{Action, RunKind, RunState, StepState};
-use crate::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::scheduling::rebalance::Rebalancing;
 use crate::volumes::standby::failover::FailoverEvent;
-use crate::{ExtraAllocation, ReplacementDelay, RolloutFailure, RunEnd, SkipReason, StopReason};
+use crate::{
+    ExtraAllocation, Preemptor, ReplacementDelay, RolloutFailure, RunEnd, SkipReason, StopReason,
+};
 use std::fmt;
 
 /// A scheduler decision or an agent's observation.
@@ -366,15 +367,16 @@ fn placement_reason(node: &str, data_nodes: &[String]) -> String {
 }
 
 fn stop_reason(reason: &StopReason) -> String {
-    match reason {
-        StopReason::Stopped => "its job was stopped".into(),
-        StopReason::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
-            "its node is drained with --now".into()
-        }
-        StopReason::Preempted { preemptor } if preemptor == super::change::RESTART_PREEMPTOR => {
-            "a user restarts it".into()
-        }
-        StopReason::Preempted { preemptor } => format!("preempted by {preemptor}"),
+    let StopReason::Preempted { preemptor } = reason else { return "its job was stopped".into() };
+    match preemptor {
+        Preemptor::Job { name } => format!("preempted by {name}"),
+        Preemptor::Update { job, version } => format!("preempted by {job}, version {version}"),
+        Preemptor::Drain => "its node is drained with --now".into(),
+        Preemptor::Shutdown => "its machine shuts down".into(),
+        Preemptor::Restart => "a user restarts it".into(),
+        Preemptor::Hang => "it hangs".into(),
+        Preemptor::Leak => "it is running out of memory".into(),
+        Preemptor::VolumeChange => "preempted by a change of its volume".into(),
     }
 }
 

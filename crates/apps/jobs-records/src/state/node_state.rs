@@ -100,6 +100,7 @@ pub struct NodeRecord {
     /// The machine of its last offer.
     pub machine: String,
     /// The attributes of its last offer.
+    #[serde(with = "crate::previous::attributes")]
     pub attributes: BTreeMap<String, String>,
     /// Its part of the containers' network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -122,6 +123,11 @@ impl NodeRecord {
             NodeState::Stopped => STOPPED_RETENTION_MS,
             NodeState::Lost => LOST_RETENTION_MS,
         })
+    }
+
+    /// Returns whether the node is replacing its binary, and is not late yet.
+    pub fn is_reloading(&self, now_ms: u64) -> bool {
+        self.absent_state(now_ms).0 == NodeState::Reloading
     }
 
     /// Returns the state and its start, given that the node has no offer.

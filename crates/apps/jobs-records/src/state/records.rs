@@ -1,15 +1,9 @@
 //! The JSON records stored in the keys.
 
-use crate::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::scheduling::rebalance::Rebalancing;
-use crate::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::scheduling::usage::MemoryPeaks;
-use crate::services::instances::VERSION_SEPARATOR;
 use crate::spec::job::is_zero;
-use crate::spec::remedies::{HANG_PREEMPTOR, LEAK_PREEMPTOR};
-use crate::state::change::RESTART_PREEMPTOR;
 use crate::state::runs::run_name;
-use crate::volumes::load::VOLUME_PREEMPTOR;
 use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState, Stored};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
@@ -29,6 +23,7 @@ pub struct NodeOffer {
     /// The machine's memory, bytes.
     pub memory: u64,
     /// Attributes for constraints.
+    #[serde(with = "crate::previous::attributes")]
     pub attributes: BTreeMap<String, String>,
     /// Disk space for tasks, bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -93,30 +88,20 @@ pub struct LicencePool {
 
 /// A stored job.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(from = "crate::previous::AnyJobRecord")]
 pub struct JobRecord {
-    /// The job spec. Version 0.5 chooses among six names for it.
-    #[serde(
-        alias = "job_v2",
-        alias = "job_v3",
-        alias = "job_v4",
-        alias = "job_v5",
-        alias = "job_v6"
-    )]
+    /// The job spec.
     pub job: Job,
     /// The submission time.
     pub submitted_ms: u64,
     /// Whether a user stopped the job.
-    #[serde(default)]
     pub stopped: bool,
     /// A service's versions and rollout progress.
-    #[serde(default)]
     pub rollout: Rollout,
     /// The progress of a scheduled job.
-    #[serde(default)]
     pub schedule: ScheduleState,
     /// The revision that the record had when a migration rewrote it. It is never encoded, so it ends
     /// with the next change. See [`Stored::written`].
-    #[serde(default)]
     pub written: Option<i64>,
 }
 
@@ -240,8 +225,8 @@ pub struct Grant {
     /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
-    /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if a
-    /// scheduler of an older version has written the grant.
+    /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if the
+    /// grant does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_fenced: Option<bool>,
     /// Other allocated resources.
@@ -255,17 +240,38 @@ pub struct Grant {
 pub enum StopReason {
     /// Its job was stopped.
     Stopped,
-    /// A higher-priority job needs its resources.
+    /// It has to make way, and is requeued.
     Preempted {
-        /// The preempting job.
         #[serde(rename = "by")]
-        preemptor: String,
+        preemptor: Preemptor,
     },
+}
+
+/// What a task makes way for.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(remote = "Self", tag = "kind", rename_all = "snake_case")]
+pub enum Preemptor {
+    /// A job with a higher priority, which needs its resources.
+    Job { name: String },
+    /// Another version of its service.
+    Update { job: String, version: u64 },
+    /// A move to another node, because its own is drained or suits it less.
+    Drain,
+    /// The shutdown of its machine.
+    Shutdown,
+    /// A user's restart.
+    Restart,
+    /// The remedy for an instance that hangs.
+    Hang,
+    /// The remedy for an instance that is running out of memory.
+    Leak,
+    /// The load or the replacement of its volume.
+    VolumeChange,
 }
 
 /// The outcome of a task's run.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-#[serde(tag = "why", rename_all = "snake_case")]
+#[serde(remote = "Self", tag = "why", rename_all = "snake_case")]
 pub enum RunEnd {
     /// The process exited.
     Exited {
@@ -289,9 +295,8 @@ pub enum RunEnd {
     Stopped,
     /// The task was preempted.
     Preempted {
-        /// The preempting job.
         #[serde(rename = "by")]
-        preemptor: String,
+        preemptor: Preemptor,
     },
     /// The task's node was lost.
     NodeLost,
@@ -299,6 +304,11 @@ pub enum RunEnd {
     Unhealthy {
         /// The last check's error.
         error: String,
+    },
+    /// Its node killed it for the space that it took.
+    Killed {
+        /// The limit that it reached, in words.
+        reason: String,
         /// Whether it was killed at its volume's own limit, which harms no other application.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         is_own_limit: bool,
@@ -314,19 +324,9 @@ impl RunEnd {
     /// The task was killed below its own limit, because its machine ran out of memory.
     pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
 
-    /// Describes a run that its node has killed, in a form that older versions can read.
-    pub fn killed(reason: &str, is_own_limit: bool) -> RunEnd {
-        let error = format!("{}{reason}", synod_facts::previous::KILLED);
-        RunEnd::Unhealthy { error, is_own_limit }
-    }
-
     /// Returns whether its node has killed it to keep space for other applications.
     pub(crate) fn is_killed_for_others(&self) -> bool {
-        self.is_killed() && matches!(self, RunEnd::Unhealthy { is_own_limit: false, .. })
-    }
-
-    fn is_killed(&self) -> bool {
-        matches!(self, RunEnd::Unhealthy { error, .. } if synod_facts::previous::is_kill(error))
+        matches!(self, RunEnd::Killed { is_own_limit: false, .. })
     }
 
     /// Returns whether the task exited with code 0.
@@ -353,33 +353,21 @@ impl fmt::Display for RunEnd {
                 write!(f, "run time limit reached: {limit_s} s (--run-time)")
             }
             RunEnd::Stopped => write!(f, "stopped"),
-            RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
-                write!(f, "it was moved off its node")
-            }
-            RunEnd::Preempted { preemptor } if preemptor == SHUTDOWN_PREEMPTOR => {
-                write!(f, "its machine shut down")
-            }
-            RunEnd::Preempted { preemptor } if preemptor == RESTART_PREEMPTOR => {
-                write!(f, "restarted by a user")
-            }
-            RunEnd::Preempted { preemptor } if preemptor == HANG_PREEMPTOR => {
-                write!(f, "restarted by Synod, because it hung")
-            }
-            RunEnd::Preempted { preemptor } if preemptor == LEAK_PREEMPTOR => {
-                write!(f, "restarted by Synod, because it was running out of memory")
-            }
-            RunEnd::Preempted { preemptor } if preemptor == VOLUME_PREEMPTOR => {
-                write!(f, "restarted for {VOLUME_PREEMPTOR}")
-            }
-            RunEnd::Preempted { preemptor } => match preemptor.split_once(VERSION_SEPARATOR) {
-                Some((_, version)) => write!(f, "version {version} replaced it"),
-                None => write!(f, "preempted by job {preemptor}"),
+            RunEnd::Preempted { preemptor } => match preemptor {
+                Preemptor::Job { name } => write!(f, "preempted by job {name}"),
+                Preemptor::Update { version, .. } => write!(f, "version {version} replaced it"),
+                Preemptor::Drain => write!(f, "it was moved off its node"),
+                Preemptor::Shutdown => write!(f, "its machine shut down"),
+                Preemptor::Restart => write!(f, "restarted by a user"),
+                Preemptor::Hang => write!(f, "restarted by Synod, because it hung"),
+                Preemptor::Leak => {
+                    write!(f, "restarted by Synod, because it was running out of memory")
+                }
+                Preemptor::VolumeChange => write!(f, "restarted for a change of its volume"),
             },
             RunEnd::NodeLost => write!(f, "its node was lost"),
-            RunEnd::Unhealthy { error, .. } if self.is_killed() => f.write_str(error),
-            RunEnd::Unhealthy { error, .. } => {
-                write!(f, "restarted because it was unhealthy: {error}")
-            }
+            RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
+            RunEnd::Killed { reason, .. } => write!(f, "killed: {reason}"),
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
         }
     }

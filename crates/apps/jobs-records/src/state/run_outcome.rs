@@ -83,7 +83,10 @@ impl RestartPolicy {
     fn restarts(&self, end: &RunEnd, exits: u32) -> bool {
         // The limit is for the program's own exits.
         let is_own = *end != RunEnd::MACHINE_OUT_OF_MEMORY
-            && !matches!(end, RunEnd::NotStarted { .. } | RunEnd::Unhealthy { .. });
+            && !matches!(
+                end,
+                RunEnd::NotStarted { .. } | RunEnd::Unhealthy { .. } | RunEnd::Killed { .. }
+            );
         match self.limit.filter(|_| is_own) {
             Some(limit) => !end.is_success() && exits <= limit,
             None => self.is_service,
@@ -259,7 +262,8 @@ mod tests {
         let (end, record) = task_record(run.clone(), None, None, batch_policy(10), run_info());
         assert_eq!(end, RunEnd::Exited { code: 3 });
         assert!(matches!(record.state, TaskState::Ended { stderr, .. } if stderr == "why"));
-        let stop_reason = Some(StopReason::Preempted { preemptor: "b".into() });
+        let stop_reason =
+            Some(StopReason::Preempted { preemptor: crate::Preemptor::Job { name: "b".into() } });
         let (_, record) = task_record(run, stop_reason, None, batch_policy(10), run_info());
         assert_eq!((record.state, record.attempts.len()), (TaskState::Waiting, 1));
     }

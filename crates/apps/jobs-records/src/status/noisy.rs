@@ -46,10 +46,11 @@ mod tests {
 
     #[test]
     fn only_a_kill_at_the_volumes_own_limit_is_no_noise() {
-        assert!(RunEnd::killed("the disk is full", false).is_killed_for_others());
-        assert!(!RunEnd::killed("db is over its limit", true).is_killed_for_others());
+        let killed = |is_own_limit| RunEnd::Killed { reason: "full".into(), is_own_limit };
+        assert!(killed(false).is_killed_for_others());
+        assert!(!killed(true).is_killed_for_others());
 
-        let failed_check = RunEnd::Unhealthy { error: "timed out".into(), is_own_limit: false };
+        let failed_check = RunEnd::Unhealthy { error: "timed out".into() };
         assert!(!failed_check.is_killed_for_others());
     }
 }

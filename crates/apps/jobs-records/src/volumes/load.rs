@@ -13,7 +13,8 @@ use crate::state::transaction::request_stop;
 use crate::volumes::orphans::{check_volume_readable, orphaned_volumes};
 use crate::volumes::placement::{grants_with, lacks_volume_data, volume_user};
 use crate::{
-    Job, JobSnapshot, JobWrite, StopReason, Stored, TaskRecord, TaskState, VolumeKey, VolumeRecord,
+    Job, JobSnapshot, JobWrite, Preemptor, StopReason, Stored, TaskRecord, TaskState, VolumeKey,
+    VolumeRecord,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -24,8 +25,6 @@ use synod_client::{Change, Condition};
 pub const DUMP_VARIABLE: &str = "SYNOD_BACKUP_DUMP";
 /// The variable that holds its restore command.
 pub const RESTORE_VARIABLE: &str = "SYNOD_BACKUP_RESTORE";
-/// The preemptor of an instance that restarts because its volume is loaded or replaced.
-pub(crate) const VOLUME_PREEMPTOR: &str = "a change of its volume";
 
 /// The mark of a volume whose dump has not been loaded. It outlives the volume's record.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -143,7 +142,7 @@ impl JobWrite {
         let grant = view.grants.iter().find(|((_, name, n), _)| name == job && *n == instance);
         if let Some((key, grant)) = grant {
             if grant.record.stop_reason.is_none() {
-                let reason = StopReason::Preempted { preemptor: VOLUME_PREEMPTOR.into() };
+                let reason = StopReason::Preempted { preemptor: Preemptor::VolumeChange };
                 let stop = request_stop(key, grant, reason);
                 self.conditions.extend(stop.conditions);
                 self.changes.extend(stop.changes);

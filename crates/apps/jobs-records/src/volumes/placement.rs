@@ -27,10 +27,6 @@ use synod_base::is_planted;
 use synod_client::{Change, Condition};
 use synod_jobs_placement::{Constraint, Operator};
 
-/// The attribute by which a node advertises support for volumes, users, and stop and check settings.
-pub const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
-/// The attribute by which a node advertises support for shared volumes, and for copying volumes.
-pub const SHARING_ATTRIBUTE: (&str, &str) = ("synod.sharing", "1");
 /// The attribute that holds a node's name.
 pub(crate) const NODE_ATTRIBUTE: &str = "node";
 
@@ -117,20 +113,6 @@ impl VolumeRecord {
 }
 
 impl Job {
-    /// Returns whether the job has a schedule or a release step, runs on every node, or is
-    /// restarted when it hangs.
-    pub(crate) fn needs_lifecycle_support(&self) -> bool {
-        self.schedule.is_some()
-            || !self.release_command.is_empty()
-            || self.every_node
-            || self.restart_unhealthy_ms.is_some()
-    }
-
-    /// Returns whether the job has volumes or a user.
-    pub fn needs_volume_support(&self) -> bool {
-        !self.volumes.is_empty() || self.user.is_some()
-    }
-
     pub fn mounts(&self, volume: &str) -> bool {
         self.volumes.iter().any(|mount| mount.name == volume)
     }

@@ -12,7 +12,6 @@ use crate::state::keys;
 use crate::state::records::encode;
 use crate::state::snapshot::{JobTable, VolumeTable};
 use crate::state::transaction::{Transaction, request_stop};
-use crate::volumes::load::VOLUME_PREEMPTOR;
 use crate::volumes::orphans::{check_volume_readable, is_assigned};
 use crate::volumes::pairing::{grants_of_held_applications, pair, unstopped_job};
 use crate::volumes::placement::{
@@ -21,7 +20,8 @@ use crate::volumes::placement::{
 use crate::volumes::standby::is_out_of_reach;
 use crate::volumes::standby::planned::plan_move_to_standby;
 use crate::{
-    Job, JobRecord, JobSnapshot, JobWrite, StopReason, Stored, VolumeId, VolumeKey, VolumeRecord,
+    Job, JobRecord, JobSnapshot, JobWrite, Preemptor, StopReason, Stored, VolumeId, VolumeKey,
+    VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
@@ -150,7 +150,7 @@ pub fn stop_held_tasks(view: &JobSnapshot) -> Vec<Transaction> {
     let held = view.volume_holds.keys().flat_map(|key| grants_with(&view.grants, key));
     let held = held.chain(grants_of_held_applications(view));
     let running = held.filter(|(_, grant)| grant.record.stop_reason.is_none());
-    let reason = || StopReason::Preempted { preemptor: VOLUME_PREEMPTOR.into() };
+    let reason = || StopReason::Preempted { preemptor: Preemptor::VolumeChange };
     let tasks = BTreeMap::from_iter(running).into_iter();
     tasks.map(|(key, grant)| request_stop(key, grant, reason())).collect()
 }

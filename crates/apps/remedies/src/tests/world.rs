@@ -13,11 +13,8 @@ use synod_jobs::model::releases::{
 };
 use synod_jobs::model::scheduling::decide::{Transaction, decide};
 use synod_jobs::model::spec::features::LEVEL_ATTRIBUTE;
-use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
-use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
-use synod_jobs::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use synod_jobs::{
     Entries, Fault, Job, JobError, JobSnapshot, NodeOffer, StopReason, TaskRecord, TaskState,
 };
@@ -58,13 +55,7 @@ impl World {
     pub fn new() -> World {
         let mut world = World { now_ms: 1_000_000, ..World::default() };
         let level = synod_base::Version::CURRENT.to_string();
-        let attributes = [
-            SERVICES_ATTRIBUTE,
-            VOLUMES_ATTRIBUTE,
-            HOST_ATTRIBUTE,
-            (LEVEL_ATTRIBUTE, &level),
-            ("node", "n"),
-        ];
+        let attributes = [(LEVEL_ATTRIBUTE, level.as_str()), ("node", "n")];
         let offer = NodeOffer {
             machine: "m".into(),
             cores_milli: 8_000,

@@ -381,7 +381,7 @@ impl DeployArgs {
             job.image = Some(PinnedImage { name: name.clone(), digest: None });
         }
         if !self.command.is_empty() {
-            let has_own_files = job.image.is_some() || self.upload || job.upload().is_some();
+            let has_own_files = job.image.is_some() || self.upload || job.upload.is_some();
             job.command =
                 if has_own_files { self.command.clone() } else { absolute_command(&self.command)? };
         }

@@ -363,6 +363,7 @@ impl JobSpecArgs {
             },
             env: requested.env.clone().into_iter().chain(self.env).collect(),
             command: self.command,
+            upload: requested.upload.clone().filter(|_| self.image.is_none()),
             image: self
                 .image
                 .map(|name| PinnedImage { name, digest: None })
@@ -420,6 +421,7 @@ pub(super) fn one_off_job(service: &Job) -> Job {
         constraints,
         user,
         absent_volumes,
+        upload: service.upload.clone(),
         ..Job::default()
     }
 }

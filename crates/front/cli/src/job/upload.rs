@@ -31,7 +31,7 @@ pub(super) fn directory_name() -> CliResult<String> {
 
 fn content_of(job: &Job) -> Option<Content> {
     let mut mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
-    job.upload().or_else(|| mounts.find(|mount| mount.path == MOUNT_PATH)?.content().cloned())
+    job.upload.clone().or_else(|| mounts.find(|mount| mount.path == MOUNT_PATH)?.content().cloned())
 }
 
 /// Returns the relative paths below `root` that no ignore file excludes.
@@ -95,10 +95,14 @@ pub(super) async fn store(client: &Client, job: &Job) -> CliResult<Content> {
 
 /// Gives a job new files, or keeps those that it has.
 pub(super) fn apply(job: &mut Job, new: Option<&Content>) {
-    let Some(content) = new.cloned().or_else(|| job.upload()) else { return };
     if job.image.is_none() {
-        return job.set_upload(&content);
+        job.upload = new.cloned().or(job.upload.take());
+        return;
     }
+
+    // An image has files of its own.
+    job.upload = None;
+    let Some(content) = new.cloned() else { return };
     job.isolate();
     let container = &mut job.isolation.get_or_insert_default().container;
     container.mounts.retain(|mount| mount.path != MOUNT_PATH);

@@ -46,7 +46,9 @@ def test() -> None:
     wait_for("the migrations", is_migrated, 60)
     assert_clean("the snapshot", cluster.snapshot())
     assert [record(name)["written"] for name in owners] == revisions
-    assert "BY_HAND" in synod("history")
+    assert "BY_HAND" in synod("history") and "sealed" not in synod("history")
+    assert "synod.services" not in synod("get", "--prefix", "synod/job/job/", "--print-value-only")
+    assert "unchanged" in run(PREVIOUS, "deploy", check=False)
 
     assert "unchanged" in synod("deploy", check=False)
     assert in_web("cat /tmp/started") == started
@@ -55,6 +57,7 @@ def test() -> None:
 
     synod("backup", "recover", "--service=first", *backups)
     assert record("first")["job"]["env"]["A"] == f"{MARK}-first" and not record("first")["stopped"]
+    assert "constraints" not in record("first")["job"]
     assert_clean("the snapshot after a recovery", cluster.snapshot())
 
     # The manual admits that the member's files keep the clear text, and promises that restored ones do not.

@@ -53,8 +53,8 @@ pub use finish::Chores;
 pub use migrations::awaited_seeder;
 pub use passwords::ReplacedPasswords;
 pub use points::{
-    POINTS_ATTRIBUTE, PointReport, PointSettings, RestorePoint, RestorePoints, has_point,
-    migration_warning, point_bytes, point_report, rollback_warning,
+    PointReport, PointSettings, RestorePoint, RestorePoints, has_point, migration_warning,
+    point_bytes, point_report, rollback_warning,
 };
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use probes::{ProbeRequest, ProbeResults};

@@ -19,6 +19,7 @@ use synod_client::{Change, Condition};
 use synod_jobs_placement::{
     Allocation, ClusterState, GrantedReservation, PlacementRequest, Plan, plan,
 };
+use synod_jobs_records::Preemptor;
 
 pub use synod_jobs_records::state::transaction::*;
 
@@ -247,7 +248,8 @@ fn preempt_victims(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Vec
         let victim = &state.running[victim];
         let grant_key = (victim.node.clone(), victim.job.clone(), victim.task);
         let grant = view.grants.get(&grant_key)?;
-        Some(request_stop(&grant_key, grant, StopReason::Preempted { preemptor: job_name.clone() }))
+        let preemptor = Preemptor::Job { name: job_name.clone() };
+        Some(request_stop(&grant_key, grant, StopReason::Preempted { preemptor }))
     };
     let preemptions = plan.preemptions.iter().flat_map(|preemption| {
         let preemptor = &state.pending[preemption.request].job;

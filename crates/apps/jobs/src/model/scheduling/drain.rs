@@ -3,6 +3,7 @@
 
 use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::{JobSnapshot, StopReason};
+use synod_jobs_records::Preemptor;
 
 pub use synod_jobs_records::scheduling::drain::*;
 
@@ -13,7 +14,7 @@ pub(crate) fn transactions(view: &JobSnapshot) -> Vec<Transaction> {
     let victims = view.grants.iter().filter(|((node, job, _), grant)| {
         grant.record.stop_reason.is_none() && is_urgent(node) && is_batch(job)
     });
-    let stop_reason = || StopReason::Preempted { preemptor: DRAIN_PREEMPTOR.into() };
+    let stop_reason = || StopReason::Preempted { preemptor: Preemptor::Drain };
     victims.map(|(place, grant)| request_stop(place, grant, stop_reason())).collect()
 }
 

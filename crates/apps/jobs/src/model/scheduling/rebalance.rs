@@ -8,7 +8,7 @@
 //! - A start-first move whose extra instance fails is withdrawn, and the old instance stays.
 
 use crate::model::scheduling::decide::Transaction;
-use crate::model::scheduling::drain::{DRAIN_PREEMPTOR, is_move_in_progress};
+use crate::model::scheduling::drain::is_move_in_progress;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::GrantKey;
@@ -19,6 +19,7 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
 use synod_jobs_placement::{free_capacity, plan};
+use synod_jobs_records::Preemptor;
 use synod_jobs_records::services::instances::healthy_deadline_ms;
 
 pub use synod_jobs_records::scheduling::rebalance::*;
@@ -47,7 +48,7 @@ pub struct CrowdedService {
 /// Returns the last run of a task that ended with a move, if that was within `window_ms`.
 fn recent_move(task: &TaskRecord, window_ms: u64, now_ms: u64) -> Option<&Attempt> {
     task.attempts.iter().rev().find(|run| {
-        matches!(&run.end, RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR)
+        matches!(run.end, RunEnd::Preempted { preemptor: Preemptor::Drain })
             && now_ms.abs_diff(run.at_ms) < window_ms
     })
 }

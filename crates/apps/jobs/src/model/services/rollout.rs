@@ -8,15 +8,15 @@
 //! A primary is replaced last, so that an update causes one switchover.
 
 use crate::model::scheduling::decide::{Transaction, request_stop};
-use crate::model::scheduling::drain::{DRAIN_PREEMPTOR, is_move_in_progress};
+use crate::model::scheduling::drain::is_move_in_progress;
 use crate::model::scheduling::every_node;
 use crate::model::services::release;
-use crate::model::spec::remedies::LEAK_PREEMPTOR;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::{JobEvent, JobRecord, JobSnapshot, StopReason, Stored, TaskRecord, TaskState};
 use synod_base::is_planted;
 use synod_client::{Change, Condition};
+use synod_jobs_records::Preemptor;
 
 pub use synod_jobs_records::services::instances::*;
 
@@ -258,10 +258,14 @@ fn replace_next_instance(
     let version = record.rollout.version;
     // Like any preempted task, the instance is requeued once it has stopped.
     let is_move = is_current(record, next);
-    let preemptor =
-        if is_move { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
     let is_remedy = is_move && next.grant.record.should_restart;
-    let preemptor = if is_remedy { LEAK_PREEMPTOR.into() } else { preemptor };
+    let preemptor = if is_remedy {
+        Preemptor::Leak
+    } else if is_move {
+        Preemptor::Drain
+    } else {
+        Preemptor::Update { job: job.clone(), version }
+    };
     let mut step = request_stop(next.key, next.grant, StopReason::Preempted { preemptor });
     step.conditions.push(Condition::Modified(keys::job(&job), stored.modified));
     if is_remedy {

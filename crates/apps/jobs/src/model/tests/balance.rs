@@ -7,11 +7,9 @@ use crate::model::scheduling::decide::decide;
 use crate::model::scheduling::rebalance::{
     MoveReason, SETTLE_MS, crowded_services, next_move, rebalance, withdraw_failed_move,
 };
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::together::store::Store;
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use crate::{
     Attempt, Drain, Job, JobEvent, JobRecord, NodeOffer, NodeRecord, RunEnd, StopReason,
     TaskRecord, TaskState, VolumeMount, VolumeRecord,
@@ -60,7 +58,7 @@ impl Fleet {
     }
 
     fn join(&mut self, node: &str, memory: u64) {
-        let attributes = [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", node)];
+        let attributes = [("node", node)];
         let offer = NodeOffer {
             machine: node.into(),
             cores_milli: 4_000,

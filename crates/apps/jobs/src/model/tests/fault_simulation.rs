@@ -6,14 +6,12 @@
 //! that each run is submitted exactly once and that each instance stays with its data.
 
 use crate::model::scheduling::decide::decide;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::state::runs::{grants_of, rebind, run_name};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::seed_count;
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use crate::{
     ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer,
     Overlap, Port, RunEnd, Schedule, Stored, TaskState, VolumeMount,
@@ -151,7 +149,7 @@ impl World {
         if let Some(machine) = MACHINES.get(number) {
             let gpu = |id: u64| Gpu { id: id.to_string(), model: "T4".into(), memory: 0 };
             let name = number.to_string();
-            let attributes = [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str())];
+            let attributes = [("node", name.as_str())];
             let offer = NodeOffer {
                 attributes: attributes.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
                 machine: (*machine).into(),

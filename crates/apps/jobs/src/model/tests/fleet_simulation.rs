@@ -5,7 +5,6 @@
 //! renewing its session, which is how failures cascade.
 
 use crate::model::scheduling::incremental::Scheduler;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::node_state::RecordChange;
 use crate::model::state::records::{decode, encode};
@@ -84,7 +83,6 @@ impl Fleet {
         let name = worker_name(index);
         let worker = &self.workers[index];
         let attributes = [
-            (SERVICES_ATTRIBUTE.0, SERVICES_ATTRIBUTE.1.to_owned()),
             ("zone", (index % ZONES).to_string()),
             ("rack", (index / 30).to_string()),
             ("group", (index / INSTANCES).to_string()),

@@ -2,13 +2,11 @@
 
 use crate::model::scheduling::decide::{FINISHED_JOBS_MAX, Transaction, decide, next_timer_ms};
 use crate::model::scheduling::incremental::{Round, Scheduler};
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::state::snapshot::GrantKey;
 use crate::model::tests::fake_keyspace::FakeKeyspace;
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use crate::{
     BalancerLoad, Drain, Entries, ExtraAllocation, Gpu, GpuRequest, Grant, Job, JobEvent,
     JobRecord, JobSnapshot, LicencePool, NodeOffer, NodeRecord, Port, QueueShare, RunEnd,
@@ -60,8 +58,7 @@ impl CheckedScheduler {
 fn join(store: &mut FakeKeyspace, node: u64, cores_milli: u64, session: i64) {
     let name = format!("n{node}");
     let zone = (node % 3).to_string();
-    let attributes =
-        [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str()), ("zone", zone.as_str())];
+    let attributes = [("node", name.as_str()), ("zone", zone.as_str())];
     let offer = NodeOffer {
         machine: node.max(1).to_string(),
         cores_milli,

@@ -4,10 +4,8 @@ use super::fake_keyspace::FakeKeyspace;
 use crate::model::scheduling::decide::decide;
 use crate::model::scheduling::incremental::Scheduler;
 use crate::model::scheduling::stall::StallDetector;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
 use crate::{
     Application, Job, JobChange, JobConstraint, JobWrite, NodeOffer, QuotaKind, VolumeMount,
     VolumeRecord,
@@ -15,14 +13,7 @@ use crate::{
 
 fn cluster() -> FakeKeyspace {
     let mut keys = FakeKeyspace::default();
-    let attributes =
-        [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE].map(|(name, value)| (name.into(), value.into()));
-    let offer = NodeOffer {
-        attributes: attributes.into(),
-        cores_milli: 8_000,
-        memory: 8 << 30,
-        ..NodeOffer::default()
-    };
+    let offer = NodeOffer { cores_milli: 8_000, memory: 8 << 30, ..NodeOffer::default() };
     keys.put(keys::offer("n1"), encode(&offer), 7);
     keys
 }

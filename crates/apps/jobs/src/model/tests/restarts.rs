@@ -1,9 +1,6 @@
 //! Restart limits, start periods, fixed ports and host resources, with the real scheduler.
 
 use crate::model::releases::BalancerPorts;
-use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
-use crate::model::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
-use crate::model::spec::host::HOST_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
@@ -14,6 +11,7 @@ use crate::{
     Attempt, DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored,
     TaskRecord, TaskState,
 };
+use synod_jobs_records::Preemptor;
 use synod_oci::{Mount, MountSource};
 
 fn limited(command: &str, limit: u32) -> Job {
@@ -97,12 +95,12 @@ fn service_is_down_from_the_return_of_its_node_until_it_is_healthy() {
     let reported = view.totals(world.now).recovering;
     assert!(reported.len() == 1 && reported[0].1.ends_with("its node was lost"), "{reported:?}");
 
-    let preempted = |preemptor: &str| RunEnd::Preempted { preemptor: preemptor.into() };
+    let preempted = |preemptor| RunEnd::Preempted { preemptor };
     for (end, ago_ms, count) in [
         (RunEnd::Exited { code: 7 }, 29_000, 0),
         (RunEnd::Exited { code: 7 }, 30_000, 1),
-        (preempted(SHUTDOWN_PREEMPTOR), 30_000, 1),
-        (preempted(DRAIN_PREEMPTOR), 30_000, 0),
+        (preempted(Preemptor::Shutdown), 30_000, 1),
+        (preempted(Preemptor::Drain), 30_000, 0),
     ] {
         let task = &mut view.tasks.values_mut().next().unwrap().record;
         let last = task.attempts.last_mut().unwrap();
@@ -197,7 +195,6 @@ fn host_path_needs_a_named_node() {
     assert_eq!(admit(&view, &db), Ok(()));
 
     let record = JobRecord::from_submission(&db, None, 0);
-    assert!(record.job.constraints.iter().any(|c| c.attribute == HOST_ATTRIBUTE.0));
     view.jobs.insert("web".into(), Stored { record, created: 1, modified: 1, session: 0 });
     let skipped = DumpAction::Skip("it is a host path on n1, and in no backup".into());
     assert_eq!(dump_targets(&view)[0].action, skipped);

@@ -2,14 +2,11 @@
 //! never drops, bad versions roll back, and services converge.
 
 use crate::model::scheduling::rebalance::next_move;
-use crate::model::spec::host::HOST_ATTRIBUTE;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::incremental::CheckedScheduler;
-use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{
     Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
     TaskRecord, TaskState,
@@ -75,14 +72,7 @@ impl World {
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
             let name = format!("n{node}");
-            let attributes = [
-                SERVICES_ATTRIBUTE,
-                VOLUMES_ATTRIBUTE,
-                SHARING_ATTRIBUTE,
-                HOST_ATTRIBUTE,
-                synod_jobs_placement::ISOLATION_ATTRIBUTE,
-                ("node", name.as_str()),
-            ];
+            let attributes = [synod_jobs_placement::ISOLATION_ATTRIBUTE, ("node", name.as_str())];
             let offer = NodeOffer {
                 machine: node.to_string(),
                 cores_milli: 4_000,

@@ -2,7 +2,7 @@
 
 use crate::model::scheduling::decide::decide;
 use crate::model::state::keys;
-use crate::model::state::records::{decode, encode};
+use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
 use crate::model::volumes::placement::{admit, volume_removal, volumes_on};
 use crate::{Drain, Job, JobRecord, NodeOffer, VolumeMount};
@@ -200,18 +200,6 @@ fn drain_stops_an_instance_with_a_volume_only_if_asked_to() {
     world.keys.write(&[], vec![Change::Delete(key)]);
     world.settle();
     assert_eq!(nodes(&world), homes);
-}
-
-#[test]
-fn job_is_read_under_each_name_that_the_previous_version_gives_it() {
-    let record = JobRecord::from_submission(&database("v1", 1), None, 0);
-    let stored = String::from_utf8(encode(&record).to_vec()).unwrap();
-    let rest = stored.strip_prefix("{\"job\"").unwrap();
-
-    for name in ["job", "job_v2", "job_v3", "job_v4", "job_v5", "job_v6"] {
-        let renamed = format!("{{\"{name}\"{rest}");
-        assert_eq!(decode::<JobRecord>(renamed.as_bytes()).as_ref(), Some(&record));
-    }
 }
 
 #[test]

@@ -29,7 +29,7 @@ const INFIX: &str = "-run-";
 
 /// Returns whether a job looks like one of `synod run`, which nobody wants to be offered as a name.
 pub(super) fn is_one_off(job: &Job) -> bool {
-    job.is_attached() || !job.is_service && job.reruns == 0 && job.name.contains(INFIX)
+    job.is_attached || !job.is_service && job.reruns == 0 && job.name.contains(INFIX)
 }
 
 /// Arguments of `synod run`.
@@ -129,7 +129,10 @@ impl RunArgs {
         }
         let end = read_end(&finder, &job.name).await;
         if let Some(
-            end @ (RunEnd::OutOfMemory { .. } | RunEnd::Unhealthy { .. } | RunEnd::NodeLost),
+            end @ (RunEnd::OutOfMemory { .. }
+            | RunEnd::Unhealthy { .. }
+            | RunEnd::Killed { .. }
+            | RunEnd::NodeLost),
         ) = end
         {
             note(&format!("{}: {end}", job.name));
@@ -213,9 +216,7 @@ impl RunArgs {
         } else {
             job.command.splice(..0, self.process.change_directory());
         }
-        if !self.detach {
-            job.set_attached();
-        }
+        job.is_attached = !self.detach;
         job.validate().map(|()| job)
     }
 }

@@ -8,13 +8,10 @@ use crate::model::releases::{
 };
 use crate::model::scheduling::decide::{Transaction, decide};
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
-use crate::model::spec::host::HOST_ATTRIBUTE;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
-use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{
     Entries, Job, JobChange, JobError, JobSnapshot, NodeOffer, PinnedImage, RunEnd, Schedule,
     TaskRecord, TaskState,
@@ -164,16 +161,8 @@ impl World {
             author: None,
         };
         let level = synod_base::Version::CURRENT.to_string();
-        let attributes = [
-            SERVICES_ATTRIBUTE,
-            VOLUMES_ATTRIBUTE,
-            SHARING_ATTRIBUTE,
-            HOST_ATTRIBUTE,
-            IMAGES_ATTRIBUTE,
-            ISOLATION_ATTRIBUTE,
-            (LEVEL_ATTRIBUTE, &level),
-            ("node", "n"),
-        ];
+        let attributes =
+            [IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, (LEVEL_ATTRIBUTE, &level), ("node", "n")];
         let offer = NodeOffer {
             machine: "m".into(),
             cores_milli: 4_000,

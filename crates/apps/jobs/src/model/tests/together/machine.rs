@@ -4,15 +4,12 @@ use super::application::{SHOP, is_broken};
 use super::copies::StandbyCopy;
 use super::points::PointPart;
 use super::store::Store;
-use crate::model::releases::POINTS_ATTRIBUTE;
 use crate::model::scheduling::shutdown;
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
-use crate::model::spec::host::HOST_ATTRIBUTE;
-use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
-use crate::model::volumes::placement::{DATA_MISSING, SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
+use crate::model::volumes::placement::DATA_MISSING;
 use crate::{
     JobSnapshot, NodeOffer, NodeRecord, NodeState, RunEnd, StopReason, TaskRecord, TaskState,
     VolumeId, VolumeRecord, VolumeSize,
@@ -78,17 +75,8 @@ pub struct Machine {
 impl Machine {
     pub fn new(name: &str) -> Machine {
         let level = synod_base::Version::CURRENT.to_string();
-        let attributes = [
-            SERVICES_ATTRIBUTE,
-            VOLUMES_ATTRIBUTE,
-            SHARING_ATTRIBUTE,
-            POINTS_ATTRIBUTE,
-            HOST_ATTRIBUTE,
-            IMAGES_ATTRIBUTE,
-            ISOLATION_ATTRIBUTE,
-            (LEVEL_ATTRIBUTE, &level),
-            ("node", name),
-        ];
+        let attributes =
+            [IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, (LEVEL_ATTRIBUTE, &level), ("node", name)];
         let offer = NodeOffer {
             machine: name.into(),
             cores_milli: 4_000,
