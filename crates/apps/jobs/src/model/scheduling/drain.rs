@@ -5,8 +5,6 @@ use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::{JobSnapshot, StopReason};
 use synod_jobs_records::Preemptor;
 
-pub use synod_jobs_records::scheduling::drain::*;
-
 /// Preempts batch tasks on nodes drained with `--now`.
 pub(crate) fn transactions(view: &JobSnapshot) -> Vec<Transaction> {
     let is_urgent = |node: &str| view.drains.get(node).is_some_and(|drain| drain.force);
