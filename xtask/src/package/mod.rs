@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 const OUTPUT_DIR: &str = "target/package";
 /// Names an existing binary for benchmarks and for tests of the packages, in place of a long build.

@@ -1,7 +1,7 @@
 //! A reproducible zip writer, with entries in insertion order and one timestamp.
 
 use super::gzip;
-use synod_base::civil_from_days;
+use synod_formats::date_time;
 
 /// The lowest zip version that supports deflate.
 const VERSION: u16 = 20;
@@ -24,17 +24,12 @@ impl Zip {
     /// Creates an archive whose entries all have modification time `time`, in Unix seconds. The
     /// format cannot go earlier than 1980.
     pub fn new(time: u64) -> Zip {
-        let time = time.max(315_532_800);
-        let (year, month, day) = civil_from_days((time / 86_400) as i64);
-        let second = time % 86_400;
-        let clock = (second / 3_600) << 11 | (second / 60 % 60) << 5 | (second % 60 / 2);
-        let day = (year - 1980) << 9 | month << 5 | day;
-        Zip {
-            bytes: Vec::new(),
-            central_directory: Vec::new(),
-            files: 0,
-            time: [clock as u16, day as u16],
-        }
+        let time = date_time(time.max(315_532_800) as i64 * 1_000);
+        let [month, day, hour, minute, second] =
+            [time.month(), time.day(), time.hour(), time.minute(), time.second()].map(|n| n as u16);
+        let clock = hour << 11 | minute << 5 | (second / 2);
+        let day = (time.year() as u16 - 1980) << 9 | month << 5 | day;
+        Zip { bytes: Vec::new(), central_directory: Vec::new(), files: 0, time: [clock, day] }
     }
 
     /// Adds a file with the given permissions.

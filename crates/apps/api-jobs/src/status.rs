@@ -15,6 +15,7 @@ use synod_diagnose::{
     OperationSignal, VolumeDisk, WaitingVolume, WorseReleaseSignal,
 };
 use synod_facts::{Record, Schema};
+use synod_formats::format_bytes;
 use synod_http::{InProcess, Request, query_param};
 use synod_jobs::model::releases::{
     Cluster, UnfinishedRelease, point_bytes, unfinished_releases, verdict,
@@ -33,7 +34,7 @@ use synod_jobs::{
     VolumeCopies, VolumeKey, VolumeUsage, now_ms, volume_label,
 };
 use synod_jobs_network::{NetworkStatus, Path, RECORD_KEY};
-use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind, format_bytes};
+use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};
@@ -243,7 +244,7 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
             services: lost.services,
             has_data: lost.has_data,
             is_replica: lost.is_replica && standby_ms.is_none(),
-            copied_at: copied_ms.map(synod_base::format_timestamp),
+            copied_at: copied_ms.map(synod_formats::format_timestamp),
             copy_age_s: copied_ms.map_or(0, |ms| now_ms().saturating_sub(ms) / 1_000),
         }
     });

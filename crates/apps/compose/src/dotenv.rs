@@ -7,9 +7,9 @@ const LINE_ENDS: [char; 2] = ['\n', '\r'];
 const DOLLAR_IN_SECRET: &str = "a $ would change the value: put the value in single quotes, or \
     write ${NAME} for a variable that is set";
 
-/// Removes a byte order mark and turns CRLF into LF.
+/// Turns CRLF into LF.
 pub(crate) fn normalize(text: &str) -> String {
-    text.strip_prefix('\u{feff}').unwrap_or(text).replace("\r\n", "\n")
+    text.replace("\r\n", "\n")
 }
 
 /// Adds a file's variables to `into`. When a value references a variable, `outer` takes precedence
@@ -224,7 +224,7 @@ BARE
         let values: Vec<&str> = variables.values().map(String::as_str).collect();
         let expected = "1|two words|x\ny 1 $A \" \\q|$A \\n it's|1-d#x||yaml|shell|a$b|l1\nl2|file";
         assert_eq!(values.join("|"), expected);
-        assert_eq!(read(&format!("\u{feff}{}", text.replace('\n', "\r\n"))), Ok(variables));
+        assert_eq!(read(&text.replace('\n', "\r\n")), Ok(variables));
     }
 
     #[test]

@@ -39,7 +39,7 @@ fn split_number(text: &str) -> Option<(f64, &str)> {
 /// Parses a duration such as `1m30s` into milliseconds, rounding up.
 pub(crate) fn duration_ms(value: &Value) -> Result<u64, String> {
     let text = scalar(value)?;
-    let nanos = if text.is_empty() { Some(0) } else { synod_base::parse_duration_ns(&text) };
+    let nanos = if text.is_empty() { Some(0) } else { synod_formats::parse_duration_ns(&text) };
     let nanos = nanos.ok_or_else(|| format!("{text:?} is not a duration such as 10s or 1m30s"))?;
     Ok(nanos.div_ceil(1_000_000))
 }

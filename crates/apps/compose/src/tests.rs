@@ -125,8 +125,8 @@ fn services_become_jobs_in_dependency_order() {
 }
 
 #[test]
-fn byte_order_marks_and_crlf_change_nothing() {
-    let saved = read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n")));
+fn crlf_changes_nothing() {
+    let saved = read(&SHOP.replace('\n', "\r\n"));
     let clean = read(SHOP);
     assert_eq!(Project { source: clean.source.clone(), ..saved }, clean);
 }

@@ -2,6 +2,7 @@
 
 use crate::cgroups::Enforcement;
 use crate::programs::Process;
+use procfs_core::FromRead;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
@@ -48,24 +49,17 @@ struct Stat {
 
 impl Stat {
     fn read(pid: i32) -> Option<Stat> {
-        Stat::parse(&read(format!("/proc/{pid}/stat"))?)
-    }
-
-    fn parse(text: &str) -> Option<Stat> {
-        // The name may contain spaces and parentheses. Field 3 of proc(5) follows it.
-        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().take(22).collect();
-        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+        let stat = procfs_core::process::Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
         Some(Stat {
-            parent: field(4)?.try_into().ok()?,
+            parent: stat.ppid,
             process: Process {
-                name: name.into(),
-                is_stopped: fields.first() == Some(&"T"),
-                cpu_us: (field(14)? + field(15)?) * TICK_US,
-                resident_bytes: field(24).unwrap_or(0) * rustix::param::page_size() as u64,
+                name: stat.comm,
+                is_stopped: stat.state == 'T',
+                cpu_us: (stat.utime + stat.stime) * TICK_US,
+                resident_bytes: stat.rss * rustix::param::page_size() as u64,
             },
-            reaped_us: (field(16)? + field(17)?) * TICK_US,
-            threads: field(20)?,
+            reaped_us: u64::try_from(stat.cutime + stat.cstime).ok()? * TICK_US,
+            threads: stat.num_threads.try_into().ok()?,
         })
     }
 }
@@ -214,17 +208,6 @@ fn waiting_by_thread(pids: &BTreeSet<i32>) -> BTreeMap<i32, u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn stat_is_parsed_for_any_process_name() {
-        let text = "9 (a) b) S 7 9 9 0 -1 4194304 90 0 0 0 11 2 30 4 20 0 5 0 100 200 300\n";
-        let resident_bytes = 300 * rustix::param::page_size() as u64;
-        let process =
-            Process { name: "a) b".into(), is_stopped: false, cpu_us: 130_000, resident_bytes };
-        let expected = Stat { parent: 7, process, reaped_us: 340_000, threads: 5 };
-        assert_eq!(Stat::parse(text), Some(expected));
-        assert_eq!(Stat::parse("9 (a) S 7"), None);
-    }
 
     #[test]
     fn cgroup_v2_supplies_cpu_waiting_and_memory() {

@@ -11,6 +11,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use synod_formats::format_time_limit;
 
 /// The attribute by which a node advertises support for container images.
 pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
@@ -509,7 +510,8 @@ impl Explanation {
             if holder.is_reservation {
                 return format!("a reservation for {}", holder.job);
             }
-            let left = holder.ends_ms.map(|ends| format_duration(ends.saturating_sub(self.now_ms)));
+            let left =
+                holder.ends_ms.map(|ends| format_time_limit(ends.saturating_sub(self.now_ms)));
             let left = left.map_or("no time limit".into(), |left| format!("at most {left} left"));
             format!("{}/{} ({left})", holder.job, holder.task)
         };
@@ -531,7 +533,7 @@ impl fmt::Display for Explanation {
     /// Writes lines for the closest node, each reason and a suggested fix.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(Pacing { tasks, lost_workers, workers }) = self.pacing {
-            let left = format_duration(self.free_ms.unwrap_or(0).saturating_sub(self.now_ms));
+            let left = format_time_limit(self.free_ms.unwrap_or(0).saturating_sub(self.now_ms));
             return write!(
                 f,
                 "{lost_workers} of {workers} workers were lost at once, possibly because of a network \
@@ -581,15 +583,6 @@ impl fmt::Display for Explanation {
             write!(f, "\nwould start {condition} with: {help}")?;
         }
         Ok(())
-    }
-}
-
-/// Formats a duration in the largest unit that fits at least twice.
-fn format_duration(ms: u64) -> String {
-    match ms.div_ceil(1_000) {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds.div_ceil(60)),
-        seconds => format!("{} h", seconds.div_ceil(3_600)),
     }
 }
 

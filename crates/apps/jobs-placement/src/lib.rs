@@ -56,6 +56,6 @@ pub use requirements::{
     WHOLE_GPU, validate_name,
 };
 pub use reservation::{GrantedReservation, ReservationRequest};
-pub use resources::{RESOURCE_KINDS, ResourceKind, Resources, format_bits, format_bytes};
+pub use resources::{RESOURCE_KINDS, ResourceKind, Resources, format_bits};
 pub use settled::SettledUsage;
 pub use state::{ClusterState, Constraint, Offer, Operator, PlacementRequest, RunningTask};

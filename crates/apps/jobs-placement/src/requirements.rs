@@ -1,10 +1,11 @@
 //! Resource requests and allocations: divisible amounts, individual GPUs, ports and cluster-wide
 //! licences.
 
-use crate::{Resources, format_bytes};
+use crate::Resources;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use synod_formats::format_bytes;
 
 /// A whole GPU, in thousandths.
 pub const WHOLE_GPU: u32 = 1_000;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use synod_formats::format_bytes;
 
 /// A kind of divisible resource.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -50,18 +51,6 @@ impl ResourceKind {
             ResourceKind::Gpus if amount == 1_000 => "1 GPU".into(),
             ResourceKind::Gpus => format!("{} GPUs", amount as f64 / 1_000.0),
         }
-    }
-}
-
-/// Formats bytes in the largest fitting unit, with one decimal unless the value is whole.
-pub fn format_bytes(bytes: u64) -> String {
-    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    match units.into_iter().find(|(_, shift)| bytes >> shift > 0) {
-        Some((unit, shift)) if bytes.is_multiple_of(1 << shift) => {
-            format!("{} {unit}", bytes >> shift)
-        }
-        Some((unit, shift)) => format!("{:.1} {unit}", bytes as f64 / (1u64 << shift) as f64),
-        None => format!("{bytes} bytes"),
     }
 }
 

@@ -92,7 +92,7 @@ impl Audit {
     /// current series restores nothing, which may be newer than the audit.
     pub fn restorable(&self, without_base: &[String]) -> Option<String> {
         let stock = self.stock.as_ref().filter(|_| !self.is_unreadable)?;
-        let time = |ms: u64| format!("{:.16}Z", synod_base::format_timestamp_ms(ms));
+        let time = |ms: u64| format!("{:.16}Z", synod_formats::format_timestamp_ms(ms));
         let newest = time(stock.newest_ms);
         let mut parts = vec![match stock.count {
             0 => "no backup".to_owned(),

@@ -132,7 +132,7 @@ impl Bucket {
         }
         let settings = Settings::resolve(variable, &|path| {
             let bytes = std::fs::read(path)?;
-            synod_base::decode_text(&bytes).map_err(std::io::Error::other)
+            synod_formats::decode_text(&bytes).map_err(std::io::Error::other)
         })?;
         let trust = Trust { bundle: settings.ca_bundle.as_deref(), cluster: None };
         let http = HttpClient::for_store(&Network::from_env(variable, STALL_TIMEOUT)?, trust)?;

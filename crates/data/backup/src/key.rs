@@ -74,7 +74,7 @@ impl BackupKey {
         }
         let mut text = Vec::new();
         file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text).map_err(failed)?;
-        BackupKey::parse(&synod_base::decode_text(&text).unwrap_or_default(), display_path)
+        BackupKey::parse(&synod_formats::decode_text(&text).unwrap_or_default(), display_path)
     }
 
     /// Parses the text of a key file. An error calls the file `name`.

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
 pub(crate) use synod_base::hex;
 use synod_s3_client::BlobId;
 use synod_s3_client::backup::{BlobEncryption, BlobRef};
@@ -245,8 +244,7 @@ impl Manifest {
 
     /// Returns when the backup began, in Unix ms.
     pub fn created_ms(&self) -> u64 {
-        let created = humantime::parse_rfc3339(&self.created).unwrap_or(UNIX_EPOCH);
-        created.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+        synod_formats::parse_timestamp(&self.created).unwrap_or(0)
     }
 
     /// Returns the revision of the cell `main`.

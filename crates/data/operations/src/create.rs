@@ -15,8 +15,8 @@ use synod_backup::{
 };
 use synod_base::printable;
 use synod_facts::Record;
+use synod_formats::format_bytes;
 use synod_jobs_client::now_ms;
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::backup::dump_targets;
 use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_s3_client::backup::BlobRange;

@@ -19,11 +19,12 @@ pub mod volume;
 
 use crate::location::selected;
 use crate::ownership::check_own_history;
-use crate::summary::{describe, format_age};
+use crate::summary::describe;
 use crate::{Backups, Context, OpResult, Question, new_runtime, read_history};
 use std::collections::BTreeSet;
 use synod_backup::{History, Manifest, Repository, Selection};
 use synod_base::printable;
+use synod_formats::format_age;
 use synod_jobs_records::VolumeKey;
 use synod_jobs_records::volumes::operations::{Approval, BackupRecover, Step};
 use tokio::runtime::Runtime;

@@ -3,7 +3,7 @@
 use crate::Context;
 use synod_backup::{History, Manifest, VolumeCopy};
 use synod_base::printable;
-use synod_jobs_placement::format_bytes;
+use synod_formats::{format_age, format_bytes};
 
 /// The number of unreadable objects that are named in messages.
 pub const UNREADABLE_SHOWN: usize = 10;
@@ -80,16 +80,6 @@ pub fn report_left_out(context: &Context, manifest: &Manifest) {
 /// Says that a host path's dump returns only by hand.
 pub fn describe_host_dump(path: &str) -> String {
     format!("the host path {path} is not restored; `synod backup dump` writes its dump to a file")
-}
-
-/// Formats a duration in its two largest units.
-pub fn format_age(ms: u64) -> String {
-    let unit = match ms / 1_000 {
-        0..3_600 => 1,
-        3_600..86_400 => 60,
-        _ => 3_600,
-    };
-    synod_promql::format_duration((ms / 1_000 / unit * unit).max(1) as i64 * 1_000)
 }
 
 pub fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {

@@ -7,9 +7,9 @@ use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::{Context, OpResult, volume_transfer, with_timeout};
 use serde_json::json;
 use std::time::{Duration, Instant};
+use synod_formats::format_bytes;
 use synod_jobs_client::exec::{FrameKind, VolumeOperation};
 use synod_jobs_client::{JobClient, now_ms};
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::operations::{OldData, VolumeMove};
 use synod_jobs_records::volumes::sequence::{
     Effect, Health, Outcome, Sequence, SequenceState, Source,

@@ -1,5 +1,7 @@
 //! Measures the CPU time and memory of local server processes through `/proc`.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
@@ -80,11 +82,9 @@ fn owns_any_socket(pid: u32, sockets: &BTreeSet<String>) -> bool {
 }
 
 fn cpu_seconds(pid: u32) -> f64 {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |s| s.1).split_whitespace().collect();
-    let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
+    let stat = Stat::from_file(format!("/proc/{pid}/stat"));
     // Clock ticks are hundredths of a second on Linux.
-    (ticks(11) + ticks(12)) / 100.0
+    stat.map_or(0.0, |stat| (stat.utime + stat.stime) as f64 / 100.0)
 }
 
 fn anon_memory_mib(pid: u32) -> f64 {

@@ -5,11 +5,10 @@ use crate::{CliResult, LocationArgs};
 use clap::Args;
 use synod_cli::client::{ConnectArgs, table};
 use synod_cli::host;
-use synod_jobs_placement::format_bytes;
+use synod_formats::{format_age, format_bytes};
 use synod_jobs_records::volumes::operations::{Command, VolumeBackups};
 use synod_operations::copies::{self, ListedCopy};
 use synod_operations::ownership::owner_of;
-use synod_operations::summary::format_age;
 
 #[derive(Args)]
 pub(super) struct CopiesArgs {

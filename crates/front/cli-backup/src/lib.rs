@@ -43,7 +43,7 @@ use synod_backup::{
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
 use synod_cli::host;
 use synod_cli_base::{CliResult, note, printable};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::volumes::operations::{self, BackupSelection};
 use synod_operations::summary::{describe, has_saved_namesake, report_left_out, to_json};
 use synod_operations::{Backups, archives, decline, new_runtime};
@@ -162,7 +162,7 @@ enum BackupCommand {
         #[command(flatten)]
         source: SourceArgs,
         /// Any time before the damage, such as 2026-03-01T00:00:00Z [default: a week ago]
-        #[arg(long, value_name = "TIME", value_parser = recover::parse_time, conflicts_with = "as_of")]
+        #[arg(long, value_name = "TIME", value_parser = synod_formats::parse_time, conflicts_with = "as_of")]
         since: Option<u64>,
     },
     /// Print the time for --as-of as JSON, null if the newest backup needs none, or false if the bucket

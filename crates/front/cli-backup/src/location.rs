@@ -25,7 +25,7 @@ pub(super) struct LocationArgs {
     #[command(flatten)]
     pub key: KeyFileArg,
     /// Read a bucket with versioning as it was at this time, such as 2026-03-01T14:05:30Z
-    #[arg(long, value_name = "TIME", value_parser = crate::recover::parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = synod_formats::parse_time)]
     pub as_of: Option<u64>,
     /// Reach --from with the SECOND_AWS_* variables, as a node reaches its second target
     #[arg(long, hide = true)]

@@ -3,11 +3,11 @@
 use crate::submit::{read_volumes, submit, submit_for_record};
 use crate::{CliResult, KindArg, LocationArgs, SelectionArgs};
 use clap::{ArgGroup, Args};
-use std::time::UNIX_EPOCH;
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli::job::operations::outcome;
 use synod_cli_base::input::Confirmation;
+use synod_formats::parse_time;
 use synod_jobs_records::volumes::operations::{
     Approval, BackupRecover, Command, Operation, VolumeRecover, VolumeRestore,
 };
@@ -111,12 +111,6 @@ pub(super) struct RecoverNodeArgs {
     /// Show what would be restored and lost, without changing anything
     #[arg(long)]
     dry_run: bool,
-}
-
-pub(super) fn parse_time(text: &str) -> Result<u64, String> {
-    let time = humantime::parse_rfc3339(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
-    time.map(|time| time.as_millis() as u64)
-        .ok_or("expected a time such as 2026-03-01T03:00:00Z".into())
 }
 
 /// Returns the backup whose plan the user must approve, if that is why a recovery has ended.

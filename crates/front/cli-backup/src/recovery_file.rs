@@ -4,7 +4,8 @@ use std::path::Path;
 use synod_backup::{BackupKey, Manifest, Repository, Target, read_users};
 use synod_cli::client::OutputFormat;
 use synod_cli_base::{CliResult, note, printable};
-use synod_operations::summary::{describe, format_age, warn_of_unreadable};
+use synod_formats::format_age;
+use synod_operations::summary::{describe, warn_of_unreadable};
 use synod_setup::RecoveryFile;
 
 /// The default of `backup-max-age-s`.

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 use synod_backup::audit::Restorable;
-use synod_base::format_timestamp_ms;
 use synod_cli_base::printable;
+use synod_formats::format_timestamp_ms;
 
 pub(super) fn to_json(found: &Restorable) -> Value {
     let archives = found.archives.iter().map(|(service, spans)| {

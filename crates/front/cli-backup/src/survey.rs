@@ -211,7 +211,7 @@ fn superseded_volumes(
             "database {} has begun a new WAL archive after {}, which has no base backup: its later commits are \
              lost. If you had just restored it, repeat that with `--cluster {}`",
             job.name,
-            synod_base::format_timestamp_ms(end_ms),
+            synod_formats::format_timestamp_ms(end_ms),
             backup.cluster
         );
         superseded.extend(job.own_volumes().map(|mount| (mount.name.clone(), gap.clone())));

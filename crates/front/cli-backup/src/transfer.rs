@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli_base::{note, printable};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::volume_label;
 use synod_operations::transfer::{Export, Import};
 

@@ -6,7 +6,8 @@ use synod_backup::trials::{Trials, VolumeTrials, WAL_KIND};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::table;
 use synod_cli_base::{line, note};
-use synod_operations::summary::{self, format_age, kind_of};
+use synod_formats::format_age;
+use synod_operations::summary::{self, kind_of};
 use synod_operations::trial::concerns;
 
 pub(super) fn to_json(trials: &VolumeTrials) -> Value {
@@ -18,7 +19,7 @@ pub(super) fn to_json(trials: &VolumeTrials) -> Value {
 }
 
 pub(super) fn print(volumes: &[VolumeTrials]) {
-    let time = |ms| format!("{:.16}Z", synod_base::format_timestamp_ms(ms));
+    let time = |ms| format!("{:.16}Z", synod_formats::format_timestamp_ms(ms));
     let rows = volumes.iter().map(|VolumeTrials { volume, kind, last, last_worked, .. }| {
         let worked = last_worked.as_ref().map(|one| (time(one.began_ms), format_age(one.took_ms)));
         let (worked, took) = worked.unwrap_or(("never".into(), "-".into()));

@@ -17,7 +17,7 @@ use synod_cli::client::{ConnectArgs, OutputFormat};
 use synod_cli::host;
 use synod_cli_base::{note, printable};
 use synod_consensus::Protocol;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
 use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
 use synod_operations::cluster::block_on;

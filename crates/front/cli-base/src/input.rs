@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
+use synod_formats::format_bytes;
 
 /// The limit for a line with a credential, a token, a URL or an answer, bytes.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
@@ -14,8 +15,7 @@ fn within(bytes: Vec<u8>, limit: usize) -> io::Result<Vec<u8>> {
     if bytes.len() <= limit {
         return Ok(bytes);
     }
-    let (count, unit) = if limit < 1 << 20 { (limit >> 10, "KiB") } else { (limit >> 20, "MiB") };
-    let reason = format!("the input is larger than the limit of {count} {unit}");
+    let reason = format!("the input is larger than the limit of {}", format_bytes(limit as u64));
     Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
 }
 

@@ -6,7 +6,7 @@ use synod_backup::Repository;
 use synod_cli_base::access::access;
 use synod_cli_base::connect::{CellFlag, ConnectArgs, OutputFormat, unreachable_message};
 use synod_cli_base::{line, note};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_operations::{CellConnection, Context, Event, Host, Question};
 use tokio::runtime::Runtime;
 

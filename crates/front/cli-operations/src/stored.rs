@@ -4,9 +4,9 @@ use super::with_timeout;
 use crate::CliResult;
 use clap::Args;
 use std::time::{Duration, Instant};
-use synod_base::format_timestamp;
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note, printable, table};
+use synod_formats::format_timestamp;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobError;
 use synod_jobs_records::volumes::operations::{

@@ -50,7 +50,7 @@ fn translate(file: &Path, id: Option<String>) -> CliResult {
     let bytes = synod_cli_base::input::read_document(file)
         .map_err(|e| format!("cannot read {display_path}: {e}"))?;
     // Java reads such files as Latin-1, so other bytes in a comment are no error.
-    let text = synod_base::decode_text(&bytes)
+    let text = synod_formats::decode_text(&bytes)
         .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     let read_myid =
         || std::fs::read_to_string(Path::new(zoo_cfg::data_dir(&text)?).join("myid")).ok();
@@ -70,7 +70,7 @@ fn check(file: &Path) -> bool {
     } else {
         println!("  FAILED:");
         errors.iter().for_each(|error| println!("    {error}"));
-        let text = synod_base::decode_text(
+        let text = synod_formats::decode_text(
             &synod_cli_base::input::read_document(file).unwrap_or_default(),
         );
         if text.unwrap_or_default().lines().any(|line| line.starts_with("groups:")) {

@@ -16,6 +16,7 @@ use std::io::{BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use synod_advice::shell_quote;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_api_proto::synod::v1;
@@ -28,7 +29,6 @@ use synod_kv_runtime::{RestoreTarget, StartError};
 use synod_kv_services::Error as Refusal;
 use synod_kv_state::{SnapshotHeader, SnapshotReader, Space};
 use synod_server::settings::Settings;
-use synod_supervisor::shell::shell_quote;
 
 /// Timeout for listing the other cells.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -15,12 +15,12 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
+use synod_advice::shell_quote;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::Client;
 use synod_jobs_client::JobClient;
 use synod_server::security::tasks::invoking_user;
-use synod_supervisor::shell::shell_quote;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -663,16 +663,7 @@ fn terminate(id: u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::{exit_log_lines, shell_quote};
-
-    #[test]
-    fn arguments_are_shell_quoted() {
-        for (word, wanted) in
-            [("n1", "n1"), ("a b", "'a b'"), ("", "''"), ("it's", "'it'\\''s'"), ("$x", "'$x'")]
-        {
-            assert_eq!(shell_quote(word), wanted);
-        }
-    }
+    use super::exit_log_lines;
 
     #[test]
     fn log_excerpt_shows_the_error_line() {

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_cli_base::{note, printable, progress::Progress};
 use synod_client::Client;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_operations::objects::call_node;
 use synod_s3_client::KeyPair;
 use synod_s3_client::admin::{

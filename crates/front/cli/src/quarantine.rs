@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_cli_base::{note, printable, progress::Progress};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_s3_client::BlobId;
 use synod_s3_client::admin::{
     MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject,

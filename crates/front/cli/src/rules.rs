@@ -2,9 +2,9 @@
 
 use crate::CliResult;
 use std::path::{Path, PathBuf};
-use synod_base::decode_text;
 use synod_cli_base::input;
 use synod_cli_base::progress::Progress;
+use synod_formats::decode_text;
 use synod_monitor_rules::unit::{TestFile, run};
 use synod_monitor_rules::{RuleFile, duplicates, utf8_names};
 

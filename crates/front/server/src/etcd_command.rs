@@ -330,7 +330,7 @@ fn log_level(value: &str) -> String {
 
 /// Parses a Go duration, such as `1h30m` or `500ms`, into milliseconds.
 pub(crate) fn parse_duration_ms(name: &str, text: &str) -> CliResult<u64> {
-    let nanos = if text.is_empty() { Some(0) } else { synod_base::parse_duration_ns(text) };
+    let nanos = if text.is_empty() { Some(0) } else { synod_formats::parse_duration_ns(text) };
     let nanos = nanos
         .ok_or_else(|| format!("--{name}: {text:?} is not a duration such as 10m or 1h30m"))?;
     // Do not round a nonzero duration down to 0, which often means never.

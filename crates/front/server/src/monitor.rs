@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_diagnose_collector::FetchFn;
 use synod_diagnose_collector::viewer::{Viewer, Viewers};
+use synod_formats::Address;
 use synod_http::{Body, Caller, Request, Router, query_param, read_body};
 use synod_kv_coordination::{Instance, RequiredAccess};
 use synod_kv_runtime::MemberHandle;
@@ -279,11 +280,11 @@ fn members(handle: &MemberHandle, interval: Duration) -> Vec<Labels> {
     let published = handle.published();
     let labels = |(id, member): (&_, &synod_kv_state::MemberInfo)| {
         let url = member.client_urls.first()?;
-        let (scheme, address) = url.split_once("://")?;
-        let address = address.trim_end_matches('/');
+        let scheme = if url.starts_with("https://") { "https" } else { "http" };
+        let address = Address::parse(url)?.to_string();
         let interval = if *id == handle.id() { interval } else { interval * PEER_INTERVAL_FACTOR };
         Some(Labels::new([
-            ("__address__", address),
+            ("__address__", address.as_str()),
             ("__scheme__", scheme),
             (INTERVAL, &format_duration(interval.as_millis() as i64)),
             ("cluster", &format!("{:x}", handle.cluster_id())),

@@ -97,8 +97,10 @@ impl BackupSettings {
         text: &str,
         read: impl FnOnce(&str) -> Result<Option<String>>,
     ) -> Result<Option<BackupSettings>> {
+        let text = synod_formats::decode_text(text.as_bytes())
+            .map_err(|e| Error::System(format!("{BACKUP_SETTINGS_FILE}: {e}")))?;
         // The parser's message could quote a secret.
-        let mut variables = synod_compose::read_env_file(text, &BTreeMap::new())
+        let mut variables = synod_compose::read_env_file(&text, &BTreeMap::new())
             .map_err(|_| Error::System(format!("{BACKUP_SETTINGS_FILE} has an invalid line")))?;
         let target = variables.remove("SYNOD_BACKUP_TO");
         let Some(target) = target.filter(|target| target.starts_with("s3://")) else {

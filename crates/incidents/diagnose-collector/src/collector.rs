@@ -9,6 +9,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_diagnose::{Node, NodeExit, Signals};
+use synod_formats::Address;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::RareWrite;
 use tokio::net::TcpStream;
@@ -41,8 +42,8 @@ pub struct SignalCollector {
 
 /// Returns whether a connection to this URL is refused.
 async fn is_closed(url: &str) -> bool {
-    let address = url.split_once("://").map_or(url, |(_, address)| address);
-    let dialed = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+    let Some(address) = Address::parse(url) else { return false };
+    let dialed = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address.to_string())).await;
     dialed.is_ok_and(|dialed| dialed.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
 }
 

@@ -151,14 +151,6 @@ async fn find_deadlocks(handle: MemberHandle, history: Weak<Mutex<SampleHistory>
     }
 }
 
-/// Returns this process's CPU time in seconds. Linux reports it in hundredths, in fields 14 and 15.
-fn cpu_time_s() -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // Field 2 is the command name, which may contain spaces.
-    let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    fields.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
-}
-
 fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let (_, writes, write_s) = handle.metrics().journal_sync.snapshot();
     let machine = synod_kv_runtime::machine::read(handle.data_dir());
@@ -196,7 +188,7 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
         write_s,
         io_s,
         cpu_s,
-        cpu_time_s: cpu_time_s(),
+        cpu_time_s: synod_kv_runtime::machine::process_usage().map(|(seconds, _)| seconds),
         memory_s,
         late_s,
         leases_expired,

@@ -1,12 +1,12 @@
 //! Finds the queues in which new work waits for minutes. No request shows that harm.
 
 use crate::conclusion::{Harm, HarmKind};
-use crate::interior::format_age;
 use crate::ranking::{Reader, select};
 use crate::service_signals::SERVICE;
 use std::collections::BTreeSet;
 use synod_diagnose::{Evidence, EvidenceKind};
 use synod_diagnose_ranker::{CallGraph, HOLD_MS_MAX};
+use synod_formats::format_age;
 use synod_jobs::QUEUE_METRIC;
 use synod_promql::{NAME, Sample};
 

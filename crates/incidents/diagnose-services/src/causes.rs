@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
+use synod_formats::format_age;
 use synod_jobs::model::releases::way_back_from_failure;
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RunEnd};
 
@@ -229,10 +230,9 @@ impl Onset {
     }
 
     fn describe(self, job: &JobFacts) -> String {
-        match self.noticed_ms.saturating_sub(job.began_ms.unwrap_or(0)) / 1_000 {
-            0 => "together with the incident".into(),
-            seconds @ ..120 => format!("{seconds} s before the incident"),
-            seconds => format!("{} min before the incident", seconds / 60),
+        match self.noticed_ms.saturating_sub(job.began_ms.unwrap_or(0)) {
+            ..1_000 => "together with the incident".into(),
+            lead_ms => format!("{} before the incident", format_age(lead_ms)),
         }
     }
 }

@@ -5,11 +5,12 @@
 //! its certainty.
 
 use crate::causes::{Jobs, restart_advice};
-use crate::interior::{LEAD_MS, format_age};
+use crate::interior::LEAD_MS;
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use synod_diagnose::{Evidence, EvidenceKind, ONSET_ERROR_MS, ProbeAnswer, ServiceVerdict};
 use synod_diagnose_ranker::Unit;
+use synod_formats::format_age;
 use synod_jobs::digest::{ConditionDigest, FileChange, FileEvent, FileLock, ReachedLimit};
 
 /// Maximum changes of one service, and how much further from the incident than the nearest they may be.

@@ -2,12 +2,13 @@
 //! a verdict.
 
 use crate::causes::Jobs;
-use crate::interior::{LEAD_MS, format_age};
+use crate::interior::LEAD_MS;
 use std::collections::BTreeSet;
 use synod_diagnose::EvidenceKind::{Behaviour, BlindSpot, Change, Context, Obstacle};
 use synod_diagnose::{Evidence, MonitorFindings};
 use synod_diagnose_databases::{DatabaseDigest, Engine, Finding};
 use synod_diagnose_ranker::Unit;
+use synod_formats::format_age;
 
 /// Something that began this long before an incident is part of the calm times.
 const ROUTINE_MS: u64 = 900_000;

@@ -5,7 +5,7 @@ use crate::activity::{Activity, Measure};
 use crate::causes::{GRADUAL_MS, Jobs, describe_release};
 use crate::conclusion::{Harm, HarmKind};
 use crate::demand::{Demand, Groups, MEMORY_ROUNDS, count_large_pages};
-use crate::interior::{Interior, LEAD_MS, format_age};
+use crate::interior::{Interior, LEAD_MS};
 use crate::placement::{Facts, has_own_error};
 use crate::ranking::Reader;
 use crate::service_signals::{CALLER, LOGGED_ERRORS, SERVICE};
@@ -18,6 +18,7 @@ use synod_diagnose::{
 };
 use synod_diagnose_databases::DatabaseDigest;
 use synod_diagnose_ranker::{CallGraph, HOLD_MS_MAX, ROUND_MS};
+use synod_formats::format_age;
 use synod_jobs::DEFAULT_APPLICATION;
 use synod_jobs::digest::NodeDigest;
 use synod_jobs::logs::ErrorExample;

@@ -4,6 +4,7 @@ use crate::activity::{Activity, Measure};
 use crate::causes::PROMPT_MS;
 use synod_diagnose::{Evidence, EvidenceKind};
 use synod_diagnose_ranker::{Unit, surprise};
+use synod_formats::format_age;
 use synod_jobs::digest::{CommandRun, ProgramUsage, TaskDigest};
 
 /// The copy of a volume pauses its program for less than this.
@@ -26,13 +27,6 @@ const FULL_SHARE: f64 = 0.85;
 pub(crate) struct Interior {
     pub tasks: Vec<TaskDigest>,
     pub commands: Vec<CommandRun>,
-}
-
-pub(crate) fn format_age(ms: u64) -> String {
-    match ms / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds => format!("{} min", seconds / 60),
-    }
 }
 
 impl Interior {

@@ -1,9 +1,10 @@
 //! Suspects the secrets, routes and numbers of instances that were changed shortly before an incident.
 
 use crate::causes::GRADUAL_MS;
-use crate::interior::{LEAD_MS, format_age};
+use crate::interior::LEAD_MS;
 use std::collections::BTreeSet;
 use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings};
+use synod_formats::format_age;
 use synod_jobs::model::history::{Entry, History, Kind, Verb};
 use synod_jobs::model::releases::secret_file;
 use synod_jobs::model::state::{keys, records::decode};

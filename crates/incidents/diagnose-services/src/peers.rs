@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use synod_api_records::usage::PeerUsage;
 use synod_diagnose::EvidenceKind;
 use synod_diagnose_ranker::{Kind, Observation, Signal, Thresholds, Unit};
+use synod_formats::Address;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 
@@ -27,9 +28,8 @@ pub(crate) struct Addresses {
     members: BTreeSet<String>,
 }
 
-fn host_of(address: &str) -> &str {
-    let address = address.split_once("://").map_or(address, |(_, rest)| rest);
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
+fn host_of(address: &str) -> Option<String> {
+    Some(Address::parse(address)?.host().to_owned())
 }
 
 impl Addresses {
@@ -41,14 +41,15 @@ impl Addresses {
         Addresses {
             services: instances.map(|one| (one.record.address, one.service)).collect(),
             members: urls
-                .map(|url| host_of(url).to_owned())
+                .filter_map(|url| host_of(url))
                 .filter(|host| host != "localhost")
                 .collect(),
         }
     }
 
     fn resolve<'a>(&'a self, peer: &'a str) -> Option<&'a str> {
-        let is_member = peer.contains(':') && self.members.contains(host_of(peer));
+        let is_member =
+            peer.contains(':') && host_of(peer).is_some_and(|host| self.members.contains(&host));
         self.services.get(peer).map(String::as_str).or((!is_member).then_some(peer))
     }
 }
@@ -136,7 +137,7 @@ mod tests {
     fn address_on_a_member_is_a_service_or_nothing() {
         let addresses = Addresses {
             services: [("10.0.0.1:5432".into(), "db".into())].into(),
-            members: [host_of("https://10.0.0.1:2380").into()].into(),
+            members: host_of("https://10.0.0.1:2380").into_iter().collect(),
         };
         let peers = ["10.0.0.1:5432", "10.0.0.1:2379", "10.0.0.9:443", "cache"];
         let resolved = peers.map(|peer| addresses.resolve(peer));

@@ -3,12 +3,12 @@
 //! **Invariant**: a password, an allow list or a maintenance opens no incident, because refusing is
 //! its purpose. Nor does a rate limit in front of a password, which guessing would trigger.
 
-use crate::interior::format_age;
 use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use std::collections::BTreeMap;
 use synod_api_records::routes::{ROUTES, RouteOptions, RouteTarget};
 use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings, ServiceVerdict};
+use synod_formats::format_age;
 use synod_jobs::ReadRange;
 use synod_jobs::model::history::{History, Kind};
 use synod_metrics::requests::REFUSED;

@@ -4,6 +4,7 @@ use crate::diagnosis::{Warning, reporting};
 use crate::signals::{Node, Signals};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use synod_formats::format_age;
 
 /// The key prefix of [`CertificateRecord`]s; the host name follows.
 pub const CERTIFICATES: &str = "synod/acme/host/";
@@ -173,9 +174,7 @@ impl CertificateRecord {
             _ if self.is_covered() && now < self.retry_at => "is that of its wildcard".into(),
             _ if self.generation == 0 => "is not issued yet".into(),
             ..=0 => "has expired".into(),
-            left if left < 7_200 => format!("expires in {} min", left / 60),
-            left if left < 2 * DAY_S => format!("expires in {} hours", left / 3_600),
-            left => format!("expires in {} days", left / DAY_S),
+            left => format!("expires in {}", format_age((left as u64).saturating_mul(1_000))),
         }
     }
 

@@ -13,6 +13,7 @@ use crate::{
     services, sites, zookeeper,
 };
 use serde::{Deserialize, Serialize};
+use synod_formats::format_bytes;
 
 /// The log write latency that counts as slow, ms.
 const SLOW_WRITE_MS: f64 = 100.0;
@@ -548,14 +549,13 @@ pub(crate) fn full_disk(node: &Node) -> Option<Incident> {
     if total == 0 || free >= FREE_BYTES_MIN && free as f64 >= total as f64 * FREE_RATIO_MIN {
         return None;
     }
-    let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     Some(Incident {
         cause: Cause::DiskNearlyFull,
         node: node.name.clone(),
         summary: format!("{}'s disk is nearly full", node.name),
         certainty: Certainty::Certain,
         impact: format!("{} stops when the disk is full", node.name),
-        evidence: vec![format!("{:.1} of {:.1} GiB are free", gib(free), gib(total))],
+        evidence: vec![format!("{} of {} are free", format_bytes(free), format_bytes(total))],
         remedy: format!(
             "free space on the disk that holds the data directory, or move the directory to a larger disk. {}",
             crate::volumes::move_advice()

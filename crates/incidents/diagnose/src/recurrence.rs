@@ -3,6 +3,7 @@
 use crate::verdict::ServiceVerdict;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use synod_formats::format_age;
 
 /// The key prefix of notes, which are stored as `SERVICE/SINCE_MS`.
 pub const INCIDENT_NOTES: &str = "synod/incident-note/";
@@ -106,11 +107,7 @@ pub(crate) fn evidence(verdict: &ServiceVerdict) -> Vec<String> {
         lines.push(format!("note: {}", verdict.note));
     }
     if let Some(KnownIncident { since_ms, note, .. }) = &verdict.precedent {
-        let earlier = match verdict.since_ms.saturating_sub(*since_ms).div_ceil(60_000) {
-            minutes @ ..120 => format!("{minutes} min"),
-            minutes @ 120..2_880 => format!("{} h", minutes / 60),
-            minutes => format!("{} days", minutes / 1_440),
-        };
+        let earlier = format_age(verdict.since_ms.saturating_sub(*since_ms));
         let note = if note.is_empty() { String::new() } else { format!(", with the note: {note}") };
         lines.push(format!("a similar incident began {earlier} earlier{note}"));
     }

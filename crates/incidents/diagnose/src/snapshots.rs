@@ -2,8 +2,8 @@
 
 use crate::diagnosis::{Warning, reporting};
 use crate::signals::Node;
+use synod_formats::format_bytes;
 
-const MIB: f64 = (1 << 20) as f64;
 const REMEDY: &str = "no action is needed while the transfer progresses; restarting the sender restarts the \
      transfer";
 
@@ -13,11 +13,11 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         for transfer in &signals.snapshots {
             let receiver = nodes.iter().find(|node| node.id == transfer.to);
             let summary = format!(
-                "{} is sending a snapshot to {}: {:.1} of about {:.1} MiB",
+                "{} is sending a snapshot to {}: {} of about {}",
                 sender.name,
                 receiver.map_or(&transfer.to, |node| &node.name),
-                transfer.sent_bytes as f64 / MIB,
-                transfer.total_bytes.max(transfer.sent_bytes) as f64 / MIB,
+                format_bytes(transfer.sent_bytes),
+                format_bytes(transfer.total_bytes.max(transfer.sent_bytes)),
             );
             warnings.push(Warning { summary, remedy: REMEDY.into(), services: Vec::new() });
         }
@@ -40,6 +40,6 @@ mod tests {
             Node { id: "b".into(), name: "n2".into(), ..Node::default() },
         ];
         let found: Vec<String> = warnings(&nodes).into_iter().map(|w| w.summary).collect();
-        assert_eq!(found, ["n1 is sending a snapshot to n2: 1.5 of about 40.0 MiB"]);
+        assert_eq!(found, ["n1 is sending a snapshot to n2: 1.5 MiB of about 40 MiB"]);
     }
 }

@@ -5,6 +5,7 @@ use crate::diagnosis::{Certainty, Incident};
 use crate::jobs::leader_jobs;
 use crate::signals::Node;
 use serde::{Deserialize, Serialize};
+use synod_formats::format_age;
 
 /// The grace period for a responsive member to register for jobs again, s.
 const MEMBER_GRACE_S: u64 = 30;
@@ -138,9 +139,7 @@ fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
 pub(crate) fn format_since(seconds: u64) -> String {
     match seconds {
         0 => String::new(),
-        1..120 => format!(" {seconds} s ago"),
-        120..7_200 => format!(" {} min ago", seconds / 60),
-        _ => format!(" {} h ago", seconds / 3_600),
+        _ => format!(" {} ago", format_age(seconds.saturating_mul(1_000))),
     }
 }
 

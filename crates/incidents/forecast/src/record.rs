@@ -4,6 +4,7 @@ use crate::Trend;
 use crate::history::{DAY_MS, HOUR_MS, MINUTE_MS};
 use crate::trend::is_full;
 use serde::{Deserialize, Serialize};
+use synod_formats::{format_age, format_bytes};
 
 /// The key that holds the list of all forecasts. No client can write there.
 pub const KEY: &str = "synod/keyring/forecast/current";
@@ -57,9 +58,11 @@ impl Resource {
 
         match self {
             Resource::OpenFiles | Resource::Connections | Resource::Queue => format!("{amount:.0}"),
-            _ if amount >= 1024.0 * MIB => format!("{:.1} GiB", amount / 1024.0 / MIB),
-            _ if amount >= MIB => format!("{:.0} MiB", amount / MIB),
-            _ => format!("{:.0} KiB", amount / 1024.0),
+            _ => {
+                // A fraction of a MiB would claim more than a trend knows.
+                let unit = if amount >= MIB { MIB } else { 1024.0 };
+                format_bytes(((amount / unit).round() * unit) as u64)
+            }
         }
     }
 }
@@ -91,12 +94,9 @@ pub struct Forecast {
     pub ended_ms: Option<u64>,
 }
 
-fn format_duration(ms: u64) -> String {
-    match ms {
-        _ if ms >= 2 * DAY_MS => format!("{} days", (ms + DAY_MS / 2) / DAY_MS),
-        _ if ms >= 2 * HOUR_MS => format!("{} h", (ms + HOUR_MS / 2) / HOUR_MS),
-        _ => format!("{} min", ms.div_ceil(MINUTE_MS).max(1)),
-    }
+/// Formats a duration that is not known to the second.
+fn format_estimate(ms: u64) -> String {
+    format_age(ms.div_ceil(MINUTE_MS).max(1).saturating_mul(MINUTE_MS))
 }
 
 impl Forecast {
@@ -141,7 +141,7 @@ impl Forecast {
 
         match self.left_ms(now_ms).filter(|_| !self.is_full()) {
             Some(left_ms) => {
-                format!("{subject} will {predicate} in about {}", format_duration(left_ms))
+                format!("{subject} will {predicate} in about {}", format_estimate(left_ms))
             }
             None => format!("{subject} is about to {predicate}"),
         }
@@ -164,7 +164,7 @@ impl Forecast {
         };
         let pace = resource.format((trend.per_second * seconds).max(1.0));
 
-        let age = format_duration(now_ms.saturating_sub(trend.since_ms));
+        let age = format_age(now_ms.saturating_sub(trend.since_ms));
         let since = match self.release {
             Some(number) if self.began_with_release => format!("since release {number}"),
             Some(number) => format!("for at least {age}, under release {number}"),

@@ -12,6 +12,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
+use synod_formats::format_bytes;
 use synod_jobs::logs::{ErrorExample, has_error, without_requests};
 use synod_jobs::model::history::{Entry, changed_settings};
 use synod_jobs::model::releases::verdict::WorseRelease;
@@ -20,7 +21,6 @@ use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
     TaskState, VolumeUsage,
 };
-use synod_jobs_placement::format_bytes;
 use synod_jobs_secrets::KnownSecrets;
 use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Signature, Silence, Symptom};
 

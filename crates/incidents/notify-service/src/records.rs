@@ -16,6 +16,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use synod_diagnose_collector::history::owned_since_ms;
+use synod_formats::format_timestamp;
 use synod_http::{Caller, Request};
 use synod_jobs::now_ms;
 use synod_kv_coordination::txn::{between, change_if, delete, mod_revision_eq, put, single_key};
@@ -26,7 +27,7 @@ use synod_kv_services::Result;
 use synod_kv_state::{Command, KeyPermission, KeyRange, Outcome};
 use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
 use synod_notify::api::{IncidentInfo, IncidentState};
-use synod_notify::{Ending, Finding, IncidentRecord, PastIncident, Tracker, expired, format_time};
+use synod_notify::{Ending, Finding, IncidentRecord, PastIncident, Tracker, expired};
 
 /// Maximum expired records that one write deletes.
 const DELETIONS_MAX: usize = 40;
@@ -171,7 +172,8 @@ struct Rights {
 
 /// Returns a record's state, with a sentence if that needs one.
 fn state(record: &IncidentRecord) -> (IncidentState, String) {
-    let unobserved = |ms| format!("no symptom since {}, recovery not observed", format_time(ms));
+    let unobserved =
+        |ms| format!("no symptom since {}, recovery not observed", format_timestamp(ms));
     let Some(until_ms) = record.until_ms else {
         return match record.quiet_since_ms {
             _ if record.is_unknown => (IncidentState::Unknown, "its signals cannot be read".into()),

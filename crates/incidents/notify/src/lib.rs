@@ -38,9 +38,9 @@ pub use incident::{
 pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};
 pub use message::{FORECAST, REMEDY};
-pub use message::{Finding, Message, MessageKind, NEW_ERROR, Presence, format_duration};
+pub use message::{Finding, Message, MessageKind, NEW_ERROR, Presence};
 pub use outbox::Outbox;
-pub use payload::{Post, format_time};
+pub use payload::Post;
 pub use receiver::{Format, Receiver, validate_name};
 pub use response::Failure;
 pub use secrets::{

@@ -3,6 +3,7 @@
 use crate::text::{head, plain, tail, whole_remedy};
 use crate::{Ending, Signature};
 use serde::{Deserialize, Serialize};
+use synod_formats::format_age;
 
 /// The limit on a title, bytes.
 const TITLE_BYTES_MAX: usize = 250;
@@ -136,15 +137,6 @@ pub struct Message {
     pub until_ms: u64,
 }
 
-/// Formats the duration of an incident.
-pub fn format_duration(ms: u64) -> String {
-    match ms / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3_600),
-    }
-}
-
 impl Message {
     /// Returns the message that shows a receiver to work.
     pub fn test(receiver: &str, application: Option<&str>, now_ms: u64) -> Message {
@@ -181,7 +173,7 @@ impl Message {
     pub(crate) fn title(&self) -> String {
         let title = head(&plain(&self.finding.title).replace('\n', " "), TITLE_BYTES_MAX);
         let lasted_ms = self.until_ms.saturating_sub(self.since_ms);
-        let duration = format_duration(lasted_ms);
+        let duration = format_age(lasted_ms);
         match self.kind {
             MessageKind::Firing | MessageKind::Test => title,
             MessageKind::Update => format!("Update: {title}"),

@@ -4,7 +4,7 @@ use crate::receiver::Url;
 use crate::text::{code_block, escape_entities, without_markdown, without_mentions};
 use crate::{Format, Message, MessageKind, Receiver};
 use serde_json::{Value, json};
-pub use synod_base::format_timestamp as format_time;
+use synod_formats::format_timestamp;
 
 /// The sizes to try for a message's body, bytes. Escaping can make it several times as long.
 const BODY_BUDGETS: [usize; 5] = [3_000, 2_000, 1_300, 600, 100];
@@ -220,7 +220,7 @@ fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url
             "source": if finding.application.is_empty() { "synod" } else { &finding.application },
             "severity": severity,
             "class": finding.cause,
-            "timestamp": format_time(message.since_ms),
+            "timestamp": format_timestamp(message.since_ms),
             "custom_details": details,
         },
         "client": "Synod",
@@ -231,7 +231,7 @@ fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url
 /// Uses the format of `monitor-webhooks`, so that one program can receive both.
 fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &str) -> Value {
     let (status, ends_at) = match message.kind {
-        MessageKind::Resolved => ("resolved", format_time(message.until_ms)),
+        MessageKind::Resolved => ("resolved", format_timestamp(message.until_ms)),
         _ => ("firing", NO_TIME.to_owned()),
     };
     let finding = &message.finding;
@@ -245,7 +245,7 @@ fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &s
     let annotations = with_ending(json!({ "summary": title, "description": body }), message);
     let alert = json!({
         "status": status, "labels": labels, "annotations": annotations,
-        "startsAt": format_time(message.since_ms), "endsAt": ends_at,
+        "startsAt": format_timestamp(message.since_ms), "endsAt": ends_at,
         "generatorURL": link, "fingerprint": id,
     });
     json!({

@@ -82,7 +82,9 @@ fn tested_backups(mut trials: Vec<(String, Option<u64>)>) -> Vec<String> {
     trials.sort_by_key(|(_, worked_ms)| *worked_ms);
 
     let describe = |(volume, worked_ms): (String, Option<u64>)| match worked_ms {
-        Some(ms) => format!("{volume}: restored in a trial at {}", crate::format_time(ms)),
+        Some(ms) => {
+            format!("{volume}: restored in a trial at {}", synod_formats::format_timestamp(ms))
+        }
         None => format!("{volume}: not proven by a trial"),
     };
     trials.into_iter().map(describe).collect()

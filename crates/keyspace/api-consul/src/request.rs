@@ -378,7 +378,7 @@ pub fn number_field(json: &Value, name: &str) -> Result<u64> {
 
 /// Parses a duration in Go's notation.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    synod_base::parse_duration_ns(text).map(Duration::from_nanos)
+    synod_formats::parse_duration_ns(text).map(Duration::from_nanos)
 }
 
 #[cfg(test)]

@@ -231,7 +231,7 @@ impl Inner {
             Call::Leader => {
                 let (state, leader) = (store.state(), store.keyspace.handle().leader());
                 let leader = leader.and_then(|id| state.members().get(&id));
-                Ok(ok(&json!(leader.map_or("", peer_address))))
+                Ok(ok(&json!(leader.map(peer_address).unwrap_or_default())))
             }
             Call::Peers => {
                 let state = store.state();

@@ -1,5 +1,7 @@
 //! Machine statistics from the kernel. Unavailable values are omitted.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use std::path::Path;
 
 /// The total time that tasks stalled on a resource (the kernel's pressure stall information).
@@ -63,6 +65,13 @@ pub fn inodes(path: &Path) -> Option<(u64, u64)> {
     (disk.f_files > 0).then_some((disk.f_files, disk.f_favail))
 }
 
+/// Returns this process's CPU seconds and resident bytes, or `None` if `/proc` is unavailable.
+pub fn process_usage() -> Option<(f64, u64)> {
+    let stat = Stat::from_file("/proc/self/stat").ok()?;
+    let seconds = (stat.utime + stat.stime) as f64 / rustix::param::clock_ticks_per_second() as f64;
+    Some((seconds, stat.rss * rustix::param::page_size() as u64))
+}
+
 /// Returns this process's number of open file descriptors and its limit. Since Linux 6.2, the
 /// directory's size gives the count. Listing 10,000 descriptors once a second would cost 1% of a
 /// core.
@@ -72,21 +81,20 @@ pub fn file_descriptors() -> Option<(u64, u64)> {
         0 => dir.read_dir().ok()?.count() as u64,
         count => count,
     };
-    let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let limit_line = limits.lines().find(|line| line.starts_with("Max open files"))?;
-    Some((open, limit_line.split_whitespace().nth(3)?.parse().unwrap_or(u64::MAX)))
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    Some((open, limit.current.unwrap_or(u64::MAX)))
 }
 
 /// Parses a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=1234`, whose total is in
 /// microseconds.
 fn parse_pressure(resource: &'static str, line: &str) -> Option<Pressure> {
-    let (kind, rest) = line.split_once(' ')?;
-    let kind = ["some", "full"].into_iter().find(|k| *k == kind)?;
-    let total: u64 = rest.rsplit_once("total=")?.1.trim().parse().ok()?;
+    let kind = ["some", "full"].into_iter().find(|kind| line.starts_with(kind))?;
+    let total = procfs_core::parse_pressure_record(line).ok()?.total;
     Some(Pressure { resource, kind, seconds: total as f64 / 1e6 })
 }
 
-fn meminfo_bytes(text: &str, name: &str) -> Option<u64> {
+/// Reads one line, because `procfs_core::Meminfo` refuses a file that lacks any of sixteen others.
+pub(crate) fn meminfo_bytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|l| l.strip_prefix(name))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1_024)
 }

@@ -210,7 +210,8 @@ fn node_memory(read: impl Fn(&Path) -> String) -> usize {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse::<usize>().ok()
     };
-    let machine = number_after("/proc/meminfo", "MemTotal:").map(|kib| kib.saturating_mul(1_024));
+    let machine = crate::machine::meminfo_bytes(&read(Path::new("/proc/meminfo")), "MemTotal:");
+    let machine = machine.and_then(|bytes| usize::try_from(bytes).ok());
     let address_space = number_after("/proc/self/limits", "Max address space");
     let files = limit_files(&read(Path::new("/proc/self/cgroup")));
     let groups = files.iter().filter_map(|file| read(file).trim().parse::<usize>().ok());

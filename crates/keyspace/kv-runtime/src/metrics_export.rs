@@ -130,7 +130,7 @@ impl MemberHandle {
     fn write_process_metrics(&self, page: &mut MetricsPage) {
         let started = self.started_at().duration_since(UNIX_EPOCH).unwrap_or_default();
         page.scalar("process_start_time_seconds", started.as_secs_f64());
-        let Some((cpu_seconds, resident_bytes)) = process_usage() else { return };
+        let Some((cpu_seconds, resident_bytes)) = crate::machine::process_usage() else { return };
         let Some((open, limit)) = crate::machine::file_descriptors() else { return };
         page.scalar("process_cpu_seconds_total", cpu_seconds);
         page.scalar("process_resident_memory_bytes", resident_bytes);
@@ -207,14 +207,4 @@ impl MemberHandle {
         family("synod_peer_suspected", &|id| f64::from(u8::from(suspicion(id).suspected)));
         family("synod_peer_suspicions_total", &|id| peers[id].suspicions.get() as f64);
     }
-}
-
-/// Returns the process's CPU seconds and resident bytes, or `None` if `/proc` is unavailable.
-fn process_usage() -> Option<(f64, u64)> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The command name in parentheses may contain spaces, so count fields after it.
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let field = |number: usize| fields.get(number)?.parse::<u64>().ok();
-    let seconds = (field(11)? + field(12)?) as f64 / rustix::param::clock_ticks_per_second() as f64;
-    Some((seconds, field(21)? * rustix::param::page_size() as u64))
 }

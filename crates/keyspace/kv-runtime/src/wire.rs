@@ -172,12 +172,6 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     Ok(Some((cell, buffer.split_to(len).freeze())))
 }
 
-/// Returns the `host:port` of a peer URL.
-pub(crate) fn address(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.trim_end_matches('/')
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

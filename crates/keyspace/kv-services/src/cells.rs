@@ -7,6 +7,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use synod_consensus::Protocol;
+use synod_formats::Address;
 use synod_kv_replica::WriteRequest;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{
@@ -233,8 +234,7 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
         )));
     }
     let endpoint = |url: &String| {
-        let (host, port) = url.split("://").last()?.trim_end_matches('/').rsplit_once(':')?;
-        Some((host.to_owned(), port.parse::<u32>().ok()?))
+        Address::parse(url).map(|address| (address.host().to_owned(), u32::from(address.port)))
     };
     let members = published.members();
     let client_endpoints =

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::{NodeId, hash64};
 use synod_consensus::{Change, Refusal};
+use synod_formats::Address;
 use synod_kv_replica::{RequestFailure, WriteRequest};
 use synod_kv_runtime::RequestError;
 use synod_kv_state::{Command, MemberInfo, TxnRequest};
@@ -173,7 +174,7 @@ fn check_urls(cell: &Keyspace, urls: &[String], except: Option<NodeId>) -> Resul
     let valid = |u: &String| {
         let rest = u.strip_prefix("http://").or_else(|| u.strip_prefix("https://"));
         rest.and_then(|r| r.trim_end_matches('/').rsplit_once(':'))
-            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok() && Address::parse(u).is_some())
     };
     if urls.is_empty() || !urls.iter().all(valid) {
         return Err(BAD_URLS);

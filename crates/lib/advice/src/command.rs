@@ -16,12 +16,15 @@ pub fn quote(text: &str, placeholder: &str) -> String {
     if text.starts_with('-') || text.contains('`') || !text.chars().all(is_visible) {
         return placeholder.to_owned();
     }
-    // `shlex` quotes commas, which are special only between braces.
-    let is_plain = |part: &str| shlex::try_quote(part).is_ok_and(|quoted| quoted == part);
-    match text.split(',').all(is_plain) {
-        true => text.to_owned(),
-        false => shlex::try_quote(text).map_or_else(|_| placeholder.to_owned(), String::from),
-    }
+    shell_quote(text)
+}
+
+/// Returns any text as one word of a shell.
+pub fn shell_quote(text: &str) -> String {
+    let quote = |text| shlex::Quoter::new().allow_nul(true).quote(text).unwrap_or_default();
+    // `shlex` also quotes commas and equals signs, which mean nothing inside an argument.
+    let is_plain = text.split([',', '=']).all(|part| quote(part) == part);
+    if is_plain { text.to_owned() } else { quote(text).into_owned() }
 }
 
 /// Like [`quote`], for a file's path.
@@ -85,6 +88,18 @@ mod tests {
             assert_eq!(shlex::split(&del(key).0).unwrap(), ["synod", "del", key]);
         }
         assert_eq!(del("$(id)").to_string(), "`synod del '$(id)'`");
+    }
+
+    #[test]
+    fn word_is_quoted_only_if_a_shell_would_change_it() {
+        for plain in ["n1", "root@a", "n1=http://a:1,n2=http://b:1"] {
+            assert_eq!(super::shell_quote(plain), plain);
+        }
+        for word in ["", "a b", "it's", "$x", "{a,b}", "=a", "a=~", "a\nb"] {
+            let quoted = super::shell_quote(word);
+            assert_ne!(quoted, word);
+            assert_eq!(shlex::split(&quoted).unwrap(), [word]);
+        }
     }
 
     #[test]

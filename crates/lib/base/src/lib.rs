@@ -1,5 +1,5 @@
 //! Utilities shared by all layers: IDs, ticks, seeded randomness, checksums, the binary codec,
-//! dates, and helpers for user-written text files.
+//! and explanations of mistakes in user-written text files.
 //!
 //! **Why a crate**: the pure layers can depend on it without gaining access to I/O.
 //!
@@ -7,14 +7,13 @@
 //! the same inputs give the same outputs on every machine.
 //!
 //! **Where to look**
-//! - `id.rs`, `rng.rs`, `checksum.rs`, `codec.rs`, `dates.rs`, `text.rs`: the utilities.
+//! - `id.rs`, `rng.rs`, `checksum.rs`, `codec.rs`, `text.rs`: the utilities.
 //! - `version.rs`: the cluster versions that this program supports.
 //!
 //! **Must not know**: any other crate of the workspace.
 
 mod checksum;
 pub mod codec;
-mod dates;
 mod escape;
 mod hexadecimal;
 mod id;
@@ -24,9 +23,6 @@ mod text;
 mod version;
 
 pub use checksum::{crc_digest, crc32c, crc32c_concat, hash64};
-pub use dates::{
-    civil_from_days, format_timestamp, format_timestamp_ms, month_start, parse_duration_ns,
-};
 pub use escape::printable;
 pub use hexadecimal::{hex, parse_hex};
 pub use id::{CellId, NodeId, Tick};
@@ -34,5 +30,5 @@ pub use planted_bugs::is_planted;
 #[cfg(feature = "planted")]
 pub use planted_bugs::plant;
 pub use rng::Rng;
-pub use text::{EncodingError, decode_text, describe_type, explain_serde_error, hidden_mistake};
+pub use text::{describe_type, explain_serde_error, hidden_mistake};
 pub use version::Version;

@@ -1,58 +1,4 @@
-//! Encoding detection and readable parse errors for user-written text files.
-
-use std::fmt;
-
-/// The reason why a file is not valid text. Its message tells the user how to fix the file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum EncodingError {
-    /// The file has a UTF-16 byte order mark, but invalid contents.
-    InvalidUtf16,
-    /// The file contains zero bytes.
-    ZeroBytes,
-    /// The line with this 1-based number is not UTF-8.
-    InvalidUtf8(usize),
-}
-
-impl fmt::Display for EncodingError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            EncodingError::InvalidUtf16 => f.write_str(
-                "the file has a UTF-16 byte order mark but is not valid UTF-16: save it as UTF-8",
-            ),
-            EncodingError::ZeroBytes => f.write_str(
-                "the file contains NUL bytes and may be UTF-16 without a byte order mark: save it as UTF-8",
-            ),
-            EncodingError::InvalidUtf8(line) => {
-                write!(f, "line {line} is not UTF-8: save the file as UTF-8")
-            }
-        }
-    }
-}
-
-impl std::error::Error for EncodingError {}
-
-/// Decodes a file as UTF-8 with an optional byte-order mark, or as UTF-16 with one.
-pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
-    let decode_utf16 = |read: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
-        let text: Result<String, _> = char::decode_utf16(units).collect();
-        text.map_err(|_| EncodingError::InvalidUtf16)
-    };
-    match bytes {
-        [0xff, 0xfe, ..] => decode_utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => decode_utf16(u16::from_be_bytes),
-        // Text contains no zero bytes, but in UTF-16 every other byte of ASCII text is zero.
-        _ if bytes.contains(&0) => Err(EncodingError::ZeroBytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let text = std::str::from_utf8(bytes);
-            text.map(str::to_owned).map_err(|e| {
-                let line = 1 + bytes[..e.valid_up_to()].iter().filter(|b| **b == b'\n').count();
-                EncodingError::InvalidUtf8(line)
-            })
-        }
-    }
-}
+//! Readable parse errors for user-written text files.
 
 /// Rewrites a serde error about a field or value in plain language. Omits string values, which may
 /// be secret. Returns `None` for other errors, such as syntax errors.
@@ -117,25 +63,6 @@ pub fn hidden_mistake(line: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn byte_order_marks_and_utf16_are_decoded() {
-        let decode_utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(write).collect()
-        };
-        for bytes in [
-            "a: ä\n".as_bytes().to_vec(),
-            "\u{feff}a: ä\n".as_bytes().to_vec(),
-            decode_utf16("a: ä\n", u16::to_le_bytes),
-            decode_utf16("a: ä\n", u16::to_be_bytes),
-        ] {
-            assert_eq!(decode_text(&bytes).as_deref(), Ok("a: ä\n"));
-        }
-        let reason = decode_text(b"a\nb: \xe4\n").map_err(|e| e.to_string());
-        assert_eq!(reason, Err("line 2 is not UTF-8: save the file as UTF-8".into()));
-        let unmarked = &decode_utf16("a: b\n", u16::to_le_bytes)[2..];
-        assert_eq!(decode_text(unmarked), Err(EncodingError::ZeroBytes));
-    }
 
     #[test]
     fn deserialization_errors_omit_string_values() {

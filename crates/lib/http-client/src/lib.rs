@@ -22,6 +22,9 @@ mod stream;
 mod tls;
 mod url;
 
+pub use self::url::{
+    Login, basic_auth, host_and_port, resolve_redirect, take_url_credentials, url_credentials,
+};
 pub use body::{Body, read_limited, read_response};
 pub use client::{Client, Http1Sender, Http2Sender, send_once};
 pub use dialer::Dialer;
@@ -34,9 +37,6 @@ pub use proxy_rules::ProxyRules;
 pub use stream::{Io, Stream};
 pub use synod_task::BoxFuture;
 pub use tls::{Verify, system_roots};
-pub use url::{
-    Login, basic_auth, host_and_port, resolve_redirect, take_url_credentials, url_credentials,
-};
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

@@ -36,7 +36,7 @@ impl Network {
     ) -> Result<Network, String> {
         let stall_timeout = match variable(STALL_TIMEOUT_VARIABLE) {
             None => stall_timeout,
-            Some(text) => synod_base::parse_duration_ns(&text)
+            Some(text) => synod_formats::parse_duration_ns(&text)
                 .filter(|nanos| *nanos > 0)
                 .map(Duration::from_nanos)
                 .ok_or_else(|| {

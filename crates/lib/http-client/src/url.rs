@@ -2,6 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::{HeaderValue, Uri};
+use url::Url;
 
 /// A user name with its password or access token.
 #[derive(Clone, PartialEq, Eq)]
@@ -56,18 +57,8 @@ pub fn host_and_port(uri: &Uri) -> (&str, u16) {
 
 /// Resolves a redirect's `Location`. The result may be no valid URL.
 pub fn resolve_redirect(from: &Uri, location: &str) -> String {
-    let scheme = from.scheme_str().unwrap_or("http");
-    let host = from.authority().map_or("", |authority| authority.as_str());
-    let path = from.path();
-    let dir = path.rsplit_once('/').unwrap_or_default().0;
-
-    match location.split(['/', '?']).next().unwrap_or_default() {
-        first if first.ends_with(':') => location.to_owned(),
-        _ if location.starts_with("//") => format!("{scheme}:{location}"),
-        _ if location.starts_with('/') => format!("{scheme}://{host}{location}"),
-        "" => format!("{scheme}://{host}{path}{location}"),
-        _ => format!("{scheme}://{host}{dir}/{location}"),
-    }
+    let resolved = Url::parse(&from.to_string()).and_then(|from| from.join(location));
+    resolved.map_or_else(|_| location.to_owned(), String::from)
 }
 
 #[cfg(test)]
@@ -84,6 +75,7 @@ mod tests {
             ("/z?next=http://b/", "https://a:1/z?next=http://b/"),
             ("?r", "https://a:1/x/y?r"),
             ("z", "https://a:1/x/z"),
+            ("../z", "https://a:1/z"),
         ] {
             assert_eq!(resolve_redirect(&from, location), expected);
         }

@@ -8,6 +8,8 @@
 //! a budget of its own, so that such clients leave the other budget to the known callers.
 
 use crate::sockets;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::fs;
@@ -250,11 +252,9 @@ fn scan() -> Vec<TaskProcess> {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
         };
-        let stat = fs::read(entry.path().join("stat")).unwrap_or_default();
-        let stat = String::from_utf8_lossy(&stat);
-        let Some((name, parent)) = name_and_parent(&stat) else { continue };
-        children.entry(parent).or_default().push(pid);
-        if name == SHIM_NAME {
+        let Ok(stat) = Stat::from_file(entry.path().join("stat")) else { continue };
+        children.entry(stat.ppid.cast_unsigned()).or_default().push(pid);
+        if stat.comm == SHIM_NAME {
             pending.extend(job_of_shim(pid).map(|job| (pid, job)));
         }
     }
@@ -268,12 +268,6 @@ fn scan() -> Vec<TaskProcess> {
     let own = fs::read_link("/proc/self/ns/net").ok();
     callers.retain(|(pid, _)| namespace(*pid) == own);
     callers
-}
-
-/// Parses `PID (NAME) STATE PARENT ...`. The name may contain spaces and parentheses.
-fn name_and_parent(stat: &str) -> Option<(&str, u32)> {
-    let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
-    Some((name, rest.split_whitespace().nth(1)?.parse().ok()?))
 }
 
 fn job_of_shim(pid: u32) -> Option<String> {
@@ -304,7 +298,6 @@ mod tests {
         let mut tasks = TaskProcesses { all, ..TaskProcesses::default() };
         assert_eq!(tasks.owner_of(connection, &budget).as_deref(), Some("web"));
         assert_eq!(TaskProcesses::default().owner_of(connection, &budget).as_deref(), Some(""));
-        assert_eq!(name_and_parent("9 (a) b) S 7 9"), Some(("a) b", 7)));
     }
 
     #[tokio::test]

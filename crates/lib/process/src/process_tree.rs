@@ -1,6 +1,8 @@
 //! Finds and kills process trees through `/proc`, and distinguishes the children this process
 //! spawned from the orphans it adopted.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, waitpid,
@@ -19,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Delay before reaping, so that one scan handles orphans that exit together.
 const REAP_DELAY: Duration = Duration::from_millis(100);
 /// `PF_EXITING` in the flags of `/proc/PID/stat`.
-const PF_EXITING: u64 = 0x4;
+const PF_EXITING: u32 = 0x4;
 
 /// A process's entry in `/proc`.
 #[derive(Clone, Copy)]
@@ -28,7 +30,7 @@ pub(crate) struct Process {
     state: char,
     pub parent: i32,
     group: i32,
-    flags: u64,
+    flags: u32,
     /// The start time, which disambiguates reused PIDs.
     start_time: u64,
 }
@@ -41,19 +43,14 @@ impl Process {
 
     /// Parses the `stat` file of a process or of one of its threads.
     fn read(pid: Pid, file: &Path) -> Option<Process> {
-        let stat = std::fs::read(file).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        // The format is `PID (NAME) STATE PARENT GROUP ...`. NAME may contain spaces and
-        // parentheses.
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+        let stat = Stat::from_file(file).ok()?;
         Some(Process {
             pid,
-            state: fields.next()?.chars().next()?,
-            parent: fields.next()?.parse().ok()?,
-            group: fields.next()?.parse().ok()?,
-            // Fields 9 and 22.
-            flags: fields.nth(3)?.parse().ok()?,
-            start_time: fields.nth(12)?.parse().ok()?,
+            state: stat.state,
+            parent: stat.ppid,
+            group: stat.pgrp,
+            flags: stat.flags,
+            start_time: stat.starttime,
         })
     }
 

@@ -32,16 +32,6 @@ pub async fn run(
     status.success().then_some(()).ok_or_else(|| format!("{command}: {status}"))
 }
 
-/// Quotes a string as one shell word.
-pub fn shell_quote(word: &str) -> String {
-    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !word.is_empty() && word.chars().all(is_shell_safe) {
-        word.into()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Converts text to UTF-8 without a byte-order mark. Binary content is returned unchanged, for the
 /// parser to report.
 pub(crate) fn decode(bytes: Vec<u8>) -> Vec<u8> {
-    synod_base::decode_text(&bytes).map_or(bytes, String::into_bytes)
+    synod_formats::decode_text(&bytes).map_or(bytes, String::into_bytes)
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {

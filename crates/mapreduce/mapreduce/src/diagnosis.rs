@@ -4,6 +4,7 @@ use crate::{Compression, Phase, Plan, TaskId, TaskReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use synod_formats::format_bytes;
 
 /// A task is a straggler if it takes this many times the median.
 const STRAGGLER_FACTOR: u64 = 2;
@@ -267,10 +268,6 @@ fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-fn mib(bytes: u64) -> String {
-    format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
-}
-
 impl fmt::Display for SlowCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -296,8 +293,8 @@ impl fmt::Display for SlowCause {
                 f,
                 "{node} is slow: its map tasks read {} per second, compared with \
                  {} on other nodes; run `synod explain` to find the cause",
-                mib(*rate),
-                mib(*median)
+                format_bytes(*rate),
+                format_bytes(*median)
             ),
             SlowCause::Programs { phase, percent } => {
                 let role = if *phase == Phase::Map { "mapper" } else { "reducer" };
@@ -316,7 +313,7 @@ impl fmt::Display for SlowCause {
                 "{maps} of the map tasks had too little \
                  memory to sort in one pass; raise `memory` \
                  above {}, or use a smaller `split`",
-                mib(*memory)
+                format_bytes(*memory)
             ),
             SlowCause::Tiny { maps, usual_ms: median_ms } => write!(
                 f,

@@ -14,5 +14,5 @@ pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
         let limit = FILE_BYTES_MAX >> 20;
         return Err(io::Error::other(format!("the file is larger than the limit of {limit} MiB")));
     }
-    synod_base::decode_text(&bytes).map_err(io::Error::other)
+    synod_formats::decode_text(&bytes).map_err(io::Error::other)
 }

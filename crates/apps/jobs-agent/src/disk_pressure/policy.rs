@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_disk::{DiskSpace, GrowthLedger, WriteClass, reserve};
+use synod_formats::format_bytes;
 use synod_jobs::{VolumeKey, VolumeSize, volume_label};
-use synod_jobs_placement::format_bytes;
 
 /// How far ahead the tasks' rate of growth is projected. It covers measuring and killing.
 const LOOKAHEAD: Duration = Duration::from_secs(1);

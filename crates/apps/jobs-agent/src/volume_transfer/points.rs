@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
 use synod_disk::{DiskSpace, WriteClass};
+use synod_formats::format_bytes;
 use synod_jobs::VolumeId;
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::releases::PointReport;
-use synod_jobs_placement::format_bytes;
 use synod_volume_archive::{Index, PAUSE_MAX, PackDir};
 
 /// It is among the volumes, which may have a disk of their own.

@@ -195,7 +195,7 @@ impl Entry {
 
     /// Returns `by AUTHOR at TIME`.
     pub fn signature(&self) -> String {
-        format!("by {} at {}", self.author, synod_base::format_timestamp(self.at_ms))
+        format!("by {} at {}", self.author, synod_formats::format_timestamp(self.at_ms))
     }
 
     /// Returns the entry with its descriptions.

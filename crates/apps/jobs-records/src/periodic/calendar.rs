@@ -1,7 +1,8 @@
 //! Calendar dates, and the UTC offsets of a time zone. Times are Unix times in seconds.
 
+use jiff::civil::{Date, Weekday};
 use serde::{Deserialize, Serialize};
-use synod_base::{civil_from_days, month_start};
+use synod_formats::{date_time, unix_ms};
 use tz::TimeZone;
 use tz::timezone::{RuleDay, TransitionRule};
 
@@ -10,35 +11,14 @@ pub const DAY: i64 = 86_400;
 /// The start of 2025. Earlier changes of a zone's offset do not matter to a schedule.
 pub const HISTORY_START: i64 = 1_735_689_600;
 
-/// A date of the Gregorian calendar.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Date {
-    pub year: i64,
-    pub month: i64,
-    pub day: i64,
-}
-
-/// Returns the day of the week for a number of days since 1970. Sunday is 0.
-pub(crate) fn weekday(days: i64) -> i64 {
-    (days + 4).rem_euclid(7)
-}
-
-impl Date {
-    /// Converts days since 1970.
-    pub fn from_days(days: i64) -> Date {
-        let (year, month, day) = civil_from_days(days);
-        Date { year, month, day }
-    }
+/// Returns the date of a time.
+pub(crate) fn date(time: i64) -> Date {
+    date_time(time.saturating_mul(1_000)).date()
 }
 
 /// Formats a time as `2026-12-31T23:59:59`.
 pub(crate) fn format_time(time: i64) -> String {
-    let Date { year, month, day } = Date::from_days(time.div_euclid(DAY));
-    let second = time.rem_euclid(DAY);
-    let hour = second / 3_600;
-    let minute = second / 60 % 60;
-    let second = second % 60;
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}")
+    date_time(time.saturating_mul(1_000)).strftime("%FT%T").to_string()
 }
 
 /// A time zone's offsets from UTC, in seconds. The default is UTC.
@@ -75,13 +55,13 @@ impl YearlyTime {
         Some(YearlyTime { month: day.month(), week: day.week(), weekday: day.week_day(), second })
     }
 
-    fn in_year(self, year: i64) -> i64 {
-        let month = i64::from(self.month);
-        let first = month_start(year, month);
-        let days_ahead = (i64::from(self.weekday) - weekday(first)).rem_euclid(7);
-        let day = first + days_ahead + 7 * (i64::from(self.week) - 1);
-        let day = if day < month_start(year, month + 1) { day } else { day - 7 };
-        day * DAY + i64::from(self.second)
+    /// Returns the local time in a year, or `None` if the fields are out of range.
+    fn in_year(self, year: i16) -> Option<i64> {
+        let month = Date::new(year, self.month.try_into().ok()?, 1).ok()?;
+        let weekday = Weekday::from_sunday_zero_offset(self.weekday.try_into().ok()?).ok()?;
+        let nth = if self.week == 5 { -1 } else { self.week.try_into().ok()? };
+        let day = month.nth_weekday_of_month(nth, weekday).ok()?;
+        Some(unix_ms(day.into()) / 1_000 + i64::from(self.second))
     }
 }
 
@@ -141,9 +121,12 @@ impl ZoneRules {
         let standard = i64::from(self.standard);
         let Some(daylight) = self.daylight else { return standard };
         let offset = i64::from(daylight.offset);
-        let year = Date::from_days((time + standard).div_euclid(DAY)).year;
-        let start = daylight.start.in_year(year) - standard;
-        let end = daylight.end.in_year(year) - offset;
+        let year = date(time + standard).year();
+        let Some((start, end)) = daylight.start.in_year(year).zip(daylight.end.in_year(year))
+        else {
+            return standard;
+        };
+        let (start, end) = (start - standard, end - offset);
         let is_daylight =
             if start < end { (start..end).contains(&time) } else { !(end..start).contains(&time) };
         if is_daylight { offset } else { standard }

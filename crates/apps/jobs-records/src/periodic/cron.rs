@@ -1,6 +1,6 @@
 //! Cron expressions, and the times that they match.
 
-use crate::periodic::calendar::{DAY, Date, ZoneRules, weekday};
+use crate::periodic::calendar::{DAY, ZoneRules, date};
 
 /// How far ahead to look for a matching day. Eight years can pass without a February 29.
 const SEARCH_DAYS: i64 = 9 * 366;
@@ -153,17 +153,17 @@ impl Cron {
 impl Fields {
     /// Returns whether a day matches, counted from 1970.
     fn matches_day(&self, day: i64) -> bool {
-        let date = Date::from_days(day);
-        let weekday = weekday(day);
+        let date = date(day * DAY);
+        let weekday = i64::from(date.weekday().to_sunday_zero_offset());
         let matches_weekday =
             self.weekdays.contains(weekday) || weekday == 0 && self.weekdays.contains(7);
-        let matches_month_day = self.month_days.contains(date.day);
+        let matches_month_day = self.month_days.contains(date.day().into());
         let day_matches = if self.either_day {
             matches_weekday || matches_month_day
         } else {
             matches_weekday && matches_month_day
         };
-        day_matches && self.months.contains(date.month)
+        day_matches && self.months.contains(date.month().into())
     }
 
     /// Lists the matching times of a local day. Across a daylight saving transition, an hourly

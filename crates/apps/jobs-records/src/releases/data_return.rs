@@ -22,7 +22,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 /// The ID of a dry run that is always planned. With the ID of an earlier run, it would skip all checks.
 pub const TRIAL_ID: u64 = u64::MAX;

@@ -11,7 +11,7 @@ use crate::volumes::standby::is_out_of_reach;
 use crate::{JobSnapshot, VolumeId, volume_label};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 /// The attribute of a node that takes restore points, and obeys the hold of an application.
 pub const POINTS_ATTRIBUTE: (&str, &str) = ("synod.restore-points", "1");

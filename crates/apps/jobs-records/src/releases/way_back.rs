@@ -5,7 +5,7 @@ use super::{Action, RunState, Target};
 use crate::state::snapshot::{OfferTable, TargetTable};
 use crate::{Job, JobSnapshot};
 use std::fmt::{self, Display};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 /// A rollback with data that is possible now. It is displayed as advice that ends a sentence.
 #[derive(Clone, PartialEq, Eq, Debug)]

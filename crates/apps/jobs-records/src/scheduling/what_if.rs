@@ -1,7 +1,7 @@
 //! The prediction for the loss of each machine, and its descriptions.
 
 use serde::{Deserialize, Serialize};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 /// The path of the [`LossReport`]. With `?machine=NAME`, it has only that machine.
 pub const WHAT_IF_PATH: &str = "/synod/what-if";

@@ -6,7 +6,7 @@ use crate::volumes::trial::is_trial;
 use crate::{Job, JobRecord, JobSnapshot, JobWrite, Overlap, RELAY_PORT, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_oci::ContainerOptions;
 
 const DEFAULT_DUMP_TIME_S: u64 = 2 * 3_600;

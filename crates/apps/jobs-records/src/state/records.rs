@@ -346,7 +346,7 @@ impl fmt::Display for RunEnd {
                 "killed because its machine ran out of memory; the task that is furthest over its reservation (--memory) goes first"
             ),
             RunEnd::OutOfMemory { limit } => {
-                let limit = synod_jobs_placement::format_bytes(*limit);
+                let limit = synod_formats::format_bytes(*limit);
                 write!(f, "out of memory: its limit is {limit} (--memory)")
             }
             RunEnd::TimedOut { limit_s } => {

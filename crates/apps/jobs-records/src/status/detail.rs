@@ -4,6 +4,7 @@ use crate::state::runs::run_name;
 use crate::volumes::stateful::awaits_peers;
 use crate::{Job, JobRecord, JobSnapshot, Rollout, RunEnd, TaskState};
 use serde::Serialize;
+use synod_formats::format_age;
 
 /// Maximum number of tasks listed.
 const TASKS_MAX: u32 = 1_000;
@@ -63,7 +64,7 @@ pub struct FinishedRun {
 impl JobSnapshot {
     /// Returns a task's human-readable status.
     pub fn task_status(&self, job: &JobRecord, number: u32, now_ms: u64) -> String {
-        let format_age = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
+        let age_since = |ms: u64| format_age(now_ms.saturating_sub(ms));
         let task = self.task(&job.job.name, number);
         let backoff_ms =
             task.and_then(|task| task.backoff.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
@@ -82,10 +83,10 @@ impl JobSnapshot {
             },
             Some(TaskState::Granted { node }) => format!("starting on {node}"),
             Some(TaskState::Running { node, since_ms, .. }) => {
-                format!("running on {node} for {}", format_age(*since_ms))
+                format!("running on {node} for {}", age_since(*since_ms))
             }
             Some(TaskState::Ended { node, end, at_ms, .. }) => {
-                format!("{end} (on {node}, {} ago)", format_age(*at_ms))
+                format!("{end} (on {node}, {} ago)", age_since(*at_ms))
             }
         }
     }

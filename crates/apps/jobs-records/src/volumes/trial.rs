@@ -17,7 +17,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
-use synod_jobs_placement::{format_bytes, plan};
+use synod_formats::format_bytes;
+use synod_jobs_placement::plan;
 
 /// A trial plans to leave this fraction of a disk, or of a quota on volumes.
 const PLANNED_FREE_DIVISOR: u64 = 8;

@@ -2,6 +2,8 @@
 //!
 //! **Invariant**: a setting that is not understood is an error, so it is never dropped.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{CapabilitySet, ThreadNameSpaceType};
 use serde::de::IgnoredAny;
@@ -149,11 +151,8 @@ impl State {
         let pid = Pid::from_raw(self.init_process_pid.max(0)).ok_or_else(has_ended)?;
         let process = pidfd_open(pid, PidfdFlags::empty())?;
 
-        // The name may contain any bytes. The start time is the twentieth field after it.
-        let stat = fs::read(format!("/proc/{}/stat", self.init_process_pid))?;
-        let stat = String::from_utf8_lossy(&stat);
-        let start = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(19));
-        if start.and_then(|ticks| ticks.parse().ok()) != Some(self.init_process_start) {
+        let stat = Stat::from_file(format!("/proc/{}/stat", self.init_process_pid));
+        if stat.map_err(io::Error::other)?.starttime != self.init_process_start {
             return Err(has_ended());
         }
         Ok(process)

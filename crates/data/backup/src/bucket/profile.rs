@@ -57,7 +57,7 @@ impl Profile {
         let mut exists = false;
         let mut is_inside = false;
         let mut is_nested = false;
-        for line in text.trim_start_matches('\u{feff}').lines() {
+        for line in text.lines() {
             let content = line.trim();
             if let Some((title, _)) =
                 content.strip_prefix('[').and_then(|rest| rest.split_once(']'))

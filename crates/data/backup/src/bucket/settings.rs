@@ -196,7 +196,7 @@ source_profile = store
 role_arn = arn:web
 web_identity_token_file = /token
 ";
-    const CREDENTIALS: &str = "\u{feff}[store]\r\n  AWS_ACCESS_KEY_ID=id\r\n  aws_secret_access_key = a=b\r\n\
+    const CREDENTIALS: &str = "[store]\r\n  AWS_ACCESS_KEY_ID=id\r\n  aws_secret_access_key = a=b\r\n\
                                [chained]\naws_access_key_id=x\naws_secret_access_key: y";
 
     fn resolve(variables: &[(&str, &str)]) -> Result<Settings, String> {

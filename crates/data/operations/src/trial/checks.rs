@@ -11,8 +11,8 @@ use crate::recover::replay::Replay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_backup::trials::{Outcome, VolumeTrials};
+use synod_formats::format_bytes;
 use synod_jobs_client::exec::{Builtin, SqliteReport};
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{Database, Job, Script};
 use synod_s3_client::time::iso;
 

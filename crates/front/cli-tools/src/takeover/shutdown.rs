@@ -13,6 +13,7 @@ use synod_api_proto::etcdserverpb::{
 use synod_cli::client::ConnectArgs;
 use synod_cli_base::note;
 use synod_client::Connection;
+use synod_formats::Address;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -86,8 +87,8 @@ async fn connect_member(
 /// Returns when the member has closed its renewal streams and refuses connections. A timeout is no
 /// proof: a member that is partitioned from this machine may still serve others.
 async fn wait_stopped(url: String, connection: Connection) {
-    let address = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
-    let address = address.trim_end_matches('/');
+    // An address that cannot be dialled never proves that the member has stopped.
+    let address = Address::parse(&url).map_or(url, |address| address.to_string());
     let mut leases = LeaseClient::new(connection);
     loop {
         // A stopping etcd closes its port first and keeps serving open streams for a few seconds.
@@ -97,7 +98,7 @@ async fn wait_stopped(url: String, connection: Connection) {
             let mut stream = response.into_inner();
             while let Ok(Some(_)) = stream.message().await {}
         }
-        if TcpStream::connect(address)
+        if TcpStream::connect(&address)
             .await
             .is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
         {

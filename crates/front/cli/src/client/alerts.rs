@@ -6,8 +6,8 @@ use crate::{CliResult, rules};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::path::PathBuf;
-use std::time::SystemTime;
 use synod_cli_base::{line, printable};
+use synod_formats::{format_age, parse_timestamp};
 use synod_promql::format_duration;
 
 /// Indentation of an alert's description, in columns.
@@ -48,11 +48,9 @@ enum RulesCommand {
 }
 
 /// Formats the approximate time elapsed since an RFC 3339 timestamp.
-fn format_age(time: &str) -> String {
-    let timestamp = humantime::parse_rfc3339(time).ok();
-    let since = timestamp.and_then(|timestamp| SystemTime::now().duration_since(timestamp).ok());
-    let seconds = since.map_or(0, |s| s.as_secs() as i64);
-    if seconds == 0 { "0s".into() } else { format_duration(seconds * 1_000) }
+fn age_since(time: &str) -> String {
+    let now_ms = synod_jobs_client::now_ms();
+    format_age(now_ms.saturating_sub(parse_timestamp(time).unwrap_or(now_ms)))
 }
 
 /// Runs `synod alerts`.
@@ -118,7 +116,7 @@ fn row(alert: &Value) -> [String; 5] {
         text(&alert["state"]),
         text(&labels["severity"]),
         text(&labels["alertname"]),
-        format_age(as_text(&alert["activeAt"])),
+        age_since(as_text(&alert["activeAt"])),
         description,
     ]
 }

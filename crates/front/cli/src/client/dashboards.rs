@@ -103,7 +103,7 @@ fn read(file: &Path) -> CliResult<Dashboard> {
     if text.len() > FILE_BYTES_MAX {
         return Err(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20));
     }
-    let text = synod_base::decode_text(&text).map_err(|e| e.to_string())?;
+    let text = synod_formats::decode_text(&text).map_err(|e| e.to_string())?;
     Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string())
 }
 

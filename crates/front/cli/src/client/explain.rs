@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_cli_base::{printable, scoped};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
 
@@ -76,29 +75,19 @@ pub struct DoctorArgs {
     connect: ConnectArgs,
 }
 
-fn unix_ms(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
 /// A running node records every second, so a longer gap means it was down.
 const GAP_MS: u64 = 10_000;
 /// Maximum amount by which a node's clock may be ahead of the local clock.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 /// Parses a timestamp, or a duration before now, into Unix milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, String> {
-    let now = SystemTime::now();
-    let time = match humantime::parse_duration(text) {
-        Ok(ago) => now.checked_sub(ago),
-        // Also accept the format that this command prints.
-        Err(_) => humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok(),
-    };
-    if time.is_some_and(|time| time > now + MAX_CLOCK_SKEW) {
+    let now_ms = synod_jobs_client::now_ms();
+    let time_ms = synod_formats::parse_time_or_age(text, now_ms)?;
+    if time_ms > now_ms + CLOCK_SKEW_MAX_MS {
         return Err(format!("{text:?} is in the future"));
     }
-    let invalid_time =
-        || format!("{text:?} is neither a timestamp (2026-01-31T14:00:00Z) nor an age (10m)");
-    time.map(unix_ms).ok_or_else(invalid_time)
+    Ok(time_ms)
 }
 
 /// Formats Unix milliseconds as a UTC date and time.
@@ -518,7 +507,7 @@ mod tests {
                 .expect_err("parse_time fails")
                 .contains("in the future")
         );
-        let age_ms = unix_ms(SystemTime::now()) - parse_time("10m").unwrap();
+        let age_ms = synod_jobs_client::now_ms() - parse_time("10m").unwrap();
         assert!((600_000..660_000).contains(&age_ms));
         assert!(parse_time("yesterday").is_err());
         assert_eq!(format_date(1_769_868_000_123), "2026-01-31 14:00:00");

@@ -8,9 +8,10 @@ use clap::Args;
 use serde_json::json;
 use std::time::Duration;
 use synod_cli_base::{printable, scoped};
+use synod_formats::format_age;
 use synod_jobs_client::now_ms;
 use synod_notify::api::{INCIDENTS_PATH, IncidentInfo, IncidentState};
-use synod_notify::{Ending, RETENTION_DAYS, format_duration};
+use synod_notify::{Ending, RETENTION_DAYS};
 
 const DAY_MS: u64 = 86_400_000;
 /// The most past incidents that `synod explain` lists, and the time that it waits for them.
@@ -70,11 +71,11 @@ fn state(incident: &IncidentInfo) -> String {
     let lasted_ms = incident.until_ms.unwrap_or_else(now_ms).saturating_sub(incident.since_ms);
     let ending = (incident.state == IncidentState::Lapsed).then_some(Ending::Unobserved);
     match incident.state {
-        IncidentState::Open => format!("open for {}", format_duration(lasted_ms)),
+        IncidentState::Open => format!("open for {}", format_age(lasted_ms)),
         IncidentState::Resolved | IncidentState::Lapsed => {
             match ending.or(incident.ending).and_then(Ending::reason) {
-                Some(reason) => format!("closed after {}, {reason}", format_duration(lasted_ms)),
-                None => format!("lasted {}", format_duration(lasted_ms)),
+                Some(reason) => format!("closed after {}, {reason}", format_age(lasted_ms)),
+                None => format!("lasted {}", format_age(lasted_ms)),
             }
         }
         IncidentState::Event => "event".into(),

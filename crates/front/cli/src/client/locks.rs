@@ -370,7 +370,7 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResu
     }
     let line = |role: &str, p: &v1::LockParty, since: u64| {
         let owner = format_owner(&p.owner);
-        let age = format_age(since);
+        let age = age_since(since);
         println!("{role:<8} {owner:<24} {:<10} {age:>8}  token {}", mode(p), p.token);
     };
     lock_state.holders.iter().for_each(|p| line("holds", p, p.held_ms));
@@ -386,10 +386,10 @@ pub(super) fn format_owner(owner: &str) -> String {
     if owner.is_empty() { "(an etcd client)".into() } else { show(owner.as_bytes()) }
 }
 
-/// Formats the seconds since a time in Unix milliseconds. 0 stands for an unknown time.
-pub(super) fn format_age(since_ms: u64) -> String {
-    let seconds = synod_jobs_client::now_ms().saturating_sub(since_ms) / 1_000;
-    if since_ms == 0 { "-".into() } else { format!("{seconds} s") }
+/// Formats the time since a time in Unix milliseconds. 0 stands for an unknown time.
+pub(super) fn age_since(since_ms: u64) -> String {
+    let age_ms = synod_jobs_client::now_ms().saturating_sub(since_ms);
+    if since_ms == 0 { "-".into() } else { synod_formats::format_age(age_ms) }
 }
 
 /// Arguments of `synod session`.

@@ -3,13 +3,13 @@
 use super::{CellFlag, ConnectArgs, endpoint};
 use crate::CliResult;
 use clap::{Args, Subcommand};
+use synod_advice::shell_quote;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_cli_base::note;
 use synod_client::Connection;
-use synod_supervisor::shell::shell_quote;
 
 /// Arguments of `synod member`.
 #[derive(Args)]

@@ -48,7 +48,6 @@ mod zones;
 
 pub(crate) use explain::scoped_json;
 pub(crate) use members::member_urls;
-pub(crate) use synod_base::format_timestamp;
 pub use synod_cli_base::connect::{
     CellFlag, ConnectArgs, OutputFormat, display_inline, unreachable_message,
 };
@@ -56,6 +55,7 @@ pub(crate) use synod_cli_base::connect::{endpoint, no_answer};
 pub(crate) use synod_cli_base::password;
 pub use synod_cli_base::password::ask_hidden;
 pub use synod_cli_base::table;
+pub(crate) use synod_formats::format_timestamp;
 
 use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};

@@ -1,6 +1,6 @@
 //! Observes an election's leader and candidates.
 
-use super::locks::{RETRY_DELAY, format_age, format_owner};
+use super::locks::{RETRY_DELAY, age_since, format_owner};
 use super::{ConnectArgs, display_bytes, display_inline};
 use crate::CliResult;
 use synod_api_proto::mvccpb::KeyValue;
@@ -67,7 +67,7 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
         Some(l) => println!(
             "leads    {:<24} {:>10} token {}  {}",
             format_owner(&l.owner),
-            format_age(l.since_ms),
+            age_since(l.since_ms),
             l.token,
             display_inline(&l.value)
         ),
@@ -79,7 +79,7 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
         println!(
             "stands   {:<24} {:>10} priority {}  {health}{preempts}",
             format_owner(&c.owner),
-            format_age(c.since_ms),
+            age_since(c.since_ms),
             c.priority
         );
     }

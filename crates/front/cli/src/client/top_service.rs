@@ -5,7 +5,7 @@ use super::{ConnectArgs, table};
 use crate::CliResult;
 use synod_api_records::usage::{CallUsage, InstanceUsage, PeerUsage, ServiceUsage, USAGE_PATH};
 use synod_cli_base::printable;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 
 /// Fetches a service's usage, now or at a past time in Unix milliseconds.
 pub(super) async fn fetch(

@@ -3,8 +3,8 @@
 use super::follow::Application;
 use super::operations::run_in_cluster;
 use crate::{CliResult, host};
-use synod_base::format_timestamp;
 use synod_cli_base::input::Confirmation;
+use synod_formats::format_timestamp;
 use synod_jobs_records::JobSnapshot;
 use synod_jobs_records::releases::{Action, Deployment, Intent, Plan};
 use synod_jobs_records::volumes::operations::Command;

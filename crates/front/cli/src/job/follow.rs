@@ -325,9 +325,8 @@ fn describe_point(view: &JobSnapshot, target: &Target, run: &Run, is_slow: bool)
     if has_point(&view.offers, point) {
         let reports =
             point.parts.keys().filter_map(|node| point_report(&view.offers, node, point.id));
-        let size = synod_jobs_placement::format_bytes(
-            reports.map(|report| report.added_bytes).sum::<u64>(),
-        );
+        let size =
+            synod_formats::format_bytes(reports.map(|report| report.added_bytes).sum::<u64>());
         messages
             .push(format!("took a restore point of release {}, which adds {size}", point.release));
     }

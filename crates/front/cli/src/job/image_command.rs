@@ -6,10 +6,10 @@ use crate::client::ConnectArgs;
 use crate::object::combine_failures;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_cli_base::note;
+use synod_formats::{format_bytes, format_timestamp};
 use synod_jobs_client::now_ms;
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::Registry;
 use synod_s3_client::inventory::{Provenance, StoredImage};
 
@@ -84,7 +84,6 @@ fn describe_users(image: &StoredImage) -> String {
 }
 
 fn row(image: &StoredImage) -> [String; 7] {
-    let stored = UNIX_EPOCH + Duration::from_millis(image.stored_ms);
     [
         image.repository.clone(),
         image.tag.as_deref().unwrap_or("-").to_owned(),
@@ -95,7 +94,7 @@ fn row(image: &StoredImage) -> [String; 7] {
             .to_owned(),
         image.bytes.map_or("-".to_owned(), format_bytes),
         image.provenance.as_ref().map_or("-", Provenance::name).to_owned(),
-        humantime::format_rfc3339_seconds(stored).to_string(),
+        format_timestamp(image.stored_ms),
         if image.is_unused() { "unused".to_owned() } else { describe_users(image) },
     ]
 }

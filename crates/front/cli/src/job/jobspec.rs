@@ -17,8 +17,8 @@ use hcl::{Attribute, Block, Body, Expression, Structure};
 use resources::parse_resources;
 use std::collections::BTreeSet;
 use std::path::Path;
-use synod_base::decode_text;
 use synod_cli_base::note;
+use synod_formats::decode_text;
 use synod_jobs_placement::Input;
 use synod_jobs_records::{CheckSettings, Job, PinnedImage};
 

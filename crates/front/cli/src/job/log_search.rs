@@ -7,9 +7,9 @@ use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
-pub(super) use synod_base::format_timestamp_ms as format_time;
+use std::time::Duration;
 use synod_cli_base::{note, printable};
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::{JobClient, masking, now_ms};
 use synod_jobs_logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs_records::{JobError, JobSnapshot, TaskState};
@@ -47,13 +47,7 @@ pub(super) struct SearchArgs {
 
 /// Parses an age or a time into Unix milliseconds.
 pub(super) fn parse_time(text: &str) -> Result<u64, String> {
-    if let Ok(age) = humantime::parse_duration(text) {
-        return Ok(now_ms().saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX)));
-    }
-    let time = humantime::parse_rfc3339_weak(text).ok();
-    let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let expected = "expected an age such as 10m, or a UTC time such as 2030-01-31T12:00:00";
-    Ok(since.ok_or(expected)?.as_millis() as u64)
+    Ok(synod_formats::parse_time_or_age(text, now_ms())?)
 }
 
 /// Returns the filter for `--grep`.
@@ -287,7 +281,7 @@ impl Search {
                 continue;
             };
             let run = &first.run;
-            let time = format_time(first.run.at_ms);
+            let time = format_timestamp_ms(first.run.at_ms);
             note(&format!("{name}/{number} first failed at {time} on {}: {run}", run.node));
             result = Ok(());
             let Some((address, run)) = run.output_location(name, number) else { continue };
@@ -323,7 +317,7 @@ pub(super) fn task_of(line: &LogLine) -> u32 {
 }
 
 pub(super) fn line_json(line: &LogLine) -> serde_json::Value {
-    let time = format_time(line.time_ms);
+    let time = format_timestamp_ms(line.time_ms);
     let stream = line.stream.name();
     json!({"time": time, "task": task_of(line), "run": line.run, "stream": stream, "text": line.text})
 }
@@ -343,7 +337,7 @@ impl Printer {
             if self.is_json {
                 out += &line_json(line).to_string();
             } else {
-                out.extend(self.timestamps.then(|| format_time(line.time_ms) + " "));
+                out.extend(self.timestamps.then(|| format_timestamp_ms(line.time_ms) + " "));
                 out.extend(self.has_prefix.then(|| format!("{task}| ")));
                 out += &line.text;
             }

@@ -31,7 +31,7 @@ pub(super) fn format_state(status: &NodeStatus, now_ms: u64) -> String {
 pub(super) fn format_free(capacity: &NodeCapacity) -> String {
     let number = |kind: ResourceKind, amount: u64| match kind {
         ResourceKind::Cores | ResourceKind::Gpus => format!("{}", amount as f64 / 1_000.0),
-        ResourceKind::Memory | ResourceKind::Disk => synod_jobs_placement::format_bytes(amount),
+        ResourceKind::Memory | ResourceKind::Disk => synod_formats::format_bytes(amount),
         ResourceKind::Bandwidth => synod_jobs_placement::format_bits(amount),
     };
     let describe = |kind: ResourceKind| {

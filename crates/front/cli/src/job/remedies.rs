@@ -5,8 +5,8 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::{Value, json};
-use synod_base::format_timestamp;
 use synod_cli_base::{line, note, printable};
+use synod_formats::format_timestamp;
 use synod_jobs_client::JobClient;
 
 const RESUME: &str = "`synod application remedies --resume`";

@@ -4,7 +4,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use http_body_util::{BodyExt, Limited};
 use serde_json::json;
-use std::time::Duration;
+use synod_formats::format_age;
 use synod_jobs_client::exec::{Shell, ShellsRequest};
 use synod_jobs_client::now_ms;
 use synod_jobs_records::{JobSnapshot, NodeState};
@@ -67,10 +67,9 @@ pub(super) async fn run(
 fn print(connect: &ConnectArgs, shells: &[Shell]) {
     let row = |shell: &Shell| {
         let Shell { id, job, task, user, address, command, since_ms } = shell.clone();
-        let age = Duration::from_secs(now_ms().saturating_sub(since_ms) / 1_000);
-        let age = humantime::format_duration(age);
+        let age = format_age(now_ms().saturating_sub(since_ms));
         let command = format!("{:?}", command.join(" "));
-        [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age.to_string(), command]
+        [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age, command]
     };
     let headings = ["ID", "TASK", "USER", "FROM", "AGE", "COMMAND"];
     connect.print_list(shells, |shell| json!(shell), headings, row);

@@ -5,6 +5,7 @@ use crate::CliResult;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::json;
 use synod_cli_base::{line, printable, scoped};
+use synod_formats::format_age;
 use synod_jobs_client::{JobClient, explain_pending, now_ms};
 use synod_jobs_placement::Explanation;
 use synod_jobs_records::{
@@ -116,10 +117,8 @@ pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
         version if version == 0 || version == job.rollout.version => String::new(),
         version => format!(", version {version}"),
     };
-    let age_s = now_ms().saturating_sub(run.at_ms) / 1_000;
-    display_inline(
-        format!("earlier run on {}{version}: {run} ({age_s} s ago)", run.node).as_bytes(),
-    )
+    let age = format_age(now_ms().saturating_sub(run.at_ms));
+    display_inline(format!("earlier run on {}{version}: {run} ({age} ago)", run.node).as_bytes())
 }
 
 /// Prints a service's current version and the versions it can revert to.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use synod_cli_base::note;
 use synod_client::Client;
 use synod_compose::PathPatterns;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::{Archive, Job, Registry};
 use synod_oci::{Content, Mount, MountSource};
 

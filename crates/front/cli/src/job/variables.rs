@@ -22,7 +22,7 @@ pub(super) fn read_files(paths: &[PathBuf]) -> CliResult<Variables> {
         let with_path = |e: &dyn Display| format!("{}: {e}", path.display());
         let bytes = File::open(path).and_then(|file| input::read(file, FILE_BYTES_MAX));
         let bytes = bytes.map_err(|e| with_path(&e))?;
-        let text = synod_base::decode_text(&bytes).map_err(|e| with_path(&e))?;
+        let text = synod_formats::decode_text(&bytes).map_err(|e| with_path(&e))?;
         variables.extend(read_env_file(&text, &environment()).map_err(|e| with_path(&e))?);
         if uses_unset_variable(&text, &environment()) {
             note(&with_path(&"a $NAME that is not set counts as empty; single quotes keep a $"));

@@ -9,8 +9,8 @@ use serde_json::json;
 use std::time::Duration;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note, printable};
+use synod_formats::format_bytes;
 use synod_jobs_client::JobClient;
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::JobChange;
 use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::volumes::orphans::{

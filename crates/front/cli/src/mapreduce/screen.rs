@@ -6,6 +6,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_cli_base::{note, printable};
+use synod_formats::{format_age, format_bytes};
 use synod_mapreduce::{
     BadRecord, FailureCause, InputSplit, JobTotals, Phase, Plan, TaskFailure, TaskId, TaskTracker,
 };
@@ -265,16 +266,7 @@ pub fn log_line(logger: &str, message: &str) {
     let _ = writeln!(std::io::stderr(), "{date} {time} INFO {logger}: {message}");
 }
 
-/// Formats a byte count.
-fn format_bytes(bytes: u64) -> String {
-    match bytes {
-        0..10_000 => format!("{bytes} bytes"),
-        10_000..10_000_000 => format!("{} kB", bytes / 1_000),
-        _ => format!("{} MB", bytes / 1_000_000),
-    }
-}
-
-/// Formats a line like `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
+/// Formats a line like `map 37/120, reduce 0/8, 391.0 MiB/s, 2 min left`.
 fn format_progress(
     state: &State,
     input_bytes: u64,
@@ -296,10 +288,7 @@ fn format_progress(
         let rate = done / elapsed.as_secs_f64();
         line += &format!(", {}/s", format_bytes(rate as u64));
         if totals.maps > 0 {
-            let seconds = (remaining / rate).round() as u64;
-            let minutes =
-                if seconds < 60 { String::new() } else { format!("{} min ", seconds / 60) };
-            line += &format!(", {minutes}{} s left", seconds % 60);
+            line += &format!(", {} left", format_age((remaining / rate * 1e3).round() as u64));
         }
     }
     line
@@ -369,6 +358,6 @@ mod tests {
         let state = State { totals, bytes_read: [50_000_000, 0], ..State::default() };
         let line = format_progress(&state, 400_000_000, (8, 2), Duration::from_secs(10));
         // 350 MB of the input are left, and 200 MB for the reducers.
-        assert_eq!(line, "map 1/8, reduce 0/2, 5000 kB/s, 1 min 50 s left");
+        assert_eq!(line, "map 1/8, reduce 0/2, 4.8 MiB/s, 110 s left");
     }
 }

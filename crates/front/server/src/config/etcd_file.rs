@@ -5,7 +5,7 @@ use crate::etcd_command::find_flag;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
-use synod_base::decode_text;
+use synod_formats::decode_text;
 
 /// Each section with its flag prefixes: the default one, and the one for keys that start with
 /// `allowed`.

@@ -16,7 +16,7 @@ struct Sources<'a> {
 pub(crate) fn annotate(error: String, file: Option<&Path>) -> String {
     let arguments = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
     let read =
-        |path| synod_base::decode_text(&synod_cli_base::input::read_document(path).ok()?).ok();
+        |path| synod_formats::decode_text(&synod_cli_base::input::read_document(path).ok()?).ok();
     let file = file.and_then(|path| Some((path, read(path)?)));
     Sources { arguments, variable: &|name| std::env::var(name).ok(), file }.annotate(error)
 }

@@ -3,8 +3,8 @@
 use crate::CliResult;
 use serde::de::DeserializeOwned;
 use std::path::Path;
-use synod_base::decode_text;
 use synod_cli_base::toml_text::parse;
+use synod_formats::decode_text;
 
 /// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {

@@ -1,8 +1,9 @@
 //! Parses and checks the URL lists in settings.
 
 use crate::CliResult;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
+use synod_formats::Address;
 
 /// Splits a comma-separated list.
 pub fn split_list(list: &str) -> Vec<String> {
@@ -22,9 +23,8 @@ pub fn parse_initial_cluster(list: &str) -> CliResult<Vec<(String, String)>> {
 /// advertised.
 pub(crate) fn any_unspecified(list: &str) -> bool {
     let unspecified = |url: String| {
-        let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
-        let rest = rest.trim_end_matches('/');
-        rest.parse::<SocketAddr>().is_ok_and(|a| a.ip().is_unspecified())
+        let ip = Address::parse(&url).and_then(|address| address.host().parse::<IpAddr>().ok());
+        ip.is_some_and(|ip| ip.is_unspecified())
     };
     split_list(list).into_iter().any(unspecified)
 }

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_formats::Address;
 use synod_http::ListenConfig;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::sealing::Sealer;
@@ -171,11 +172,7 @@ fn hosts(s: &Settings) -> Vec<String> {
         &s.listen_consul_urls,
         &s.advertise_s3_url,
     ];
-    let host = |url: String| {
-        let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
-        let host = rest.trim_end_matches('/').rsplit_once(':').map_or(rest, |(host, _)| host);
-        host.trim_start_matches('[').trim_end_matches(']').to_owned()
-    };
+    let host = |url: String| Some(Address::parse(&url)?.host().to_owned());
     // For virtual-hosted-style S3 requests.
     let domain = s.s3_domain.trim_matches('.');
     let buckets =
@@ -185,7 +182,7 @@ fn hosts(s: &Settings) -> Vec<String> {
     let hosts: BTreeSet<String> = lists
         .into_iter()
         .flat_map(|list| split_list(list))
-        .map(host)
+        .filter_map(host)
         .chain(default_hosts)
         .chain(buckets)
         .chain(s.cert_hosts.value().iter().cloned())

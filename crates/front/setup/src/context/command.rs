@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use synod_advice::shell_quote;
 use synod_cli_base::password::ask_hidden;
 use synod_cli_base::{line, note, table};
 use synod_jobs_client::now_ms;
 use synod_join::credential::{self, Credential, Standing};
-use synod_supervisor::shell::shell_quote;
 
 /// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
 const REHEARSAL: &str = "rehearsal";

@@ -4,7 +4,8 @@ use crate::BackupSettings;
 use crate::error::{Error, Result};
 use crate::protection::{KEY_ID, SECRET_KEY};
 use clap::Args;
-use synod_s3_client::time::{iso, parse_iso};
+use synod_formats::parse_time;
+use synod_s3_client::time::iso;
 
 #[derive(Args)]
 pub struct BucketArgs {
@@ -18,12 +19,6 @@ pub struct BucketArgs {
     /// Use your AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead of those in the recovery file
     #[arg(long, requires = "from_backup")]
     new_access_key: bool,
-}
-
-fn parse_time(text: &str) -> std::result::Result<u64, &'static str> {
-    parse_iso(text)
-        .filter(|_| text.ends_with('Z'))
-        .ok_or("expected a time in UTC, such as 2026-03-01T03:00:00Z")
 }
 
 impl BucketArgs {

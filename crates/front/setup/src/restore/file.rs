@@ -75,7 +75,7 @@ impl RecoveryFile {
 
     /// Returns the file, and whether it has a checksum.
     fn parse(bytes: &[u8]) -> std::result::Result<(RecoveryFile, bool), String> {
-        let text = synod_base::decode_text(bytes)
+        let text = synod_formats::decode_text(bytes)
             .unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
         let straightened = text.replace(['\u{201c}', '\u{201d}'], "\"").replace('\u{a0}', " ");
         let fields = RecoveryFile::from_json(straightened.as_bytes());

@@ -20,9 +20,9 @@ use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 use std::net::IpAddr;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use synod_advice::shell_quote;
 use synod_cli_base::note;
 use synod_cli_base::password::ask_hidden;
-use synod_supervisor::shell::shell_quote;
 
 /// The copy of this program, relative to the remote user's home. A later run replaces a leftover.
 const UPLOAD: &str = "./.synod-setup";

@@ -2,9 +2,10 @@
 
 use super::{JOB_DELAY_MS, MISSING_DELAY_MS, Observation, about, symptom};
 use std::collections::BTreeMap;
+use synod_formats::format_timestamp;
 use synod_jobs::model::volumes::standby::failover::PastFailover;
 use synod_jobs::{Job, TaskState, volume_label};
-use synod_notify::{Finding, Symptom, format_time};
+use synod_notify::{Finding, Symptom};
 
 /// How long a failover stays a finding.
 const WINDOW_MS: u64 = 24 * 3_600_000;
@@ -40,7 +41,7 @@ impl Observation {
             };
             let key = format!("failover/{}/{at_ms}", job.name);
             let label = volume_label(volume);
-            let [start, end] = [*copied_ms, fenced_ms.saturating_add(999)].map(format_time);
+            let [start, end] = [*copied_ms, fenced_ms.saturating_add(999)].map(format_timestamp);
             let finding = findings.entry(key.clone()).or_insert_with(|| Finding {
                 key,
                 details: vec![format!("what it wrote between {start} and {end} is lost")],

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_formats::Address;
 use synod_kv_services::lease;
 use synod_kv_state::{Command, MemberInfo};
 use tokio::sync::{Notify, OnceCell};
@@ -32,9 +33,9 @@ const FIRST_JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns a member's peer address as `HOST:PORT`.
-pub fn peer_address(member: &MemberInfo) -> &str {
-    let url = member.peer_urls.first().map_or("", String::as_str);
-    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+pub fn peer_address(member: &MemberInfo) -> String {
+    let address = member.peer_urls.first().and_then(|url| Address::parse(url));
+    address.map(|address| address.to_string()).unwrap_or_default()
 }
 
 /// The agent of one node.
@@ -122,8 +123,8 @@ impl Agent {
     /// Returns this node's record and its peer port.
     pub fn describe(&self) -> (NodeInfo, u16) {
         let (state, id) = (self.store.state(), self.store.keyspace.handle().id());
-        let address = state.members().get(&id).map_or("", peer_address);
-        let (host, port) = split_host_port(address).unwrap_or((address, 0));
+        let address = state.members().get(&id).map(peer_address).unwrap_or_default();
+        let (host, port) = split_host_port(&address).unwrap_or((&address, 0));
         let networks: &[&str] = match host.parse() {
             Ok(IpAddr::V4(_)) => &["lan", "lan_ipv4", "wan", "wan_ipv4"],
             Ok(IpAddr::V6(_)) => &["lan", "lan_ipv6", "wan", "wan_ipv6"],

@@ -8,7 +8,7 @@ use crate::metrics::{MemberMetrics, PeerMetrics};
 use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
 use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
 use crate::peer::state_check::WireDurableState;
-use crate::wire::{Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, write_json};
+use crate::wire::{Handshake, HandshakeResponse, MAGIC, put_frame, read_json, write_json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +17,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::NodeId;
 use synod_facts::previous::SUPERSEDED;
+use synod_formats::Address;
 use synod_kv_coordination::{HeartbeatMonitor, LivenessChange, PhiOptions, Suspicion};
 use synod_kv_replica::{CellEvent, PeerMessage};
 use synod_tls::{Stream, Tls};
@@ -484,11 +485,16 @@ enum DialOutcome {
     Silent,
 }
 
+fn address(url: &str) -> io::Result<Address> {
+    Address::parse(url).ok_or_else(|| io::Error::other(format!("{url:?} is not a valid URL")))
+}
+
 /// Connects to a peer URL and performs the handshake.
 async fn dial(url: &str, handshake: &Handshake, tls: Option<&Tls>) -> io::Result<DialOutcome> {
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
-    let stream =
-        timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(timed_out)??;
+    let stream = timeout(DIAL_TIMEOUT, TcpStream::connect(address(url)?.to_string()))
+        .await
+        .map_err(timed_out)??;
     let Ok(result) = timeout(DIAL_TIMEOUT, send_handshake(stream, url, handshake, tls)).await
     else {
         return Ok(DialOutcome::Silent);
@@ -519,10 +525,7 @@ async fn send_handshake(
     configure_socket(&stream)?;
     let mut stream = match (url.starts_with("https://"), tls) {
         (false, _) => Stream::Plain(stream),
-        (true, Some(tls)) => {
-            let host = address(url).rsplit_once(':').map_or(url, |(host, _)| host);
-            tls.connect(host, stream).await?
-        }
+        (true, Some(tls)) => tls.connect(address(url)?.host(), stream).await?,
         (true, None) => {
             return Err(io::Error::other(
                 "the peer requires TLS, which this member has not configured",
@@ -543,7 +546,8 @@ pub(crate) async fn query_peer(
     tls: Option<&Tls>,
 ) -> io::Result<HandshakeResponse> {
     let result = async {
-        send_handshake(TcpStream::connect(address(url)).await?, url, handshake, tls).await
+        send_handshake(TcpStream::connect(address(url)?.to_string()).await?, url, handshake, tls)
+            .await
     };
     let result = timeout(time_limit, result).await;
     Ok(result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??.1)

@@ -5,28 +5,13 @@ use super::{TemplateContext, Value, builtin, format_general, query};
 use regex::Regex;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use synod_formats::date_time;
 use synod_promql::pattern::unanchored;
 
 /// Unit prefixes for the `humanize` functions.
 const LARGE_PREFIXES: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
 const BINARY_PREFIXES: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
 const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
-const MONTHS: [&str; 12] = [
-    "January",
-    "February",
-    "March",
-    "April",
-    "May",
-    "June",
-    "July",
-    "August",
-    "September",
-    "October",
-    "November",
-    "December",
-];
-const WEEKDAYS: [&str; 7] =
-    ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 
 /// Function names with their minimum and maximum argument counts.
 const FUNCTIONS: [(&str, usize, usize); 31] = [
@@ -293,33 +278,20 @@ fn seconds_to_ms(seconds: f64) -> Result<i64, String> {
 
 /// Formats a time as Go does, in UTC.
 pub(crate) fn format_go_time(ms: i64) -> String {
-    let (year, month, day) = synod_base::civil_from_days(ms.div_euclid(86_400_000));
-    let rest = ms.rem_euclid(86_400_000);
-    let hours = rest / 3_600_000;
-    let minutes = rest / 60_000 % 60;
-    let seconds = rest / 1_000 % 60;
-    let fraction = match rest % 1_000 {
-        0 => String::new(),
-        ms => format!(".{ms:03}").trim_end_matches('0').to_owned(),
-    };
-    format!(
-        "{year:04}-{month:02}-{day:02} {hours:02}:{minutes:02}:{seconds:02}{fraction} +0000 UTC"
-    )
+    date_time(ms).strftime("%F %T%.f +0000 UTC").to_string()
 }
 
 /// Evaluates a method of Go's `time.Time`.
 pub(crate) fn time_part(ms: i64, name: &str) -> Option<Value> {
-    let days = ms.div_euclid(86_400_000);
-    let rest = ms.rem_euclid(86_400_000);
-    let (year, month, day) = synod_base::civil_from_days(days);
+    let time = date_time(ms);
     Some(match name {
-        "Year" => Value::Int(year),
-        "Month" => Value::Text(MONTHS[(month - 1) as usize].to_owned()),
-        "Day" => Value::Int(day),
-        "Weekday" => Value::Text(WEEKDAYS[(days + 4).rem_euclid(7) as usize].to_owned()),
-        "Hour" => Value::Int(rest / 3_600_000),
-        "Minute" => Value::Int(rest / 60_000 % 60),
-        "Second" => Value::Int(rest / 1_000 % 60),
+        "Year" => Value::Int(time.year().into()),
+        "Month" => Value::Text(time.strftime("%B").to_string()),
+        "Day" => Value::Int(time.day().into()),
+        "Weekday" => Value::Text(time.strftime("%A").to_string()),
+        "Hour" => Value::Int(time.hour().into()),
+        "Minute" => Value::Int(time.minute().into()),
+        "Second" => Value::Int(time.second().into()),
         "Unix" => Value::Int(ms.div_euclid(1_000)),
         "UnixMilli" => Value::Int(ms),
         _ => return None,

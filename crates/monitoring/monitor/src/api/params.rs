@@ -5,7 +5,7 @@ use bytes::Bytes;
 use http::Request;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// A cancellation flag that is set when the client stops waiting for the response.
 #[derive(Clone, Default)]
@@ -94,13 +94,7 @@ impl Params {
             || format!("invalid parameter {name:?}: cannot parse {text:?} to a valid timestamp");
         let ms = match text.parse::<f64>() {
             Ok(seconds) => seconds * 1_000.0,
-            Err(_) => {
-                let time = parse_rfc3339(text).ok_or_else(invalid_time)?;
-                match time.duration_since(SystemTime::UNIX_EPOCH) {
-                    Ok(since) => since.as_millis() as f64,
-                    Err(before) => -(before.duration().as_millis() as f64),
-                }
-            }
+            Err(_) => synod_formats::parse_time(text).map_err(|_| invalid_time())? as f64,
         };
         if ms.is_finite() && ms.abs() < i64::MAX as f64 / 4.0 {
             Ok(Some(ms.round() as i64))
@@ -138,22 +132,6 @@ impl Params {
             format!("invalid parameter \"limit\": cannot parse {text:?} to a positive number")
         })?;
         Ok(if limit == 0 { usize::MAX } else { limit })
-    }
-}
-
-/// Parses an RFC 3339 timestamp, including the UTC offsets that `humantime` rejects.
-fn parse_rfc3339(text: &str) -> Option<SystemTime> {
-    let offset_start = text.len().checked_sub(6)?;
-    let offset =
-        text.get(offset_start..).filter(|o| o.starts_with(['+', '-']) && o.as_bytes()[3] == b':');
-    let Some(offset) = offset else { return humantime::parse_rfc3339(text).ok() };
-    let time = humantime::parse_rfc3339(&format!("{}Z", &text[..offset_start])).ok()?;
-    let (hours, minutes): (u64, u64) = (offset[1..3].parse().ok()?, offset[4..].parse().ok()?);
-    let utc_offset = std::time::Duration::from_secs(hours * 3_600 + minutes * 60);
-    if offset.starts_with('+') {
-        time.checked_sub(utc_offset)
-    } else {
-        time.checked_add(utc_offset)
     }
 }
 

@@ -300,7 +300,7 @@ fn parse_push(
         check_text(&body, b"\n").map_err(to_rejection)?;
         // Pushed files may be in any encoding that editors and shells produce.
         let text =
-            synod_base::decode_text(&body).map_err(|e| Rejection::malformed(e.to_string()))?;
+            synod_formats::decode_text(&body).map_err(|e| Rejection::malformed(e.to_string()))?;
         parse_text(&text, content_type.starts_with("application/openmetrics-text"))
     };
     let (mut families, has_timestamp) = parsed.map_err(|reason| {

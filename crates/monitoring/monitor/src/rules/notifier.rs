@@ -52,7 +52,7 @@ pub(crate) struct Notification {
 
 /// Formats a timestamp as RFC 3339.
 pub(crate) fn format_time(ms: i64) -> String {
-    synod_base::format_timestamp_ms(u64::try_from(ms).unwrap_or(0))
+    synod_formats::format_timestamp_ms(u64::try_from(ms).unwrap_or(0))
 }
 
 impl Notification {

@@ -129,7 +129,10 @@ impl Client {
                     if self.http.follow_redirects
                         && (keeps_method || parts.method == Method::GET) =>
                 {
-                    let origin = |uri: &Uri| (uri.scheme().cloned(), uri.authority().cloned());
+                    let origin = |uri: &Uri| {
+                        let (host, port) = synod_http_client::host_and_port(uri);
+                        (uri.scheme().cloned(), host.to_ascii_lowercase(), port)
+                    };
                     if origin(&to) != origin(&parts.uri) {
                         relay = None;
                         // Do not leak credentials to another origin.

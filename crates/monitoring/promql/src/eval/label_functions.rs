@@ -4,7 +4,7 @@ use super::{Column, Evaluator, format_float};
 use crate::Error;
 use crate::labels::is_valid_name;
 use std::cmp::Ordering;
-use synod_base::{civil_from_days, month_start};
+use synod_formats::date_time;
 
 pub(super) fn check_name(name: &str, role: &str, function: &str) -> Result<(), Error> {
     if !is_valid_name(name) {
@@ -130,21 +130,20 @@ pub(super) fn date_part(part: &str, time: f64) -> f64 {
     if !time.is_finite() {
         return f64::NAN;
     }
-    let time = time as i64;
-    let days = time.div_euclid(86_400);
-    let second = time.rem_euclid(86_400);
-    let (year, month, day) = civil_from_days(days);
-    (match part {
-        "minute" => second / 60 % 60,
-        "hour" => second / 3_600,
-        "day_of_week" => (days + 4).rem_euclid(7),
-        "day_of_month" => day,
-        "day_of_year" => days - month_start(year, 1) + 1,
-        "days_in_month" => match month {
-            12 => 31,
-            _ => month_start(year, month + 1) - month_start(year, month),
-        },
-        "month" => month,
-        _ => year,
-    }) as f64
+
+    // The calendar repeats every 400 years. Prometheus also answers for years beyond 9999.
+    const CYCLE_S: i64 = 146_097 * 86_400;
+    let (cycles, rest) = ((time as i64).div_euclid(CYCLE_S), (time as i64).rem_euclid(CYCLE_S));
+    let time = date_time(rest * 1_000);
+    let value: i64 = match part {
+        "minute" => time.minute().into(),
+        "hour" => time.hour().into(),
+        "day_of_week" => time.weekday().to_sunday_zero_offset().into(),
+        "day_of_month" => time.day().into(),
+        "day_of_year" => time.day_of_year().into(),
+        "days_in_month" => time.days_in_month().into(),
+        "month" => time.month().into(),
+        _ => i64::from(time.year()) + 400 * cycles,
+    };
+    value as f64
 }

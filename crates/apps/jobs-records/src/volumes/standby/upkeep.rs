@@ -18,7 +18,7 @@ use crate::volumes::trial::check_volume_quota;
 use crate::{JobSnapshot, NodeState, Stored, VolumeId, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 
 /// A standby waits for its node for this many intervals, so that a reboot causes no full copy.
 const ABSENT_INTERVALS: u64 = 5;

@@ -16,7 +16,7 @@ use super::{Action, ReleaseKind, Run, RunState, Step, StepState, Target};
 use crate::model::services::rollout::HEALTHY_DEADLINE_MS;
 use crate::{Job, JobError, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 pub use synod_jobs_records::releases::points::*;
 

@@ -270,7 +270,7 @@ impl Site {
                 may_lack_migrations: false,
             });
         }
-        let created = synod_base::format_timestamp_ms(self.now_ms);
+        let created = synod_formats::format_timestamp_ms(self.now_ms);
         let id = created.clone();
         let cluster = self.cluster.to_string();
         let manifest = Manifest { id, created, cluster, volumes, ..Manifest::default() };

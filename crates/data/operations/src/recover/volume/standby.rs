@@ -7,7 +7,7 @@ use crate::{Context, OpResult, volume_transfer};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::History;
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::sequence::{Effect, Health, Sequence, Source};

@@ -28,7 +28,7 @@ use synod_adoption::{
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
 use synod_compose::Project;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::releases::Intent;
 use synod_jobs_records::{JobSnapshot, Scope, VolumeSwitch};
 use synod_operations::cluster::Jobs;

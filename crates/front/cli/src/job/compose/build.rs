@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use synod_cli_base::note;
 use synod_compose::{Build, Source};
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::Registry;
 use synod_oci::{Digest, ImageReference};
 use synod_s3_client::inventory::Provenance;

@@ -19,7 +19,7 @@ pub(super) fn read_text(path: &Path) -> CliResult<Option<String>> {
         }
         bytes => bytes.map_err(|e| e.to_string())?,
     };
-    synod_base::decode_text(&bytes).map(Some).map_err(|e| e.to_string())
+    synod_formats::decode_text(&bytes).map(Some).map_err(|e| e.to_string())
 }
 
 /// Returns the name and content of each file.

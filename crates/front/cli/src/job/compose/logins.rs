@@ -35,7 +35,7 @@ pub(super) fn find(host: &str) -> CliResult<Option<RegistryLogin>> {
             Err(_) => continue,
         };
         let text =
-            synod_base::decode_text(&text).map_err(|e| format!("{}: {e}", file.display()))?;
+            synod_formats::decode_text(&text).map_err(|e| format!("{}: {e}", file.display()))?;
         // The parser's message could quote a password.
         let config: Value = serde_json::from_str(&text)
             .map_err(|_| format!("{} is not valid JSON", file.display()))?;

@@ -1,12 +1,12 @@
 //! `synod logs --access`: reads the lines that the balancers have archived for a service.
 
 use crate::CliResult;
-use crate::job::log_search::format_time;
 use crate::job::output::OutputClient;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_cli_base::note;
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::masking;
 use synod_jobs_logs::{ACCESS_SUFFIX, LogFilter, LogLine, LogPage};
 
@@ -89,7 +89,7 @@ async fn search(
 
 /// Returns a line with its fields.
 pub(super) fn line_json(line: &LogLine) -> Value {
-    let mut object = json!({"time": format_time(line.time_ms), "text": line.text});
+    let mut object = json!({"time": format_timestamp_ms(line.time_ms), "text": line.text});
     let count = if line.text.starts_with("dropped=") { 2 } else { FIELDS };
 
     let mut fields = line.text.as_str();

@@ -5,13 +5,14 @@ use super::target::{Finder, Intent, ProjectArgs, label};
 use crate::CliResult;
 use crate::client::notify::{Node, check_status, parse};
 use crate::client::table;
-use crate::job::log_search::{format_time, parse_time};
+use crate::job::log_search::parse_time;
 use crate::job::logs::note_discarded_output;
 use crate::job::output::OutputClient;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_cli_base::{line, note};
+use synod_formats::format_timestamp_ms;
 use synod_jobs_logs::{ErrorGroup, LogFilter, LoggedError, group_errors};
 use synod_notify::api::{ERRORS_PATH, ErrorInfo, IGNORE_PATH, IgnoreRequest};
 
@@ -93,7 +94,7 @@ impl ErrorsArgs {
         // A service may have been named twice.
         groups.dedup_by(|a, b| a.last_position == b.last_position);
         groups.retain(|group| self.id.as_ref().is_none_or(|wanted| group.id.starts_with(wanted)));
-        let since = format_time(self.since);
+        let since = format_timestamp_ms(self.since);
         match &self.id {
             _ if !groups.is_empty() => {
                 self.print(groups, &states(&finder, &names).await, finder.connect.is_json());
@@ -129,7 +130,7 @@ impl ErrorsArgs {
         let mut rows = Vec::new();
         for ErrorGroup { service, id, count, first_ms, last_ms, latest, .. } in groups {
             let (LoggedError { message, location, text, .. }, first, last) =
-                (latest, format_time(first_ms), format_time(last_ms));
+                (latest, format_timestamp_ms(first_ms), format_timestamp_ms(last_ms));
             let state = states.get(&(service.clone(), id.clone())).copied();
             if is_json {
                 let object = json!({

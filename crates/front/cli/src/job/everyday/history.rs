@@ -2,11 +2,11 @@
 
 use super::target::{Finder, FoundJob, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::log_search::{format_time, parse_time};
+use crate::job::log_search::parse_time;
 use crate::job::with_timeout;
 use clap::Args;
-use synod_base::format_timestamp;
 use synod_cli_base::{line, note, printable};
+use synod_formats::{format_timestamp, format_timestamp_ms};
 use synod_jobs_records::history::{History, Query};
 
 /// Arguments of `synod history`.
@@ -65,7 +65,7 @@ impl HistoryArgs {
         for entry in page.entries.iter().rev() {
             if finder.connect.is_json() {
                 let mut json = entry.to_json();
-                json["time"] = format_time(entry.at_ms).into();
+                json["time"] = format_timestamp_ms(entry.at_ms).into();
                 println!("{json}");
                 continue;
             }

@@ -3,14 +3,13 @@
 use super::access_log::{self, AccessSearch};
 use super::target::{Finder, Intent, ProjectArgs, Selection, label, short_name};
 use crate::CliResult;
-use crate::job::log_search::{
-    POLL_INTERVAL, Search, format_time, grep_filter, line_json, parse_time, task_of,
-};
+use crate::job::log_search::{POLL_INTERVAL, Search, grep_filter, line_json, parse_time, task_of};
 use crate::job::logs::{note_discarded_output, watch_views, while_accepted, write_stream};
 use crate::job::output::OutputClient;
 use clap::Args;
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use synod_formats::format_timestamp_ms;
 use synod_jobs_client::masking::MaskedLogs;
 use synod_jobs_logs::{LogFilter, LogLine, OutputStream};
 use synod_jobs_records::{Job, JobSnapshot, Scope};
@@ -299,7 +298,7 @@ impl Printer<'_> {
             if !self.args.no_log_prefix {
                 let _ = write!(out, "{:<1$} | ", self.prefix(job, line), self.width);
             }
-            out.extend(self.args.timestamps.then(|| format_time(line.time_ms) + " "));
+            out.extend(self.args.timestamps.then(|| format_timestamp_ms(line.time_ms) + " "));
             let _ = writeln!(out, "{}", line.text);
         }
         write_stream(OutputStream::Stdout, out.as_bytes());

@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use synod_cli_base::{line, note, scoped};
+use synod_formats::format_age;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::{Grant, RELAY_PORT, TaskRecord, TaskState};
 
@@ -71,13 +72,8 @@ struct PublishedPort {
     target: Option<u16>,
 }
 
-fn format_age(since_ms: u64) -> String {
-    match now_ms().saturating_sub(since_ms) / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
+fn age_since(since_ms: u64) -> String {
+    format_age(now_ms().saturating_sub(since_ms))
 }
 
 /// Returns an instance's state, and its status.
@@ -90,7 +86,7 @@ fn describe(job: &FoundJob, task: Option<&TaskRecord>) -> (&'static str, String)
         }
         Some((TaskState::Running { since_ms, .. }, task)) => {
             let role = if task.is_primary { "primary, " } else { "" };
-            let up = format!("{role}up {}", format_age(*since_ms));
+            let up = format!("{role}up {}", age_since(*since_ms));
             match (task.healthy_ms, task.health_error.as_str()) {
                 _ if !job.spec().is_service => ("running", up),
                 (Some(_), _) => ("healthy", up),
@@ -102,10 +98,10 @@ fn describe(job: &FoundJob, task: Option<&TaskRecord>) -> (&'static str, String)
         _ if is_stopped => ("stopped", "stopped".into()),
         Some((TaskState::Ended { end, at_ms, .. }, _)) => {
             let state = if end.is_success() { "done" } else { "failed" };
-            (state, format!("{end}, {} ago", format_age(*at_ms)))
+            (state, format!("{end}, {} ago", age_since(*at_ms)))
         }
         None | Some((TaskState::Waiting, _)) => match last_run {
-            Some(run) => ("restarting", format!("{run}, {} ago", format_age(run.at_ms))),
+            Some(run) => ("restarting", format!("{run}, {} ago", age_since(run.at_ms))),
             None => ("pending", scoped(&format!("see {}", synod_advice::explain_job(&job.name)))),
         },
     }

@@ -5,13 +5,13 @@ use super::releases::{parse_version, print_differences};
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
 use crate::job::follow::{print_notices, print_widenings};
-use crate::job::log_search::format_time;
 use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_changes::differences::{compare, route_notes};
 use synod_cli_base::{line, note, printable};
+use synod_formats::format_timestamp_ms;
 use synod_jobs_records::Scope;
 use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs_records::releases::{self, has_point};
@@ -65,7 +65,7 @@ fn to_json(finder: &Finder, status: &ReleaseStatus) -> Value {
     let ReleaseStatus { release, outcome, assessment, .. } = status;
     json!({
         "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
-        "kind": release.kind.to_string(), "user": release.user, "time": format_time(release.at_ms),
+        "kind": release.kind.to_string(), "user": release.user, "time": format_timestamp_ms(release.at_ms),
         "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
         "verdict": assessment.as_ref().map(|one| one.to_json()),
     })
@@ -79,7 +79,7 @@ async fn note_restore_points(finder: &Finder) -> CliResult {
     let points =
         view.targets.get(application).into_iter().flat_map(|stored| &stored.record.points.taken);
     for point in points.filter(|point| has_point(&view.offers, point)) {
-        let time = synod_base::format_timestamp(point.taken_ms);
+        let time = synod_formats::format_timestamp(point.taken_ms);
         note(&format!(
             "release {} has a restore point of {time}, with {}",
             point.release,

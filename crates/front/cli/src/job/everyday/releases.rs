@@ -5,12 +5,12 @@ use super::target::{FoundJob, Intent, short_name};
 use super::verdicts::{Statuses, assessment_at, note_worse, read_statuses};
 use crate::CliResult;
 use crate::client::ConnectArgs;
-use crate::job::log_search::format_time;
 use clap::Args;
 use serde_json::{Value, json};
 use std::iter::repeat;
 use synod_changes::differences::{HIDDEN, differences};
 use synod_cli_base::note;
+use synod_formats::format_timestamp_ms;
 use synod_jobs_records::Release;
 
 /// Arguments of `synod releases`.
@@ -109,13 +109,13 @@ fn print_releases(connect: &ConnectArgs, services: &[&FoundJob], statuses: &Stat
         json!({
             "application": job.application(), "service": short_name(job.spec()),
             "version": one.version, "state": one.state, "image": one.image, "changes": one.changes,
-            "error": one.error, "user": one.user, "time": one.at_ms.map(format_time),
+            "error": one.error, "user": one.user, "time": one.at_ms.map(format_timestamp_ms),
             "verdict": assessment(job, one.at_ms).map(|found| found.to_json()),
         })
     };
     let row = |(job, one): (&FoundJob, Release)| {
         let verdict = assessment(job, one.at_ms).map_or("-", |found| found.label()).to_owned();
-        let time = one.at_ms.map(synod_base::format_timestamp);
+        let time = one.at_ms.map(synod_formats::format_timestamp);
         let [image, time, user] =
             [one.image, time, one.user].map(|cell| cell.unwrap_or("-".into()));
         let changes = one.error.unwrap_or_else(|| one.changes.join(", "));

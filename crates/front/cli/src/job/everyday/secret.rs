@@ -10,11 +10,11 @@ use clap::Subcommand;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Read;
-use synod_base::decode_text;
 use synod_changes::secrets::{self, VALUE_BYTES_MAX, check_name, check_removal, uses};
 use synod_cli_base::note;
 use synod_client::{Session, SessionOptions};
 use synod_compose::read_secrets;
+use synod_formats::decode_text;
 use synod_jobs_placement::validate_name;
 use synod_jobs_records::releases::secret_file;
 

@@ -8,7 +8,7 @@ use crate::job::follow::Application;
 use ring::digest::{SHA256, digest};
 use synod_adoption::{Image, UNCHANGED, compose_up};
 use synod_cli_base::note;
-use synod_jobs_placement::format_bytes;
+use synod_formats::format_bytes;
 use synod_jobs_records::{JobSnapshot, Registry, SavedImage};
 use synod_oci::Digest;
 use synod_s3_client::inventory::Provenance;
