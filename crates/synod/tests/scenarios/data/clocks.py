@@ -60,12 +60,12 @@ def assert_past_is_kept(times: list[float]) -> None:
 
 
 def credentials() -> None:
-    """The certificates last for years, so they also work by the wrong clock."""
+    """The client shares the wrong clock, because it signs itself a brief certificate."""
     urls = ["--listen-client-urls=https://127.0.0.2:12379", "--listen-peer-urls=https://127.0.0.2:12380", "--listen-http-urls="]
     server = [str(SYNOD), "server", "--name=secure", "--data-dir=secure", "--cluster-file=cluster.pem", *urls]
 
     def as_root(command: str) -> str:
-        return synod(*command.split(), "--cluster-file=cluster.pem", "--endpoints=127.0.0.2:12379")
+        return synod(*command.split(), "--cluster-file=cluster.pem", "--endpoints=127.0.0.2:12379", env=os.environ | preload())
 
     def create(ttl: str = "1h") -> set[str]:
         """Creates a credential and a token, and returns the keys of all."""
