@@ -11,7 +11,7 @@ use crate::volumes::standby::is_out_of_reach;
 use crate::{JobSnapshot, VolumeId, volume_label};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_base::format_timestamp;
+use synod_formats::format_timestamp;
 
 const UNREADABLE_DATA: &str =
     ", but the previous version may be unable to read data that this one has migrated";
