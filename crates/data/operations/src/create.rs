@@ -16,8 +16,8 @@ use synod_backup::{
 };
 use synod_base::printable;
 use synod_facts::Record;
+use synod_formats::format_bytes;
 use synod_jobs_client::now_ms;
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_s3_records::backup::BlobRange;
 use tokio::runtime::Runtime;

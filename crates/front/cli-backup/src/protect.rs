@@ -5,11 +5,10 @@ use crate::{CliResult, LocationArgs, SourceArgs};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use synod_backup::{BackupError, CopyReport, Repair, Target};
-use synod_base::format_timestamp_ms;
 use synod_cli::client::OutputFormat;
 use synod_cli::host;
 use synod_cli_base::{note, printable};
-use synod_formats::DAY_MS;
+use synod_formats::{DAY_MS, format_timestamp_ms};
 use synod_jobs_client::now_ms;
 use synod_operations::{Backups, Location};
 

@@ -7,9 +7,6 @@ use synod_kv_coordination::RELAY_TAG;
 /// The number of a service's instances that have a name of their own.
 pub const NAMED_INSTANCES_MAX: u32 = 128;
 
-/// The attribute without which the previous version's relays would accept clear text from a node.
-pub const RELAY_TLS_ATTRIBUTE: (&str, &str) = ("synod.relay-tls", "1");
-
 /// Returns the tag by which an instance announces its relay.
 pub fn relay_tag(port: u16, id: &str) -> String {
     format!("{RELAY_TAG}{port}/{id}")

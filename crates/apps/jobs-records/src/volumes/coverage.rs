@@ -24,7 +24,7 @@ const VOLATILE_PATHS: [&str; 8] = [
 ];
 /// The variable in a job's environment that lists the volumes and host paths that need no backup, by
 /// their source or their mount path.
-const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
+pub const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
 /// The variable with the seconds for which a copy of its volumes may pause a job.
 const PAUSE_VARIABLE: &str = "SYNOD_BACKUP_PAUSE_S";
 /// The copies of all other applications wait meanwhile.

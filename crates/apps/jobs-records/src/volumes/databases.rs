@@ -11,6 +11,8 @@ use std::path::Path;
 
 /// The variable in a job's environment that turns automatic dumps off, with the value `off`.
 pub const AUTOMATIC_DUMP_VARIABLE: &str = "SYNOD_BACKUP_AUTO_DUMP";
+/// The functions with which a script makes Redis save its data.
+pub const REDIS_SNAPSHOT: &str = include_str!("databases/redis_snapshot.sh");
 /// The prefixes of the variables that the scripts read.
 const SETTING_PREFIXES: [&str; 7] =
     ["PG", "POSTGRES_", "MYSQL_", "MARIADB_", "MONGO_", "REDIS_", "VALKEY_"];
@@ -158,11 +160,8 @@ impl Database {
 
     /// Returns the script that writes a dump to stdout. That of Redis exits with 77 in a replica or a Sentinel.
     pub fn dump_script(self, job: &Job) -> Script {
-        let redis = concat!(
-            include_str!("databases/redis_snapshot.sh"),
-            include_str!("databases/redis_dump.sh")
-        );
-        self.script(job, if self == Database::Redis { redis } else { "dump" })
+        let redis = [REDIS_SNAPSHOT, include_str!("databases/redis_dump.sh")].concat();
+        self.script(job, if self == Database::Redis { &redis } else { "dump" })
     }
 
     /// Returns the script that loads a dump from stdin into a new instance.

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
 use synod_jobs_records::state::keys::{Key, parse};
 use synod_jobs_records::state::snapshot::VolumeTable;
-use synod_jobs_records::volumes::coverage::{HostData, HostStanding, host_data, job_excluding};
+use synod_jobs_records::volumes::coverage::{
+    EXCLUDE_VARIABLE, HostData, HostStanding, host_data, job_excluding,
+};
 use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::orphans::{check_volume_readable, orphaned_volumes};
 use synod_jobs_records::volumes::placement::{lacks_volume_data, volume_user};

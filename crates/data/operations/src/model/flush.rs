@@ -1,6 +1,7 @@
 //! Finds the instances in which Redis must write its data to a volume before a backup copies the files.
 
 use std::collections::BTreeSet;
+use synod_jobs_records::volumes::databases::REDIS_SNAPSHOT;
 use synod_jobs_records::{Database, Job, JobSnapshot, Script, TaskState, VolumeId, VolumeKey};
 
 /// A running instance that may have a Redis. Its scripts exit with 77 if they have nothing to do.
@@ -27,13 +28,10 @@ impl RedisFlush {
         if paths.is_empty() || !job.gets_flushed() {
             return None;
         }
-        let main = concat!(
-            include_str!("databases/redis_snapshot.sh"),
-            include_str!("databases/redis_flush.sh")
-        );
-        let mut script = redis.script(job, main);
+        let main = [REDIS_SNAPSHOT, include_str!("flush/redis_flush.sh")].concat();
+        let mut script = redis.script(job, &main);
         script.input += &(paths.join("\n") + "\n");
-        let command = include_str!("databases/redis_running.sh").into();
+        let command = include_str!("flush/redis_running.sh").into();
         let probe = Script { command, input: String::new() };
         Some(RedisFlush { service: job.name.clone(), instance, is_recognised, probe, script })
     }

@@ -4,7 +4,7 @@ use crate::BackupSettings;
 use crate::error::{Error, Result};
 use crate::protection::{KEY_ID, SECRET_KEY};
 use clap::Args;
-use synod_formats::{format_timestamp_ms, parse_timestamp};
+use synod_formats::{format_timestamp_ms, parse_time, parse_timestamp};
 
 #[derive(Args)]
 pub struct BucketArgs {
@@ -18,12 +18,6 @@ pub struct BucketArgs {
     /// Use your AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead of those in the recovery file
     #[arg(long, requires = "from_backup")]
     new_access_key: bool,
-}
-
-fn parse_time(text: &str) -> std::result::Result<u64, &'static str> {
-    parse_timestamp(text)
-        .filter(|_| text.ends_with('Z'))
-        .ok_or("expected a time in UTC, such as 2026-03-01T03:00:00Z")
 }
 
 impl BucketArgs {
