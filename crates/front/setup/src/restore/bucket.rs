@@ -4,7 +4,7 @@ use crate::BackupSettings;
 use crate::error::{Error, Result};
 use crate::protection::{KEY_ID, SECRET_KEY};
 use clap::Args;
-use synod_formats::{format_timestamp_ms, parse_time, parse_timestamp};
+use synod_formats::{format_timestamp_ms, parse_time};
 
 #[derive(Args)]
 pub struct BucketArgs {
