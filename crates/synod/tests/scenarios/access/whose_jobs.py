@@ -81,7 +81,11 @@ def assert_guest_reads_all_keys() -> None:
 
 
 def assert_guest_controls_nothing() -> None:
-    for command in ["put synod/job/job/a x", "get --prefix synod/job/", "del --from-key a", "role add root", "member add m --peer-urls=http://127.0.0.1:1"]:
+    for command in ["put synod/job/job/a x", "del --from-key a"]:
+        assert "Error: " in (said := as_guest("./etcdctl", *command.split())), said
+    assert synod("get", "--keys-only", "a").strip() and not synod("get", "synod/job/job/a", check=False).startswith("synod/job")
+
+    for command in ["get --prefix synod/job/", "role add root", "member add m --peer-urls=http://127.0.0.1:1"]:
         assert "belongs to the user" in (said := as_guest("./etcdctl", *command.split())), said
     assert "belongs to the user" in (said := as_guest("./synod", *JOB)), said
     assert register({"HTTP": "http://127.0.0.1:2379/v3/kv/put", "Method": "POST"}) == "403"
@@ -133,8 +137,9 @@ def open_node_gets_users() -> None:
 
         with running("late", "server", "--jobs"):
             await_offer()
-            said = attempt(*JOB[:-2], "cat", str(Path("late/member-token").resolve()))[1]
-            assert "Permission denied" in said, said
+            assert synod(*JOB).strip() not in ("0", "")
+            has_read, said = attempt(*JOB[:-2], "cat", str(Path("late/member.json").resolve(strict=True)))
+            assert not has_read and "cat: " in said, said
 
         with running("late", "server"), running("with-password", *WORKER):
             await_offer()
