@@ -281,8 +281,7 @@ impl Scheduler {
         }
         let is_due = |step: &Step| {
             step.lane() == self.lane
-                // The backups of a superseded cluster are its successor's past too.
-                && (*step != Step::Prune || super::succession::successor(handle).is_none())
+                && (*step != Step::Prune || super::succession::may_prune(handle))
                 && (due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms())
                     || *step == Step::Create && self.must_replace_backup(&runs))
         };

@@ -7,6 +7,7 @@ use crate::upkeep::{Chore, UPKEEP_KEY, Upkeep};
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
 use synod_backup::audit::{AUDIT_KEY, Audit};
+use synod_backup::lineage::{SUCCESSORS_KEY, Successors};
 use synod_backup::status::{DECLINED_KEY, LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
 use synod_backup::trials::{Outcome, TRIALS_KEY, Trials, VolumeTrials};
 use synod_diagnose::{BackupProblem, BackupTarget};
@@ -217,6 +218,7 @@ impl BackupStatus {
         warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
         warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
         warnings.extend(try_read_record::<Audit>(&self.handle, AUDIT_KEY).err());
+        warnings.extend(try_read_record::<Successors>(&self.handle, SUCCESSORS_KEY).err());
         warnings.extend(super::releases::warning(&self.handle));
         warnings.extend(self.trials().problems().map(
             |VolumeTrials { volume, kind, last, .. }| {

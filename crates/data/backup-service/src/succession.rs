@@ -37,6 +37,12 @@ pub(crate) fn successor(handle: &MemberHandle) -> Option<String> {
     found.into_iter().find(|id| !dismissed.contains(id))
 }
 
+/// Returns whether this cluster may delete backups. Those of a superseded one are its successor's past too,
+/// and a record that cannot be read may name a successor.
+pub(crate) fn may_prune(handle: &MemberHandle) -> bool {
+    try_read_record::<Successors>(handle, SUCCESSORS_KEY).is_ok() && successor(handle).is_none()
+}
+
 /// Returns the name under which a superseded cluster sends its messages.
 pub fn superseded_name(handle: &MemberHandle) -> Option<String> {
     successor(handle)?;

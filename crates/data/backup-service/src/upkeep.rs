@@ -210,8 +210,7 @@ impl Caretaker {
         // An old backup's damage is the audit's to report, and must not stop the pruning for good.
         self.copy(cluster, &["--skip-damaged"]).await?;
 
-        // The backups of a superseded cluster are its successor's past too.
-        if crate::succession::successor(self.keyspace.handle()).is_some() {
+        if !crate::succession::may_prune(self.keyspace.handle()) {
             return Ok(());
         }
 

@@ -286,13 +286,15 @@ fn file(path: &str, is_sealed: bool, cluster: &Inventory) -> Option<Leftover> {
 
     if let Some(zone) = path.strip_prefix(&token_file("")) {
         let advice = "delete it at your provider, and enter a new one";
-        let set = match cluster.zones.get(zone).map(|settings| &settings.provider)? {
+
+        // The token works even if the settings cannot be read.
+        let set = cluster.zones.get(zone).map(|settings| match &settings.provider {
             Provider::Cloudflare { url } => advice::dns_set(zone).option("--server", Some(url)),
             Provider::Rfc2136 { server, key_name } => {
                 advice::dns_set_rfc2136(zone, server, key_name)
             }
-        };
-        return Some(leftover(LeftoverKind::DnsToken, zone, advice, [set]));
+        });
+        return Some(leftover(LeftoverKind::DnsToken, zone, advice, set));
     }
 
     if path == ACME_ACCOUNT {

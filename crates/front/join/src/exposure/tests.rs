@@ -118,6 +118,15 @@ fn passwords_in_urls_and_arguments_and_deployed_files_are_named() {
 }
 
 #[test]
+fn token_of_a_zone_without_readable_settings_is_listed() {
+    let files = vec![(token_file("shop.test").parse().unwrap(), true)];
+    let cluster = Inventory { files, ..Inventory::default() };
+
+    let all = leftovers(&Person { users: &users(), user: "ann", credential: None }, &cluster);
+    assert!(all.iter().any(|left| left.kind == Kind::DnsToken && left.name == "shop.test"));
+}
+
+#[test]
 fn team_leaves_only_its_application_unless_it_was_unconfined() {
     assert_eq!(names("tom", None, &[]), ["secret shop/key", "variable DB_PASSWORD of shop/web"]);
 
