@@ -361,8 +361,7 @@ mod tests {
             let mut verdict = ServiceVerdict { origin: "web".into(), ..ServiceVerdict::default() };
             let onset = Onset { noticed_ms: 100_000, began_ms: 100_000 };
             explain(&mut verdict, &[("web".into(), web)].into(), &[], onset, (PROMPT_MS, now_ms));
-            verdict.write();
-            verdict.undo
+            verdict.sentences().undo
         };
         assert!(advice(208_000).starts_with("wait a minute: web was released 8 s ago"));
         assert_eq!(advice(300_000), "");
@@ -378,8 +377,7 @@ mod tests {
             let mut verdict = ServiceVerdict { origin: "web".into(), ..ServiceVerdict::default() };
             let onset = Onset { noticed_ms: 900_000, began_ms: 900_000 };
             explain(&mut verdict, &jobs, &[], onset, (PROMPT_MS, 930_000));
-            verdict.write();
-            verdict.evidence
+            verdict.sentences().evidence
         };
 
         let expected = "web was restarted, because n1 had lost contact with the cluster";
@@ -442,7 +440,6 @@ mod tests {
             };
             let onset = Onset { noticed_ms: 1_000_000, began_ms: 985_000 };
             explain(&mut verdict, &jobs, &held, onset, (window_ms, 1_030_000));
-            verdict.write();
             verdict
         };
         let expected = [
@@ -450,8 +447,8 @@ mod tests {
             "the job export began 20 s before the incident, and is still running",
             "the job done began 20 s before the incident, and has ended",
         ];
-        assert_eq!(explained(PROMPT_MS).evidence, expected);
-        assert!(explained(PROMPT_MS).undo.starts_with("`synod job stop leak`"));
-        assert!(explained(GRADUAL_MS).undo.starts_with("`synod rollback shop/db`"));
+        assert_eq!(explained(PROMPT_MS).sentences().evidence, expected);
+        assert!(explained(PROMPT_MS).sentences().undo.starts_with("`synod job stop leak`"));
+        assert!(explained(GRADUAL_MS).sentences().undo.starts_with("`synod rollback shop/db`"));
     }
 }

@@ -344,9 +344,15 @@ mod tests {
         ];
         let mut verdicts = Vec::new();
         at(500, |facts| add_harms(&mut verdicts, &mut harms, facts));
-        verdicts.iter_mut().for_each(ServiceVerdict::write);
-        let found: Vec<_> = verdicts.iter().map(|one| (&*one.origin, &*one.impact)).collect();
+        let impacts = Vec::from_iter(verdicts.iter().map(|verdict| verdict.sentences().impact));
+        let origins = verdicts.iter().map(|verdict| verdict.origin.as_str());
+        let found = Vec::from_iter(origins.zip(impacts.iter().map(String::as_str)));
         assert_eq!(found, [("web", "web; worker"), ("blog", "blog")]);
-        assert!(verdicts[0].summary.starts_with("Processes of web keep running out of memory."));
+        assert!(
+            verdicts[0]
+                .sentences()
+                .summary
+                .starts_with("Processes of web keep running out of memory.")
+        );
     }
 }

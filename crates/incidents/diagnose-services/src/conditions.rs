@@ -219,13 +219,12 @@ mod tests {
         let mut verdict =
             ServiceVerdict { origin: "web".into(), since_ms: 900_000, ..Default::default() };
         conditions.attach(&mut verdict, &[], &Jobs::new(), 960_000);
-        verdict.write();
         let expected = [
             "a file in a volume of web (/a) was emptied 5 s before the incident",
             "an instance of web is throttled at its CPU limit of 0.50 cores",
             "not visible in web: sessions",
         ];
-        assert_eq!(verdict.evidence, expected);
+        assert_eq!(verdict.sentences().evidence, expected);
         assert!(!verdict.is_probable);
         let findings = MonitorFindings { verdicts: vec![verdict], ..Default::default() };
         let seen = [true, false].map(|reads_all_jobs| {

@@ -469,7 +469,6 @@ mod tests {
             }
         }
         inspector.report(&mut found, &facts, &BTreeSet::new());
-        found.write();
         found
     }
 
@@ -551,6 +550,7 @@ mod tests {
                 JobFacts { failures, is_retried, ..JobFacts::default() },
                 None,
             )
+            .sentences()
             .evidence
         };
         assert!(lines(1, false).is_empty());
@@ -579,13 +579,19 @@ mod tests {
             verdict(Interior { commands, ..Interior::default() })
         };
         let found = after("db", 880_000);
-        assert!(!found.is_probable && found.summary.ends_with("at web or at db"), "{found:?}");
+        assert!(
+            !found.is_probable && found.sentences().summary.ends_with("at web or at db"),
+            "{found:?}"
+        );
         let expected =
             "a command in an instance of db (mysql) was started 20 s before the incident";
-        assert_eq!(found.evidence, [expected]);
+        assert_eq!(found.sentences().evidence, [expected]);
         assert!(!after("web", 880_000).is_probable, "a command proves nothing");
         for unrelated in [after("db", 100_000), after("db", 910_000), after("wiki", 880_000)] {
-            assert!(unrelated.undo.is_empty() && unrelated.evidence.is_empty(), "{unrelated:?}");
+            assert!(
+                unrelated.sentences().undo.is_empty() && unrelated.sentences().evidence.is_empty(),
+                "{unrelated:?}"
+            );
         }
     }
 

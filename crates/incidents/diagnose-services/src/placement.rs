@@ -543,7 +543,6 @@ mod tests {
             let Shop { jobs, activity, deviations, .. } = self;
             let facts = Facts { graph: &graph, jobs, activity, deviations, now_ms: NOW_MS };
             facts.place(&mut verdict, Onset { noticed_ms: NOW_MS, began_ms: NOW_MS }, None, None);
-            verdict.write();
             verdict
         }
     }
@@ -635,8 +634,12 @@ mod tests {
             shop.affected.push("web".into());
             let verdict = shop.verdict("Requests to nginx are slow", "db", &[]);
             assert_eq!(verdict.origin, origin, "{verdict:?}");
-            assert_eq!(verdict.summary.ends_with("at web or at db"), has_rival, "{verdict:?}");
-            assert_eq!(verdict.undo.contains("top web"), has_rival, "{verdict:?}");
+            assert_eq!(
+                verdict.sentences().summary.ends_with("at web or at db"),
+                has_rival,
+                "{verdict:?}"
+            );
+            assert_eq!(verdict.sentences().undo.contains("top web"), has_rival, "{verdict:?}");
         }
     }
 

@@ -196,7 +196,6 @@ fn observe(
         let notes = notes(handle, &verdict.origin);
         memory.recognise(verdict, &notes);
     }
-    found.write();
     Ok(found)
 }
 

@@ -82,8 +82,7 @@ fn replay(rounds: &[Round]) -> BTreeMap<u64, Vec<Incident>> {
         let now_ms = round.inputs.now_ms;
         let start = || crate::ranking::replay(&samples, now_ms, Some(round)).unwrap();
         let state = state.get_or_insert_with(start);
-        let mut found = state.judge(&samples, round, &round.inputs, || round.jobs.clone());
-        found.write();
+        let found = state.judge(&samples, round, &round.inputs, || round.jobs.clone());
 
         let mut own = analyze_with(Vec::new(), &[], &found).incidents;
         own.retain(|incident| incident.cause == Cause::ClientsSuffer);
@@ -133,8 +132,7 @@ fn recorded_incidents_begin_with_their_cause() {
         for _ in 0..2 {
             verdict.facts.reverse();
             let verdicts = vec![verdict.clone()];
-            let mut findings = MonitorFindings { verdicts, ..MonitorFindings::default() };
-            findings.write();
+            let findings = MonitorFindings { verdicts, ..MonitorFindings::default() };
 
             let incidents = analyze_with(Vec::new(), &[], &findings).incidents;
             let incident =

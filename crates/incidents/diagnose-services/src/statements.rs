@@ -405,8 +405,7 @@ mod tests {
             let since_ms = SINCE_MS as u64;
             let mut verdict = ServiceVerdict { origin, affected, since_ms, ..Default::default() };
             quote(self, &mut verdict, NOW_MS).unwrap();
-            verdict.write();
-            verdict.evidence
+            verdict.sentences().evidence
         }
     }
 

@@ -14,7 +14,7 @@ use crate::quotes::QuotedError;
 use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings};
 use crate::timeline::{ChangeEvent, ChangeKind};
-use crate::verdict::ServiceVerdict;
+use crate::verdict::{Sentences, ServiceVerdict};
 use crate::{jobs, services, sites};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,18 +102,22 @@ impl Audience {
         facts.into_iter().filter_map(|fact| self.limit_fact(fact, calls)).collect()
     }
 
-    /// Writes a verdict for a caller who sees the cluster.
+    /// Limits a verdict for a caller who sees the cluster.
     fn limit_verdict(&self, verdict: &mut ServiceVerdict) {
+        // Release 0.5 stores and sends sentences beside the facts, and has written them for root.
+        if !verdict.is_untyped() {
+            verdict.given = Sentences::default();
+        }
+
         verdict.errors = self.limit_errors(&verdict.errors);
         verdict.facts = self.limit_facts(std::mem::take(&mut verdict.facts), &[]);
 
-        // The title and the action of release 0.4 have only names. Any other sentence may quote.
+        // Without facts, the title and the action have only names. Any other sentence may quote.
         if verdict.is_untyped() && !self.reads_all_jobs {
-            verdict.impact = HIDDEN_OUTPUT.into();
-            verdict.evidence.clear();
-            verdict.runners_up.clear();
+            verdict.given.impact = HIDDEN_OUTPUT.into();
+            verdict.given.evidence.clear();
+            verdict.given.runners_up.clear();
         }
-        verdict.write();
     }
 
     /// Removes the errors of the services that the caller may not see, and hides the text of those
@@ -366,13 +370,15 @@ impl Audience {
             own.facts.push(Evidence::new(EvidenceKind::BlindSpot, origin, words));
         }
 
-        own.write();
         Some(own)
     }
 
     /// Returns a change as the caller may see it, or `None` if it may not.
     pub fn limit_change(&self, mut change: ChangeEvent) -> Option<ChangeEvent> {
         use ChangeKind::{Deployment, Job, Rollback, Service};
+        if change.kind == ChangeKind::Unknown && !self.reads_all_jobs {
+            return None;
+        }
         if !self.sees_cluster {
             let is_own = matches!(change.kind, Service | Deployment | Job | Rollback)
                 && self.own_jobs.contains(&change.object)
@@ -400,14 +406,14 @@ impl Audience {
 
         let place = incident.place();
         let Incident { cause, node, context, .. } = incident;
-        let mut verdict = ServiceVerdict {
+        let verdict = ServiceVerdict {
             origin: node.clone(),
             since_ms: incident.since_ms.unwrap_or(u64::MAX),
             errors: self.limit_errors(&context.errors),
             facts: self.limit_facts(context.facts, &[]),
             ..ServiceVerdict::default()
         };
-        verdict.write();
+        let sentences = verdict.sentences();
 
         // A rule quotes only the service that it is about. A verdict or an inquiry may quote any.
         let is_ranked = cause == Cause::ClientsSuffer;
@@ -415,7 +421,7 @@ impl Audience {
         let evidence = match self.sees_cluster {
             true if has_own_evidence && self.reads_output(&node) => incident.evidence,
             true if verdict.is_untyped() => vec![HIDDEN_OUTPUT.into()],
-            _ => verdict.evidence.clone(),
+            _ => sentences.evidence,
         };
 
         let mut limited = Incident {
@@ -425,7 +431,7 @@ impl Audience {
             },
             impact: match self.sees_cluster && !is_ranked {
                 true => incident.impact,
-                false => verdict.impact.clone(),
+                false => sentences.impact,
             },
             remedy: match self.sees_cluster {
                 true => incident.remedy,

@@ -52,11 +52,22 @@ pub enum Certainty {
     Possible,
 }
 
+impl Certainty {
+    /// Returns the name used in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Certainty::Certain => "certain",
+            Certainty::Likely => "likely",
+            Certainty::Possible => "possible",
+        }
+    }
+}
+
 /// A diagnosed fault.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Incident {
+pub struct Incident<C = Cause> {
     /// The machine-readable cause.
-    pub cause: Cause,
+    pub cause: C,
     /// The affected node, link, service or client; empty for the whole cluster.
     pub node: String,
     /// A one-sentence description.
@@ -179,7 +190,7 @@ impl IncidentContext {
 }
 
 /// A condition that may become an incident.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Warning {
     /// A one-sentence description.
     #[serde(rename = "what")]
@@ -187,36 +198,40 @@ pub struct Warning {
     /// The suggested fix.
     pub remedy: String,
     /// The services and jobs that it is about.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
 }
 
-/// The cluster's health.
-#[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Diagnosis {
+/// The cluster's health. That of a node of any release is read with [`crate::ReportedCause`] as `C`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Diagnosis<C = Cause> {
     /// A one-sentence summary.
     pub summary: String,
     /// Incidents, most severe first.
-    pub incidents: Vec<Incident>,
+    pub incidents: Vec<Incident<C>>,
     /// Conditions without impact so far.
+    #[serde(default)]
     pub warnings: Vec<Warning>,
     /// Service metrics that stand out without affecting clients. They need no action.
-    #[serde(rename = "unusual")]
+    #[serde(default, rename = "unusual")]
     pub anomalies: Vec<String>,
     /// For each of the anomalies, the services that it is about.
-    #[serde(rename = "unusual_services", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, rename = "unusual_services", skip_serializing_if = "Vec::is_empty")]
     pub anomaly_services: Vec<Vec<String>>,
     /// The names of the firing alerts.
+    #[serde(default)]
     pub alerts: Vec<String>,
     /// The ranked verdicts behind the incidents that affect clients.
+    #[serde(default, serialize_with = "crate::verdict::with_sentences")]
     pub verdicts: Vec<ServiceVerdict>,
     /// Sentences that say which public hosts were probed, and what can be restored.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub coverage: Vec<String>,
     /// The member reports that were evaluated.
+    #[serde(default)]
     pub nodes: Vec<Node>,
     /// Whether it covers only the caller's services, and not the cluster.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub own_services_only: bool,
     /// The causes whose signals could not be read, so that their absence means nothing.
     #[serde(skip)]

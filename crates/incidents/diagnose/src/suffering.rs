@@ -12,7 +12,7 @@ use crate::recovery::{Criterion, Recovery};
 use crate::recurrence;
 use crate::services;
 use crate::signals::{Node, ServiceSummary};
-use crate::verdict::ServiceVerdict;
+use crate::verdict::{Sentences, ServiceVerdict};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,7 @@ pub struct MonitorFindings {
     /// Observations that stand out without affecting clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub anomalies: Vec<Evidence>,
-    /// The anomalies in a recording of release 0.4, which has only their sentences.
+    /// The anomalies in a recording that has only their sentences.
     #[serde(rename = "unusual", skip_serializing_if = "Vec::is_empty")]
     pub untyped_anomalies: Vec<String>,
     /// The same, each after the name of a service.
@@ -75,11 +75,6 @@ impl MonitorFindings {
         *self == MonitorFindings::default()
     }
 
-    /// Writes the sentences of all verdicts.
-    pub fn write(&mut self) {
-        self.verdicts.iter_mut().chain(&mut self.inquiries).for_each(ServiceVerdict::write);
-    }
-
     /// Returns the anomalies of any release. Those that are only sentences get no owner.
     pub(crate) fn all_anomalies(&self) -> impl Iterator<Item = Evidence> {
         let notices = self.untyped_notices.iter().map(|(_, line)| line);
@@ -95,7 +90,7 @@ impl MonitorFindings {
                 .facts
                 .iter()
                 .filter(|fact| fact.kind.is_harm() || fact.kind == EvidenceKind::Rival);
-            let mut outline = ServiceVerdict {
+            ServiceVerdict {
                 origin: verdict.origin.clone(),
                 is_probable: verdict.is_probable,
                 is_refusal: verdict.is_refusal,
@@ -106,9 +101,7 @@ impl MonitorFindings {
                 lost_machine: verdict.lost_machine.clone(),
                 since_ms: verdict.since_ms,
                 ..ServiceVerdict::default()
-            };
-            outline.write();
-            outline
+            }
         };
         self.verdicts.iter().take(OUTLINES_MAX).map(outline).collect()
     }
@@ -125,8 +118,9 @@ impl MonitorFindings {
             let source = format!("this is the verdict of {}, which has the evidence", node.name);
             self.verdicts.clone_from(verdicts);
             for verdict in &mut self.verdicts {
-                verdict.evidence = vec![source.clone()];
-                if !verdict.is_untyped() {
+                if verdict.is_untyped() {
+                    verdict.given.evidence = vec![source.clone()];
+                } else {
                     verdict.facts.push(Evidence { words: source.clone(), ..Evidence::default() });
                 }
             }
@@ -189,10 +183,11 @@ fn is_beside_the_point(incident: &Incident, verdict: &ServiceVerdict) -> bool {
 
 fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incident {
     let origin = &verdict.origin;
-    let mut evidence = verdict.evidence.clone();
-    evidence.extend(verdict.runners_up.iter().map(|line| format!("runner-up {line}")));
-    if !verdict.blind_spots.is_empty() {
-        evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
+    let Sentences { summary, impact, mut evidence, runners_up, blind_spots, undo } =
+        verdict.sentences();
+    evidence.extend(runners_up.iter().map(|line| format!("runner-up {line}")));
+    if !blind_spots.is_empty() {
+        evidence.push(format!("not visible: {}", blind_spots.join("; ")));
     }
     evidence.extend(recurrence::evidence(verdict));
 
@@ -201,7 +196,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         _ if !verdict.lost_machine.is_empty() => {
             format!("check the machine {}, and the network on the way to it", verdict.lost_machine)
         }
-        _ if !verdict.undo.is_empty() => verdict.undo.clone(),
+        _ if !undo.is_empty() => undo,
         _ if verdict.is_refusal => "look for `refused_by` in the access log".to_owned(),
         _ if is_outside(origin) => {
             format!("check {origin}, which Synod does not run, and the network on the way to it")
@@ -224,13 +219,13 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
     Incident {
         cause: Cause::ClientsSuffer,
         node: origin.clone(),
-        summary: verdict.summary.clone(),
+        summary,
         certainty: if verdict.is_probable && machine_fault.is_none() {
             Certainty::Likely
         } else {
             Certainty::Possible
         },
-        impact: verdict.impact.clone(),
+        impact,
         evidence,
         remedy: match machine_fault {
             Some(first) => {
@@ -302,8 +297,10 @@ pub(crate) fn merge(rule_incidents: Vec<Incident>, findings: &MonitorFindings) -
                 down.context.top_facts = vec![cause.to_string()];
                 down.context.has_cause = true;
             }
-            if !verdict.undo.is_empty() {
-                down.remedy = format!("{}; to learn more, {}", verdict.undo, down.remedy);
+
+            let undo = verdict.sentences().undo;
+            if !undo.is_empty() {
+                down.remedy = format!("{undo}; to learn more, {}", down.remedy);
             }
         }
 
@@ -324,7 +321,8 @@ pub(crate) const INQUIRED: [Cause; 2] = [Cause::SiteFails, Cause::InstanceFailsR
 /// Adds the evidence of each inquiry to one incident of each of its services.
 pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindings) {
     for inquiry in &findings.inquiries {
-        let ServiceVerdict { origin, affected, evidence, errors, facts, .. } = inquiry;
+        let ServiceVerdict { origin, affected, errors, facts, .. } = inquiry;
+        let Sentences { evidence, undo, .. } = inquiry.sentences();
         for service in affected {
             let index = INQUIRED.iter().find_map(|cause| {
                 incidents.iter().position(|one| one.cause == *cause && one.node == *service)
@@ -339,8 +337,8 @@ pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindin
             incident.context.top_facts = inquiry.top_facts();
             incident.context.has_cause = inquiry.cause().is_some();
             incident.context.signature = inquiry.signature();
-            if !inquiry.undo.is_empty() {
-                incident.remedy = format!("{}; to learn more, {}", inquiry.undo, incident.remedy);
+            if !undo.is_empty() {
+                incident.remedy = format!("{undo}; to learn more, {}", incident.remedy);
             }
         }
     }
@@ -410,9 +408,12 @@ mod tests {
             origin: "db".into(),
             is_probable: true,
             affected: vec!["web".into(), "db".into()],
-            summary: "Requests to web fail. It probably begins at db".into(),
-            runners_up: vec!["web: errors".into()],
-            blind_spots: vec!["the logs of db".into()],
+            given: Sentences {
+                summary: "Requests to web fail. It probably begins at db".into(),
+                runners_up: vec!["web: errors".into()],
+                blind_spots: vec!["the logs of db".into()],
+                ..Sentences::default()
+            },
             ..ServiceVerdict::default()
         };
         let calls = vec![("web".into(), "db".into())];
@@ -500,7 +501,7 @@ mod tests {
         let [db, mut web] = services(1);
         web.healthy = 0;
         let mut findings = web_suffers_from_db();
-        findings.verdicts[0].undo = "`synod job stop export`".into();
+        findings.verdicts[0].given.undo = "`synod job stop export`".into();
         let incidents = analyze_with(cluster(), &[db, web], &findings).incidents;
         assert_eq!(causes(&incidents), [(Cause::ClientsSuffer, "db"), (Cause::ServiceDown, "web")]);
         assert_eq!(incidents[0].remedy, "`synod job stop export`");

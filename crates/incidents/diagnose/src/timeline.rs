@@ -74,12 +74,16 @@ pub enum ChangeKind {
     File,
     /// A rarely written object changed.
     Object,
+    /// A kind of a later release.
+    #[serde(other)]
+    Unknown,
 }
 
 impl ChangeKind {
     /// Returns whether changes of this kind name users' data, which only root may see in full.
     pub fn reveals_user_data(self) -> bool {
-        matches!(self, ChangeKind::Key | ChangeKind::File | ChangeKind::Object)
+        use ChangeKind::{File, Key, Object, Unknown};
+        matches!(self, Key | File | Object | Unknown)
     }
 
     /// Describes the stored state of an object of this kind.

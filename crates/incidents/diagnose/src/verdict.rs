@@ -1,12 +1,12 @@
 //! A verdict on an incident of services, and the sentences that are written from its facts.
 //!
-//! **Invariant**: no decision reads a verdict's sentences. A verdict of release 0.4 has only sentences,
-//! which are kept as they are, and belong to nobody.
+//! **Invariant**: no decision reads a verdict's sentences, and only a [`crate::Diagnosis`] is sent with
+//! them. A recorded verdict may have only sentences, which are kept as they are, and belong to nobody.
 
 use crate::evidence::{Evidence, EvidenceKind};
 use crate::quotes::QuotedError;
 use crate::recurrence::{self, Fingerprint, KnownIncident};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeSet;
 
 /// Maximum facts that one source adds to a verdict.
@@ -77,8 +77,16 @@ pub struct ServiceVerdict {
     /// The jobs whose changes may matter: the candidates, what they call, and the origin's application.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub related: BTreeSet<String>,
+    /// The sentences that it was read with. [`ServiceVerdict::sentences`] uses them only if it has no facts.
+    #[serde(flatten, skip_serializing_if = "Sentences::is_empty")]
+    pub given: Sentences,
+}
 
-    /// The title: the harm, the origin and the cause. [`ServiceVerdict::write`] fills this and the rest.
+/// The description of a verdict.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sentences {
+    /// The title: the harm, the origin and the cause.
     pub summary: String,
     /// The symptoms that clients see, with their baselines.
     #[serde(rename = "harm")]
@@ -92,6 +100,22 @@ pub struct ServiceVerdict {
     /// The action that repairs the likeliest cause; empty if none is known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub undo: String,
+}
+
+impl Sentences {
+    fn is_empty(&self) -> bool {
+        *self == Sentences::default()
+    }
+}
+
+/// Serializes verdicts for users, who get the sentences beside the facts.
+pub(crate) fn with_sentences<S: Serializer>(
+    verdicts: &[ServiceVerdict],
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    let described =
+        |verdict: &ServiceVerdict| ServiceVerdict { given: verdict.sentences(), ..verdict.clone() };
+    to.collect_seq(verdicts.iter().map(described))
 }
 
 /// What tells an incident from another of the same service. Each part is empty if it is unknown.
@@ -255,43 +279,46 @@ impl ServiceVerdict {
         others.take(count).filter_map(describe).collect()
     }
 
-    /// Writes all sentences anew from the facts.
-    pub fn write(&mut self) {
+    /// Writes its sentences from the facts.
+    pub fn sentences(&self) -> Sentences {
         if self.is_untyped() {
-            return;
+            return self.given.clone();
         }
 
         let findings = self.findings();
         let cause =
             findings.first().filter(|fact| !fact.label.is_empty() && self.may_explain(fact));
-        self.summary = self.title(cause);
-
         let others = findings.iter().filter(|fact| fact.kind != EvidenceKind::Error);
-        self.evidence = others.map(Evidence::to_string).collect();
 
         let mut harms = self.harm_lines();
-        self.runners_up = self.describe_runners_up(&harms);
+        let runners_up = self.describe_runners_up(&harms);
         if harms.len() > HARMS_MAX {
             let more = harms.split_off(HARMS_MAX).len();
             harms.push(format!("and {more} more"));
         }
-        self.impact = harms.join("; ");
 
         let blind_spots = self.facts.iter().filter(|fact| {
             fact.kind == EvidenceKind::BlindSpot
                 && (fact.subject.is_empty() || fact.subject == self.origin)
         });
-        self.blind_spots = blind_spots.map(Evidence::to_string).collect();
-
         let mut remedies = self.ranked().into_iter().map(|fact| fact.remedy);
-        self.undo = remedies.find(|remedy| !remedy.is_empty()).unwrap_or_default();
+
+        Sentences {
+            summary: self.title(cause),
+            impact: harms.join("; "),
+            evidence: others.map(Evidence::to_string).collect(),
+            runners_up,
+            blind_spots: blind_spots.map(Evidence::to_string).collect(),
+            undo: remedies.find(|remedy| !remedy.is_empty()).unwrap_or_default(),
+        }
     }
 
     /// Returns the summary, the impact, the strongest evidence and any note in one line.
     pub fn one_line(&self) -> String {
-        let details = [&self.impact].into_iter().chain(self.evidence.first()).cloned();
+        let Sentences { summary, impact, evidence, .. } = self.sentences();
+        let details = [impact].into_iter().chain(evidence.into_iter().take(1));
         let details: Vec<String> = details.chain(recurrence::evidence(self)).collect();
-        format!("{}: {}", self.summary, details.join("; "))
+        format!("{summary}: {}", details.join("; "))
     }
 }
 
@@ -300,22 +327,20 @@ mod tests {
     use super::EvidenceKind::*;
     use super::*;
 
-    fn written(facts: Vec<Evidence>) -> ServiceVerdict {
-        let mut verdict = ServiceVerdict {
+    fn with_facts(facts: Vec<Evidence>) -> ServiceVerdict {
+        ServiceVerdict {
             origin: "db".into(),
             candidates: vec!["db".into(), "web".into()],
             headline: "Requests to web fail".into(),
             since_ms: 100_000,
             facts,
             ..ServiceVerdict::default()
-        };
-        verdict.write();
-        verdict
+        }
     }
 
     #[test]
     fn strongest_fact_gives_the_title_and_the_action() {
-        let verdict = written(vec![
+        let verdict = with_facts(vec![
             Evidence::new(Failures, "web", "the 5xx share of ").with_quote("GET /cart", " at web"),
             Evidence::new(Measurement, "web", "web is busy"),
             Evidence::new(Change, "db", "a job ran").with_label("a job").with_remedy("stop it"),
@@ -327,13 +352,16 @@ mod tests {
         ]);
 
         assert_eq!(
-            verdict.summary,
+            verdict.sentences().summary,
             "Requests to web fail. The problem may begin at db, with a release"
         );
-        assert_eq!(verdict.undo, "undo");
+        assert_eq!(verdict.sentences().undo, "undo");
         assert_eq!(verdict.top_facts(), ["db was released", "db: no table", "a job ran"]);
-        assert_eq!(verdict.evidence, ["db was released", "a job ran", "db has a queue"]);
-        assert_eq!(verdict.runners_up, ["web: web is busy"]);
+        assert_eq!(
+            verdict.sentences().evidence,
+            ["db was released", "a job ran", "db has a queue"]
+        );
+        assert_eq!(verdict.sentences().runners_up, ["web: web is busy"]);
         assert_eq!(verdict.signature().page, "GET /cart");
     }
 
@@ -341,33 +369,32 @@ mod tests {
     fn what_followed_the_harm_is_not_its_cause() {
         let refused = Evidence::new(Error, "db", "refused").with_label("an error").since(400_000);
 
-        assert!(written(vec![refused.clone()]).summary.ends_with("at db"));
-        let verdict = written(vec![refused, Evidence::new(Measurement, "db", "db is busy")]);
+        assert!(with_facts(vec![refused.clone()]).sentences().summary.ends_with("at db"));
+        let verdict = with_facts(vec![refused, Evidence::new(Measurement, "db", "db is busy")]);
         assert_eq!(verdict.top_facts(), ["db is busy", "refused"]);
     }
 
     #[test]
     fn evidence_repeats_neither_the_harm_nor_the_count_of_quoted_errors() {
-        let mut verdict = written(vec![
+        let mut verdict = with_facts(vec![
             Evidence::new(Failures, "web", "web fails"),
             Evidence::new(Failures, "db", "db fails"),
             Evidence::new(Symptom, "web", "web fails"),
             Evidence::new(Symptom, "db", "db fails"),
             Evidence::new(ErrorRate, "db", "db logs errors"),
         ]);
-        assert_eq!(verdict.evidence, ["db logs errors"]);
-        assert_eq!(verdict.runners_up, ["web"]);
+        assert_eq!(verdict.sentences().evidence, ["db logs errors"]);
+        assert_eq!(verdict.sentences().runners_up, ["web"]);
 
         verdict.errors.push(QuotedError { service: "db".into(), ..QuotedError::default() });
-        verdict.write();
-        assert!(verdict.evidence.is_empty());
+        assert!(verdict.sentences().evidence.is_empty());
     }
 
     #[test]
     fn top_facts_are_of_different_sorts() {
         let slow = |words| Evidence::new(Behaviour, "db", words).with_label("a slow statement");
         let verdict =
-            written(vec![slow("a"), slow("b"), slow("c"), Evidence::new(Change, "db", "a job")]);
+            with_facts(vec![slow("a"), slow("b"), slow("c"), Evidence::new(Change, "db", "a job")]);
         assert_eq!(verdict.top_facts(), ["a", "a job", "b"]);
     }
 }

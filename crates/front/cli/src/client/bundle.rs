@@ -4,7 +4,7 @@
 //! data (keys, values, service names, addresses) is excluded.
 
 use super::ConnectArgs;
-use super::diagnosis::{DiagnosisView, IncidentView, NodeView};
+use super::diagnosis::parse;
 use super::explain::diagnosis_at;
 use super::node_http::get;
 use crate::CliResult;
@@ -17,7 +17,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 use synod_cli_base::note;
-use synod_diagnose::{Cause, ReportedCause};
+use synod_diagnose::{Cause, Diagnosis, Incident, Node, ReportedCause};
 
 /// Number of past diagnoses to include, one per minute.
 const PAST_DIAGNOSES: u64 = 60;
@@ -121,10 +121,10 @@ fn safe_samples(page: &str) -> Vec<&str> {
 pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
     let now = synod_jobs_client::now_ms();
     let diagnosis = diagnosis_at(connect, None).await?;
-    let view = DiagnosisView::parse(&diagnosis)?;
+    let view = parse(&diagnosis)?;
     let mut metrics = serde_json::Map::new();
     let mut unreachable_nodes = BTreeSet::new();
-    for NodeView { name, url, .. } in &view.nodes {
+    for Node { name, url, .. } in &view.nodes {
         match tokio::time::timeout(METRICS_TIMEOUT, get(url, "/metrics")).await {
             Ok(Ok((200, page))) => drop(metrics.insert(name.clone(), json!(safe_samples(&page)))),
             _ => drop(unreachable_nodes.insert(name.clone())),
@@ -136,9 +136,9 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
     for snapshot in join_all(times.map(|at_ms| diagnosis_at(connect, Some(at_ms)))).await {
         // There may be no record of that time.
         if let Ok(snapshot) = snapshot
-            && let Ok(view) = DiagnosisView::parse(&snapshot)
+            && let Ok(view) = parse(&snapshot)
         {
-            history.push(json!({"at_ms": view.at_ms, "incidents": redacted_causes(&view), "nodes": redact(&snapshot["nodes"])}));
+            history.push(json!({"at_ms": snapshot["at_ms"], "incidents": redacted_causes(&view), "nodes": redact(&snapshot["nodes"])}));
         }
     }
     history.sort_by_key(|snapshot| snapshot["at_ms"].as_u64());
@@ -165,9 +165,12 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
 }
 
 /// Lists the incidents without any text that may name a service.
-fn redacted_causes(diagnosis: &DiagnosisView) -> Value {
-    let format_incident = |incident: &IncidentView| {
-        let has_user_data = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if USER_DATA_CAUSES.contains(cause));
+fn redacted_causes(diagnosis: &Diagnosis<ReportedCause>) -> Value {
+    let format_incident = |incident: &Incident<ReportedCause>| {
+        let has_user_data = match &incident.cause {
+            ReportedCause::Known(cause) => USER_DATA_CAUSES.contains(cause),
+            ReportedCause::Unknown(_) => true,
+        };
         let node = (!has_user_data).then_some(&incident.node);
         json!({"cause": incident.cause, "node": node, "certainty": incident.certainty})
     };
@@ -177,6 +180,7 @@ fn redacted_causes(diagnosis: &DiagnosisView) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::diagnosis::tests::incident;
 
     #[test]
     fn support_bundle_excludes_user_data() {
@@ -188,8 +192,10 @@ mod tests {
         let page = "# HELP a b\na 1\nb{le=\"1\",grpc_code=\"OK\"} 2\nc{service=\"secret\"} 3\n\
                     d{le=\"1\",x=\"a\",le=\"b\"} 4\n";
         assert_eq!(safe_samples(page), ["a 1", "b{le=\"1\",grpc_code=\"OK\"} 2"]);
-        let found = json!({"incidents": [{"cause": "service down", "node": "secret", "certainty": "certain"}]});
-        let found = DiagnosisView::parse(&found).unwrap();
+
+        let incidents = ["service down", "solar flare"].map(|cause| incident(cause, "secret", ""));
+        let found = json!({"summary": "", "incidents": incidents});
+        let found = parse(&found).unwrap();
         assert!(!redacted_causes(&found).to_string().contains("secret"));
     }
 }

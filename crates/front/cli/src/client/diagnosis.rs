@@ -1,162 +1,80 @@
-//! The parts of a diagnosis that commands read.
-//!
-//! The responding node may run another release, so every field is optional, unknown fields are
-//! ignored, and names that this release does not know are accepted. `--output json` prints the
-//! node's raw response.
+//! Reads a diagnosis from a node, which may run another release. `--output json` prints the raw response.
 
 use crate::CliResult;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use synod_diagnose::{Cause, Evidence, QuotedError, ReportedCause};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use synod_diagnose::{Diagnosis, ReportedCause, Signals};
 
-/// A [`synod_diagnose::Diagnosis`], with the fields that a recording adds.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct DiagnosisView {
-    pub summary: String,
-    /// Most severe first.
-    pub incidents: Vec<IncidentView>,
-    pub warnings: Vec<WarningView>,
-    #[serde(rename = "unusual")]
-    pub anomalies: Vec<String>,
-    pub coverage: Vec<String>,
-    pub nodes: Vec<NodeView>,
-    /// The time of the recording; Unix time, ms.
-    pub at_ms: Option<u64>,
-    /// The name of the recording node.
-    #[serde(rename = "by")]
-    pub recorded_by: Option<String>,
-    /// The recording node's exit reason, if this is its last record.
-    #[serde(rename = "end")]
-    pub exit_reason: Option<String>,
-    /// The preceding events: Unix time in ms, and a description.
-    pub events: Vec<(u64, String)>,
-}
+pub(super) fn parse(response: &Value) -> CliResult<Diagnosis<ReportedCause>> {
+    let mut response = response.clone();
 
-impl DiagnosisView {
-    /// Parses a node's response.
-    pub fn parse(json: &Value) -> CliResult<DiagnosisView> {
-        DiagnosisView::deserialize(json).map_err(|e| format!("cannot read the diagnosis: {e}"))
+    // One odd measurement must not hide the incidents.
+    for node in response.get_mut("nodes").and_then(Value::as_array_mut).into_iter().flatten() {
+        if Option::<Signals>::deserialize(&node["signals"]).is_err() {
+            node["signals"] = json!({});
+        }
     }
 
-    /// Returns whether the most severe incident is the loss of the quorum.
-    pub fn lacks_quorum(&self) -> bool {
-        let worst = self.incidents.first();
-        worst.is_some_and(|worst| worst.cause == Some(ReportedCause::Known(Cause::NoQuorum)))
-    }
-
-    /// Returns the number of nodes that reported their signals.
-    pub fn reporting_nodes(&self) -> usize {
-        self.nodes.iter().filter(|node| node.signals.is_some()).count()
-    }
-}
-
-/// A [`synod_diagnose::Incident`].
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct IncidentView {
-    pub cause: Option<ReportedCause>,
-    pub node: String,
-    #[serde(rename = "what")]
-    pub summary: String,
-    pub certainty: String,
-    #[serde(rename = "harm")]
-    pub impact: String,
-    pub evidence: Vec<String>,
-    pub remedy: String,
-    pub since_ms: Option<u64>,
-    pub change: Option<ChangeView>,
-    pub changes: Vec<ChangeView>,
-    pub errors: Vec<QuotedError>,
-    pub top_facts: Vec<String>,
-    pub has_cause: bool,
-    pub facts: Vec<Evidence>,
-}
-
-/// A [`synod_diagnose::Warning`].
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct WarningView {
-    #[serde(rename = "what")]
-    pub summary: String,
-    pub remedy: String,
-}
-
-/// A [`synod_diagnose::ChangeEvent`].
-#[derive(Deserialize)]
-pub(super) struct ChangeView {
-    pub at_ms: Option<u64>,
-    #[serde(rename = "what")]
-    pub summary: Option<String>,
-    pub verdict: Option<String>,
-    pub is_new: Option<bool>,
-}
-
-/// A [`synod_diagnose::Node`].
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeView {
-    pub name: String,
-    pub url: String,
-    pub signals: Option<SignalsView>,
-}
-
-/// A node's [`synod_diagnose::Signals`].
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct SignalsView {
-    #[serde(rename = "asks")]
-    pub top_requests: Vec<RequestPattern>,
-}
-
-/// A [`synod_diagnose::ClientPattern`].
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct RequestPattern {
-    pub client: String,
-    pub call: String,
-    pub keys: String,
-    pub rate: Option<f64>,
-    /// The remaining fields, which `synod top --output json` passes on.
-    #[serde(flatten)]
-    pub other: Map<String, Value>,
+    serde_json::from_value(response).map_err(|e| format!("cannot read the diagnosis: {e}"))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use serde_json::json;
-    use synod_diagnose::{ClientPattern, Node, Signals, analyze};
+    use synod_diagnose::{
+        Cause, Evidence, EvidenceKind, MonitorFindings, Node, ServiceVerdict, analyze_with,
+    };
+
+    /// Returns an incident as a node sends it.
+    pub fn incident(cause: &str, node: &str, summary: &str) -> Value {
+        json!({
+            "cause": cause, "node": node, "what": summary, "certainty": "likely", "harm": "b",
+            "evidence": ["c", "d"], "remedy": "e",
+        })
+    }
 
     #[test]
-    fn parses_diagnosis_from_this_release() {
-        let pattern = ClientPattern {
-            client: "ann".into(),
-            rate: 2.5,
-            in_flight: 1.5,
-            ..ClientPattern::default()
+    fn verdict_is_stored_as_facts_and_sent_with_sentences() {
+        let verdict = ServiceVerdict {
+            origin: "db".into(),
+            headline: "Requests to web fail".into(),
+            facts: vec![Evidence::new(EvidenceKind::Failures, "web", "web fails")],
+            ..ServiceVerdict::default()
         };
+        let findings = MonitorFindings { verdicts: vec![verdict], ..MonitorFindings::default() };
+        assert_eq!(json!(findings)["verdicts"][0].get("summary"), None);
+
         let node = |name: &str| Node { id: name.into(), name: name.into(), ..Node::default() };
         let mut nodes = vec![node("n1"), node("n2"), node("n3")];
-        nodes[0].signals =
-            Some(Signals { top_requests: vec![pattern.clone()], ..Signals::default() });
-        let written = analyze(nodes, &[]);
-        let read = DiagnosisView::parse(&json!(written)).unwrap();
-        assert_eq!(read.summary, written.summary);
-        assert!(read.lacks_quorum(), "{}", read.summary);
-        assert_eq!(read.incidents[0].remedy, written.incidents[0].remedy);
-        assert_eq!(read.reporting_nodes(), 1);
-        assert_eq!(json!(read.nodes[0].signals.as_ref().unwrap().top_requests), json!([pattern]));
+        nodes[0].signals = Some(Signals::default());
+        let sent = json!(analyze_with(nodes, &[], &findings));
+        assert_eq!(sent["verdicts"][0]["harm"], "web fails");
+        assert_eq!(sent["verdicts"][0]["runners_up"], json!([]));
+
+        let read = parse(&sent).unwrap();
+        assert_eq!(read.incidents[0].cause, ReportedCause::Known(Cause::NoQuorum));
+        assert_eq!(json!(read), sent);
+    }
+
+    #[test]
+    fn verdict_without_facts_keeps_its_sentences() {
+        let stored = json!({ "origin": "db", "summary": "db is slow", "harm": "web waits" });
+        let verdict = ServiceVerdict::deserialize(&stored).unwrap();
+
+        assert_eq!(verdict.one_line(), "db is slow: web waits");
+        assert_eq!(json!(verdict)["summary"], "db is slow");
     }
 
     #[test]
     fn parses_diagnosis_from_another_release() {
-        let incident = json!({"cause": "solar flare", "certainty": "remote", "new": 1,
-            "change": {"at_ms": 5, "kind": "orbit"}});
-        let read = DiagnosisView::parse(&json!({"incidents": [incident], "new": true}));
-        let read = read.unwrap();
-        assert_eq!(read.incidents[0].cause, Some(ReportedCause::Unknown("solar flare".into())));
-        assert!(!read.lacks_quorum() && read.warnings.is_empty());
-        assert!(DiagnosisView::parse(&json!({"incidents": 5})).is_err());
+        let mut incident = incident("solar flare", "n1", "a");
+        incident["change"] = json!({ "at_ms": 5, "kind": "orbit", "thing": "sun", "what": "b" });
+        let node = json!({ "id": "1", "name": "n1", "url": "", "signals": { "term": "many" } });
+        let sent = json!({ "summary": "", "incidents": [incident], "nodes": [node], "new": true });
+
+        let read = parse(&sent).unwrap();
+        assert_eq!(read.incidents[0].cause, ReportedCause::Unknown("solar flare".into()));
+        assert!(read.incidents[0].context.change.is_some() && read.nodes[0].signals.is_some());
+        assert!(parse(&json!({ "summary": "", "incidents": 5 })).is_err());
     }
 }

@@ -1,18 +1,19 @@
 //! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
-use super::diagnosis::{ChangeView, DiagnosisView};
+use super::diagnosis::parse;
 use super::explain_incident::{format_brief, format_full};
 use super::node_http::{get_body, get_hedged, rejection_message};
 use super::{ConnectArgs, OutputFormat, explain_service, incidents};
 use crate::CliResult;
 use clap::Args;
 use futures_util::future::join_all;
+use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_cli_base::{printable, scoped};
-use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
+use synod_diagnose::{Cause, ChangeEvent, ClusterRecord, ReportedCause, analyze_with};
 
 /// Number of preceding events to show.
 const EVENTS_SHOWN: usize = 12;
@@ -151,7 +152,8 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
 /// Returns the diagnosis that covers the most nodes. A partitioned node sees its peers as down, so
 /// "no quorum" is cross-checked against all endpoints.
 async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Value {
-    if !DiagnosisView::parse(&first).is_ok_and(|diagnosis| diagnosis.lacks_quorum()) {
+    let worst = parse(&first).ok().and_then(|diagnosis| diagnosis.incidents.into_iter().next());
+    if worst.is_none_or(|worst| worst.cause != ReportedCause::Known(Cause::NoQuorum)) {
         return first;
     }
     let responses =
@@ -159,7 +161,8 @@ async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Va
     let others =
         responses.into_iter().flatten().filter_map(|text| serde_json::from_str(&text).ok());
     let reporting_count = |diagnosis: &Value| {
-        DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes())
+        let nodes = parse(diagnosis).map(|diagnosis| diagnosis.nodes).unwrap_or_default();
+        nodes.iter().filter(|node| node.signals.is_some()).count()
     };
     // Of several that are as wide, this returns the last.
     others.chain([first]).max_by_key(reporting_count).unwrap_or_default()
@@ -226,7 +229,7 @@ impl ExplainArgs {
             OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),
             OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
             OutputFormat::Text => {
-                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, self.all));
+                print!("{}", format_diagnosis(&diagnosis, self.all)?);
                 print!("{}", incidents::format_recent(&recent.unwrap_or_default()));
             }
         }
@@ -255,7 +258,7 @@ impl DoctorArgs {
                 std::process::exit(code);
             }
         };
-        let view = DiagnosisView::parse(&diagnosis)?;
+        let view = parse(&diagnosis)?;
         let (zones, losses) = tokio::join!(
             super::zones::fetch(&self.connect),
             super::what_if::fetch(&self.connect, None)
@@ -269,7 +272,7 @@ impl DoctorArgs {
                 println!("{}", scoped_json(diagnosis, "remedy"));
             }
             OutputFormat::Text => {
-                print!("{}", format_diagnosis(&view, true));
+                print!("{}", format_diagnosis(&diagnosis, true)?);
                 print!("{}", super::zones::format(&zones.unwrap_or_default()));
                 print!("{}", super::what_if::format_brief(&losses.unwrap_or_default()));
                 if let Some(note) = crate::job::network::fallback_note(&self.connect).await {
@@ -359,22 +362,17 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
 }
 
 /// Formats a change as one line, followed by its verdict if it has one.
-pub(super) fn format_change(change: &ChangeView) -> Option<String> {
+pub(super) fn format_change(change: &ChangeEvent) -> String {
     let verdict =
         change.verdict.as_deref().map_or(String::new(), |text| format!(". {}", printable(text)));
-    Some(format!(
-        "{} UTC  {}{verdict}",
-        format_date(change.at_ms?),
-        printable(change.summary.as_deref()?)
-    ))
+    format!("{} UTC  {}{verdict}", format_date(change.at_ms), printable(&change.summary))
 }
 
 /// Formats the timeline with the newest change last, so it stays visible in a terminal.
 fn format_timeline(changes: Value) -> CliResult<String> {
-    let changes: Vec<ChangeView> =
+    let changes: Vec<ChangeEvent> =
         serde_json::from_value(changes).map_err(|e| format!("cannot read the changes: {e}"))?;
-    let lines: String =
-        changes.iter().rev().filter_map(format_change).map(|line| line + "\n").collect();
+    let lines: String = changes.iter().rev().map(format_change).map(|line| line + "\n").collect();
     Ok(if lines.is_empty() { "no changes were recorded\n".into() } else { lines })
 }
 
@@ -384,13 +382,32 @@ pub(super) fn labelled(label: &str, width: usize, lines: impl Iterator<Item = St
     labels.zip(lines).map(|(label, line)| format!("  {label:width$} {line}\n")).collect()
 }
 
+/// The fields that a recording adds to a diagnosis.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Recorded {
+    at_ms: Option<u64>,
+    /// The name of the recording node.
+    #[serde(rename = "by")]
+    node: Option<String>,
+    /// That node's exit reason, if this is its last record.
+    #[serde(rename = "end")]
+    exit_reason: Option<String>,
+    /// The preceding events: Unix time in ms, and a description.
+    events: Vec<(u64, String)>,
+}
+
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
-pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, shows_all: bool) -> String {
+pub(super) fn format_diagnosis(response: &Value, shows_all: bool) -> CliResult<String> {
+    let diagnosis = parse(response)?;
+    let recorded =
+        Recorded::deserialize(response).map_err(|e| format!("cannot read the recording: {e}"))?;
+
     let per_cause = if shows_all { usize::MAX } else { SHOWN_PER_CAUSE };
     let mut out = String::new();
-    if let Some(time_ms) = diagnosis.at_ms {
+    if let Some(time_ms) = recorded.at_ms {
         out += &format!("At {} UTC", format_date(time_ms));
-        match (&diagnosis.recorded_by, &diagnosis.exit_reason) {
+        match (&recorded.node, &recorded.exit_reason) {
             (Some(recorder), Some(end)) => {
                 out += &format!(
                     ", the last record of {}. Exit reason: {}",
@@ -419,8 +436,7 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, shows_all: bool) -> St
     };
     let mut has_more = false;
     for (index, incident) in diagnosis.incidents.iter().enumerate() {
-        let cause = incident.cause.as_ref().map_or("", ReportedCause::as_str);
-        if !is_shown(format!("incidents ({})", printable(cause))) {
+        if !is_shown(format!("incidents ({})", printable(incident.cause.as_str()))) {
             continue;
         }
 
@@ -456,13 +472,13 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, shows_all: bool) -> St
     for (kind, count) in counts.into_iter().filter(|(_, count)| *count > per_cause) {
         out += &format!("\nShowing {per_cause} of {count} {kind}. Use `--all` to see them.\n");
     }
-    for (i, (time_ms, event)) in diagnosis.events.iter().enumerate() {
+    for (i, (time_ms, event)) in recorded.events.iter().enumerate() {
         if i == 0 {
             out += "\nEarlier events:\n";
         }
         out += &format!("  {}  {}\n", format_date(*time_ms), printable(event));
     }
-    out
+    Ok(out)
 }
 
 /// Reads the changes that a node has recorded.
@@ -477,18 +493,14 @@ fn load_timeline(recorder: &Path) -> CliResult<synod_diagnose::Timeline> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn view(json: Value) -> DiagnosisView {
-        DiagnosisView::parse(&json).unwrap()
-    }
+    use crate::client::diagnosis::tests::incident;
 
     #[test]
     fn many_similar_incidents_do_not_hide_others() {
-        let mut incidents =
-            vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
-        incidents.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
-        let diagnosis = view(serde_json::json!({"incidents": incidents}));
-        let last_report = format_diagnosis(&diagnosis, false);
+        let mut incidents = vec![incident("service down", "", "a service"); 300];
+        incidents.push(incident("no workers", "", "jobs wait"));
+        let diagnosis = serde_json::json!({"summary": "", "incidents": incidents});
+        let last_report = format_diagnosis(&diagnosis, false).unwrap();
         assert_eq!(
             (last_report.matches("a service").count(), last_report.matches("jobs wait").count()),
             (5, 1)
@@ -496,15 +508,16 @@ mod tests {
         assert!(
             last_report.ends_with("5 of 300 incidents (service down). Use `--all` to see them.\n")
         );
-        assert_eq!(format_diagnosis(&diagnosis, true).matches("a service").count(), 300);
+        assert_eq!(format_diagnosis(&diagnosis, true).unwrap().matches("a service").count(), 300);
     }
 
     #[test]
     fn terminal_escapes_in_names_are_neutralized() {
-        let diagnosis = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
-            {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]}));
+        let incidents = [incident("node down", "", "a")];
+        let diagnosis =
+            serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": incidents});
         assert_eq!(
-            format_diagnosis(&diagnosis, false),
+            format_diagnosis(&diagnosis, false).unwrap(),
             "a (likely)\n  harm  b\n  why   c\n        d\n  do    e\n\nSummary: n\\u{1b}[31m1 is down\n"
         );
     }
@@ -551,9 +564,10 @@ mod tests {
             ..ClusterRecord::default()
         });
         let report =
-            format_diagnosis(&view(diagnose_records(dir.path(), u64::MAX).unwrap()), false);
+            format_diagnosis(&diagnose_records(dir.path(), u64::MAX).unwrap(), false).unwrap();
         assert!(report.contains("failed a sync") && report.contains("became leader"), "{report}");
-        let before = format_diagnosis(&view(diagnose_records(dir.path(), 1_500).unwrap()), false);
+        let before =
+            format_diagnosis(&diagnose_records(dir.path(), 1_500).unwrap(), false).unwrap();
         assert!(before.contains("as recorded by n1") && !before.contains("sync"), "{before}");
     }
 }

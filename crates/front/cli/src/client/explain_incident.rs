@@ -1,30 +1,29 @@
 //! Formats one incident of a diagnosis, in five lines or in full. Names and reasons are untrusted, so
 //! they are escaped.
 
-use super::diagnosis::IncidentView;
 use super::explain::{format_change, format_date, labelled};
 use std::collections::BTreeSet;
 use synod_cli_base::{printable, scoped};
-use synod_diagnose::{Cause, EvidenceKind, ReportedCause, TOP_FACTS};
+use synod_diagnose::{Cause, EvidenceKind, Incident, ReportedCause, TOP_FACTS};
 
 fn block<'a>(label: &str, lines: impl IntoIterator<Item = &'a String>) -> String {
     labelled(label, 5, lines.into_iter().map(|line| printable(line)))
 }
 
-fn title(incident: &IncidentView) -> String {
+fn title(incident: &Incident<ReportedCause>) -> String {
     let since = incident.since_ms.map(|since| format!(", since {} UTC", format_date(since)));
-    let certainty = printable(&incident.certainty);
+    let certainty = incident.certainty.as_str();
     format!("{} ({certainty}{})", printable(&incident.summary), since.unwrap_or_default())
 }
 
-fn action(incident: &IncidentView) -> String {
+fn action(incident: &Incident<ReportedCause>) -> String {
     block("do", [&scoped(&incident.remedy)])
 }
 
 /// Formats all errors, evidence and changes.
-pub(super) fn format_full(incident: &IncidentView) -> String {
-    let errors = Vec::from_iter(incident.errors.iter().map(ToString::to_string));
-    let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
+pub(super) fn format_full(incident: &Incident<ReportedCause>) -> String {
+    let errors = Vec::from_iter(incident.context.errors.iter().map(ToString::to_string));
+    let changes = incident.context.all_changes().map(format_change);
 
     // A line begins with its time, so the set also sorts them.
     let changes = BTreeSet::from_iter(changes);
@@ -41,31 +40,31 @@ pub(super) fn format_full(incident: &IncidentView) -> String {
 }
 
 /// Formats the cause, the harm and the action, with three facts in all.
-pub(super) fn format_brief(incident: &IncidentView) -> String {
-    let is_ranked = incident.cause == Some(ReportedCause::Known(Cause::ClientsSuffer));
+pub(super) fn format_brief(incident: &Incident<ReportedCause>) -> String {
+    let is_ranked = incident.cause == ReportedCause::Known(Cause::ClientsSuffer);
 
-    // A node of release 0.4 does not rank.
-    let mut facts = incident.top_facts.clone();
+    // A recorded verdict without facts is not ranked.
+    let mut facts = incident.context.top_facts.clone();
     if facts.is_empty() {
-        let error = incident.errors.first().map(ToString::to_string);
+        let error = incident.context.errors.first().map(ToString::to_string);
         facts.extend(error.into_iter().chain(incident.evidence.iter().cloned()));
     }
 
     // A verdict has its own fact about a release, and a first deployment precedes everything.
-    let has_release = incident.facts.iter().any(|fact| fact.kind == EvidenceKind::Release);
-    let change = incident.change.iter().filter(|change| {
+    let has_release = incident.context.facts.iter().any(|fact| fact.kind == EvidenceKind::Release);
+    let change = incident.context.change.iter().filter(|change| {
         let is_first = is_ranked && change.is_new == Some(true);
         !has_release && !is_first
     });
-    let change = change.filter_map(format_change).next();
+    let change = change.map(format_change).next();
     facts.truncate(TOP_FACTS - change.iter().count());
 
     // The title of any other incident is its cause.
-    let has_lead = is_ranked || incident.has_cause;
+    let has_lead = is_ranked || incident.context.has_cause;
     let (lead, others) = facts.split_at(facts.len().min(usize::from(has_lead)));
 
     let beginning = match lead {
-        [cause] if incident.has_cause => {
+        [cause] if incident.context.has_cause => {
             let harm = format!("{}: {}", title(incident), printable(&incident.impact));
             format!("Suspected cause: {}\n  harm  {harm}\n", printable(cause))
         }
@@ -86,9 +85,9 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn incident(fields: Value) -> IncidentView {
+    fn incident(fields: Value) -> Incident<ReportedCause> {
         let mut json = json!({
-            "cause": "clients suffer", "what": "title", "certainty": "likely", "harm": "slow",
+            "cause": "clients suffer", "node": "web", "what": "title", "certainty": "likely", "harm": "slow",
             "evidence": ["a", "b", "c", "d"], "remedy": "restart",
             "errors": [{"service": "web", "message": "KeyError", "count": 1}],
         });
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_of_an_older_node_begins_with_its_error() {
+    fn unranked_verdict_begins_with_its_error() {
         let brief = format_brief(&incident(json!({})));
         assert!(brief.contains("  why   web: KeyError (once)\n  harm"), "{brief}");
         assert_eq!(brief.lines().count(), 6);
@@ -123,7 +122,7 @@ mod tests {
 
     #[test]
     fn suspect_change_takes_the_place_of_the_last_fact_unless_a_fact_has_it() {
-        let change = json!({"at_ms": 0, "what": "A key was changed"});
+        let change = json!({"at_ms": 0, "kind": "key", "thing": "k", "what": "A key was changed"});
 
         let brief = format_brief(&incident(json!({"change": change})));
         assert!(brief.contains("  also  a\n  after 1970"), "{brief}");

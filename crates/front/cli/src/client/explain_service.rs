@@ -1,6 +1,5 @@
 //! `synod explain service`: the incidents, instances, calls and changes of one service.
 
-use super::diagnosis::{ChangeView, DiagnosisView, IncidentView};
 use super::explain::{diagnosis_at, fetch_diagnosis, format_change, format_date, format_diagnosis};
 use super::query::items;
 use super::{ConnectArgs, table, top_service};
@@ -11,7 +10,8 @@ use synod_api_records::usage::{StatementUsage, Statements};
 use synod_cli_base::{line, printable};
 use synod_client::Change;
 use synod_diagnose::{
-    Cause, INCIDENT_NOTES, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX, ReportedCause, ServiceVerdict,
+    Cause, ChangeEvent, INCIDENT_NOTES, Incident, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
+    ServiceVerdict,
 };
 
 /// The number of latest changes shown.
@@ -31,13 +31,13 @@ fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
     let origin = verdict.as_ref().map_or(service, |verdict| &verdict.origin);
     let list = |field: &str| items(&diagnosis[field]).iter();
     let is_relevant = |incident: &&Value| {
-        let IncidentView { cause, node, .. } =
-            IncidentView::deserialize(*incident).unwrap_or_default();
         // A service that fails because of a dependency is named in that dependency's incident.
-        matches!(cause, Some(ReportedCause::Known(cause)) if cause.is_about_service())
-            && (node == service
-                || node == origin
-                || items(&incident["harmed"]).iter().any(|name| name == service))
+        Incident::<Cause>::deserialize(*incident).is_ok_and(
+            |Incident { cause, node, context, .. }| {
+                let is_harmed = context.harmed.iter().any(|name| name == service);
+                cause.is_about_service() && (node == service || node == origin || is_harmed)
+            },
+        )
     };
     let incidents: Vec<&Value> = list("incidents").filter(is_relevant).collect();
 
@@ -128,7 +128,7 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
         println!("{}", super::scoped_json(report, "remedy"));
         return Ok(());
     }
-    println!("{}", format_diagnosis(&DiagnosisView::parse(&report)?, true));
+    println!("{}", format_diagnosis(&report, true)?);
     match usage {
         Ok(usage) => {
             print!("{}", top_service::render(&usage));
@@ -139,9 +139,9 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
     if !changes.is_empty() {
         println!("\nLatest changes:");
     }
-    for change in changes.into_iter().rev().filter_map(|value| ChangeView::deserialize(value).ok())
+    for change in changes.into_iter().rev().filter_map(|value| ChangeEvent::deserialize(value).ok())
     {
-        println!("  {}", format_change(&change).unwrap_or_default());
+        println!("  {}", format_change(&change));
     }
     let time_query = at_ms.map_or(String::new(), |ms| format!("?at={ms}"));
     println!("\nGraphs and logs: /console#services/{}{time_query}", printable(service));
@@ -208,6 +208,7 @@ pub(super) async fn add_note(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::diagnosis::tests::incident;
 
     #[test]
     fn victim_is_shown_the_incident_of_its_origin() {
@@ -215,9 +216,9 @@ mod tests {
             "summary": "Requests to web fail.",
             "verdicts": [{"origin": "db", "suffering": ["web", "db"]}],
             "incidents": [
-                {"cause": "slow disk", "node": "web"},
-                {"cause": "clients suffer", "node": "db"},
-                {"cause": "service down", "node": "wiki"},
+                incident("slow disk", "web", ""),
+                incident("clients suffer", "db", ""),
+                incident("service down", "wiki", ""),
             ],
             "unusual": ["the CPU use of web (instance 0) is 2 cores", "a log line of web2 (web is up)"],
             "unusual_services": [["web"], ["web2"]],

@@ -10,7 +10,7 @@ use synod_client::Access;
 use synod_jobs_client::masking;
 use tokio::task::JoinSet;
 
-/// The reports that quote programs, which an older node does not mask.
+/// The reports that quote programs, which a node may fail to mask.
 const QUOTING_PATHS: [&str; 4] =
     ["/synod/diagnosis", "/synod/changes", "/synod/incidents", "/synod/checks"];
 

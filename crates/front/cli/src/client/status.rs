@@ -1,6 +1,6 @@
 //! `synod status`: prints the status of each member.
 
-use super::diagnosis::DiagnosisView;
+use super::diagnosis::parse;
 use super::node_http::get_body;
 use super::{ConnectArgs, endpoint, explain, explain_service};
 use crate::CliResult;
@@ -12,6 +12,7 @@ use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_api_records::upgrade::{UPGRADE_PATH, UpgradeStatus};
 use synod_cli_base::line;
+use synod_diagnose::{Diagnosis, ReportedCause};
 
 /// Arguments of `synod status`.
 #[derive(Args)]
@@ -55,7 +56,7 @@ impl StatusArgs {
             if self.connect.is_json() {
                 return None;
             }
-            DiagnosisView::parse(&explain::diagnosis_at(&self.connect, None).await.ok()?).ok()
+            parse(&explain::diagnosis_at(&self.connect, None).await.ok()?).ok()
         };
         let members = futures_util::future::join_all(list.members.into_iter().map(fetch_status));
         let (members, diagnosis) = tokio::join!(members, diagnosis);
@@ -80,7 +81,10 @@ impl StatusArgs {
 }
 
 /// Returns the diagnosis's summary and warnings, or else a count of responding nodes.
-fn summary_lines(found: Option<&DiagnosisView>, members: &[MemberStatus]) -> Vec<String> {
+fn summary_lines(
+    found: Option<&Diagnosis<ReportedCause>>,
+    members: &[MemberStatus],
+) -> Vec<String> {
     let Some(found) = found else {
         let statuses: Vec<&pb::StatusResponse> =
             members.iter().filter_map(|l| l.status.as_ref()).collect();
@@ -241,9 +245,10 @@ mod tests {
         );
         let found = json!({
             "summary": "The keyspace has reached its quota (3 of 3 nodes answer, n1 leads).",
+            "incidents": [],
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],
         });
-        let found = DiagnosisView::parse(&found).unwrap();
+        let found = parse(&found).unwrap();
         let text = summary_lines(Some(&found), &lines);
         assert!(text[0].contains("quota") && text[1] == "Warning: n2 ended 3 min ago, killed.");
     }

@@ -2,7 +2,6 @@
 //! quorum, and shows missing data as unknown.
 
 use super::alerts::severity_rank;
-use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
 use super::query::{as_text, fetch_with_warnings, items, sparkline};
 use super::{ConnectArgs, table, top_service};
@@ -15,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io::{IsTerminal, Read, Write as _};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_diagnose::ClientPattern;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
 
@@ -180,7 +180,7 @@ struct ClusterMetrics {
     puts: Vec<f64>,
     reads: Vec<f64>,
     /// The busiest clients, as pairs of node name and request statistics.
-    top_clients: Vec<(String, RequestPattern)>,
+    top_clients: Vec<(String, ClientPattern)>,
     alerts: Vec<Alert>,
     warnings: BTreeSet<String>,
 }
@@ -199,7 +199,7 @@ impl ClusterMetrics {
             fetch_with_warnings(connect, "/api/v1/alerts", &[]),
             async { Ok(fetch_diagnosis(connect, "/synod/diagnosis").await.unwrap_or_default()) },
         )?;
-        for node in DiagnosisView::parse(&diagnosis).unwrap_or_default().nodes {
+        for node in super::diagnosis::parse(&diagnosis).into_iter().flat_map(|found| found.nodes) {
             let patterns =
                 node.signals.unwrap_or_default().top_requests.into_iter().take(TOP_CLIENTS);
             metrics.top_clients.extend(patterns.map(|pattern| (node.name.clone(), pattern)));
@@ -403,8 +403,7 @@ fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
         lines.push(format!("{name:<6} {} {last}/s", sparkline(visible, 0.0, peak)));
     }
     for (node, pattern) in &metrics.top_clients {
-        let RequestPattern { client, call, keys, rate, .. } = pattern;
-        let rate = rate.unwrap_or_default();
+        let ClientPattern { client, call, keys, rate, .. } = pattern;
         lines.push(format!("{node:<10} {client}: {rate:.0}/s {call} {keys}").trim_end().to_owned());
     }
     lines.push(String::new());

@@ -60,7 +60,6 @@ impl Application {
             let values = values.iter().map(observation).collect();
             report = self.tracker.observe(self.now_ms, values, self.calls.clone());
         }
-        report.verdicts.iter_mut().for_each(ServiceVerdict::write);
         report
     }
 }
@@ -74,9 +73,12 @@ fn service_that_fails_from_the_start_is_an_incident_for_good() {
     let mut app = Application::new(&[]);
     let report = app.run(2, &[(ERRORS, "web", 0.26)]);
     let verdict = &report.verdicts[0];
-    assert_eq!(verdict.summary, "Requests to web fail. The problem probably begins at web");
-    assert_eq!(verdict.impact, "the error rate of web is 26 %");
-    assert!(verdict.blind_spots.contains(&"how web behaves when healthy".into()));
+    assert_eq!(
+        verdict.sentences().summary,
+        "Requests to web fail. The problem probably begins at web"
+    );
+    assert_eq!(verdict.sentences().impact, "the error rate of web is 26 %");
+    assert!(verdict.sentences().blind_spots.contains(&"how web behaves when healthy".into()));
     let later_result = app.run(1_000, &[(ERRORS, "web", 0.26)]);
     assert_eq!(later_result.verdicts[0].since_ms, verdict.since_ms);
     assert_eq!(app.run(2, &[(ERRORS, "web", 0.0)]), Report::default());
@@ -93,15 +95,19 @@ fn slow_callee_is_blamed_until_it_recovers() {
     // Longer than the past, which must not absorb the incident.
     let report = app.run(2 * PAST_ROUNDS, &state(0.75, 0.95));
     let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
-    assert_eq!(verdict.summary, "Requests to shop are slow. The problem probably begins at pay");
-    assert!(verdict.impact.starts_with("the latency of shop is 840 ms, usually 90 ms"));
+    assert_eq!(
+        verdict.sentences().summary,
+        "Requests to shop are slow. The problem probably begins at pay"
+    );
+    assert!(verdict.sentences().impact.starts_with("the latency of shop is 840 ms, usually 90 ms"));
     assert!(
         verdict
+            .sentences()
             .evidence
             .contains(&"the CPU use of pay (instance 0) is 0.95 cores, usually 0.03 cores".into())
     );
     assert_eq!(verdict.affected, ["shop", "cart", "pay"]);
-    assert_eq!(verdict.runners_up[0], "cart", "the harm has its latency");
+    assert_eq!(verdict.sentences().runners_up[0], "cart", "the harm has its latency");
     assert_eq!(app.run(2, &state(0.0, 0.03)), Report::default());
 }
 
@@ -134,7 +140,7 @@ fn caller_that_multiplies_its_calls_goes_before_the_service_that_it_overloads() 
     let report = app.run(3, &state(0.9, 1.0, 8.0));
     assert_eq!(origins(&report), ["shop"]);
     let cause = "the calls per request to db of shop is 8, usually 1".to_owned();
-    assert!(report.verdicts[0].evidence.contains(&cause), "{report:?}");
+    assert!(report.verdicts[0].sentences().evidence.contains(&cause), "{report:?}");
 }
 
 #[test]
@@ -151,7 +157,12 @@ fn details_explain_the_origin_and_do_not_accuse_its_victim() {
     app.run(30, &state(0.05, 1.0, 1.0));
     let report = app.run(3, &state(0.9, 5.0, 9_000.0));
     assert_eq!(origins(&report), ["db"]);
-    assert!(report.verdicts[0].evidence.contains(&"the gauge locks of db is 5, usually 1".into()));
+    assert!(
+        report.verdicts[0]
+            .sentences()
+            .evidence
+            .contains(&"the gauge locks of db is 5, usually 1".into())
+    );
 }
 
 #[test]
@@ -207,7 +218,7 @@ fn instance_without_a_past_is_compared_with_its_siblings() {
     let values =
         [(ERRORS, "web", 0.3), (CPU, "web/0", 0.1), (CPU, "web/1", 2.0), (CPU, "web/2", 0.1)];
     let report = Application::new(&[]).run(3, &values);
-    let figure = &report.verdicts[0].evidence[0];
+    let figure = &report.verdicts[0].sentences().evidence[0];
     assert!(figure.starts_with("the CPU use of web (instance 1) is 2 cores"), "{figure}");
     assert!(figure.ends_with("a typical instance has 0.1 cores"), "{figure}");
 }
@@ -217,7 +228,7 @@ fn failures_without_known_calls_are_grouped_by_onset() {
     let samples = [(ERRORS, "a", 1.0), (ERRORS, "b", 0.5)];
     let report = Application::new(&[]).run(3, &samples);
     let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
-    assert!(!verdict.is_probable && verdict.blind_spots[0].contains("call each other"));
+    assert!(!verdict.is_probable && verdict.sentences().blind_spots[0].contains("call each other"));
     let mut app = Application::new(&[]);
     app.run(30, &samples[..1]);
     assert_eq!(origins(&app.run(3, &samples)), ["a", "b"]);
@@ -228,7 +239,7 @@ fn failing_callee_is_blamed_unless_calls_form_a_cycle() {
     let values = [(ERRORS, "web", 1.0), (ERRORS, "db", 1.0)];
     let report = Application::new(&[("web", "db")]).run(2, &values);
     assert_eq!(
-        report.verdicts[0].summary,
+        report.verdicts[0].sentences().summary,
         "Requests to web fail. The problem probably begins at db"
     );
     assert_eq!(report.calls, [("web".to_owned(), "db".to_owned())]);
@@ -259,5 +270,8 @@ fn one_slow_page_is_an_incident_but_a_page_that_was_always_slow_is_not() {
     assert_eq!(app.run(3, &state(0.17)), Report::default(), "it is not three times as slow");
     app.run(PAST_ROUNDS, &state(0.06));
     let report = app.run(3, &state(0.5));
-    assert_eq!(report.verdicts[0].impact, "the latency of cart at web is 500 ms, usually 60 ms");
+    assert_eq!(
+        report.verdicts[0].sentences().impact,
+        "the latency of cart at web is 500 ms, usually 60 ms"
+    );
 }

@@ -29,7 +29,6 @@ fn findings(counters: Vec<(Labels, f64)>) -> MonitorFindings {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-    found.write();
     found
 }
 
@@ -54,8 +53,8 @@ fn failures_are_traced_along_the_caller_label() {
         requests("web", "db", "5xx", 2.0),
     ]);
     let [verdict] = &found.verdicts[..] else { panic!("{found:?}") };
-    assert_eq!(verdict.summary, "Requests to web fail. The problem may begin at db");
-    assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
+    assert_eq!(verdict.sentences().summary, "Requests to web fail. The problem may begin at db");
+    assert!(verdict.sentences().impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
     let suspects = Vec::from_iter(verdict.candidates.iter().map(String::as_str));
     assert_eq!(suspects, ["db", "web"]);
     assert_eq!(Vec::from_iter(found.criteria.iter().map(|one| &*one.0.service)), suspects);
@@ -96,9 +95,12 @@ fn summaries(always: Vec<(Labels, f64)>, recent: Vec<(Labels, f64)>) -> Vec<Stri
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-    found.write();
     assert_eq!(found.problem, None);
-    found.verdicts.iter().map(|one| format!("{}: {}", one.summary, one.impact)).collect()
+    found
+        .verdicts
+        .iter()
+        .map(|one| format!("{}: {}", one.sentences().summary, one.sentences().impact))
+        .collect()
 }
 
 fn counter(name: &str, label: (&str, &str), rate: f64) -> (Labels, f64) {
@@ -136,8 +138,7 @@ fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-    found.write();
-    assert!(found.verdicts[0].impact.starts_with("the 4xx share of web"), "{found:?}");
+    assert!(found.verdicts[0].sentences().impact.starts_with("the 4xx share of web"), "{found:?}");
 }
 
 /// A source of which one counter stops a minute before [`NOW_MS`].
@@ -206,10 +207,9 @@ fn incident_of_a_quiet_service_does_not_outlast_its_outage_by_minutes() {
     let outage = vec![requests("web", "db", "5xx", 0.5), seconds("sum", "1", 2.0)];
     let source = Past(Counters(always), Counters(outage));
     let impacts = |at_ms| {
-        let mut found = run_round(&mut replay(&source, at_ms, None).unwrap(), &source, at_ms, None);
-        found.write();
+        let found = run_round(&mut replay(&source, at_ms, None).unwrap(), &source, at_ms, None);
         assert_eq!(found.problem, None);
-        found.verdicts.into_iter().map(|verdict| verdict.impact).collect::<String>()
+        found.verdicts.into_iter().map(|verdict| verdict.sentences().impact).collect::<String>()
     };
     let during = impacts(NOW_MS - 75_000);
     assert!(
@@ -269,8 +269,7 @@ fn one_failing_order_in_70_s_is_an_incident_only_at_night() {
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-        found.write();
-        Vec::from_iter(found.verdicts.into_iter().map(|one| one.summary))
+        Vec::from_iter(found.verdicts.into_iter().map(|one| one.sentences().summary))
     };
     assert!(verdicts(0.05)[0].starts_with("Some requests to web fail"));
     assert_eq!(verdicts(5.0), [""; 0]);
@@ -327,7 +326,6 @@ fn applications_share_no_verdict_even_on_a_saturated_machine() {
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs);
-        found.write();
         found.verdicts
     };
     assert_eq!(verdicts(["shop", "shop"], ["n1", "n2"]).len(), 1);
@@ -360,9 +358,11 @@ fn applications_on_a_lost_machine_share_a_verdict() {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs.into());
-    found.write();
     assert_eq!(found.verdicts.len(), 1, "{found:?}");
-    assert!(found.verdicts[0].summary.ends_with("may begin at the machine n1"), "{found:?}");
+    assert!(
+        found.verdicts[0].sentences().summary.ends_with("may begin at the machine n1"),
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -375,7 +375,6 @@ fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
     let example = ErrorExample { service: "web".into(), id: "1".into(), ..Default::default() };
     let reader = Reader::new(&source, NOW_MS);
     complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
-    found.write();
     assert!(found.verdicts.is_empty() && found.inquiries[0].errors.len() == 1, "{found:?}");
 }
 
@@ -414,8 +413,7 @@ fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     measure(&mut found, &mut state, Reader::new(&source, NOW_MS), vec![stored.clone()]);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-    found.write();
-    assert_eq!(found.verdicts[0].impact, "the latest requests to web are still slow");
+    assert_eq!(found.verdicts[0].sentences().impact, "the latest requests to web are still slow");
     assert_eq!(found.criteria, [(stored, Recovery::Failing)]);
 }
 

@@ -113,9 +113,8 @@ fn diagnose(audience: &Audience) -> Diagnosis {
         related: names.map(String::from).into(),
         ..ServiceVerdict::default()
     };
-    let mut findings =
+    let findings =
         MonitorFindings { verdicts: vec![verdict], anomalies: facts, ..MonitorFindings::default() };
-    findings.write();
     node.signals.as_mut().unwrap().verdicts = findings.outlines();
 
     audience.diagnose(vec![node], names.map(service).into(), findings)
@@ -155,15 +154,39 @@ fn team_sees_a_fact_that_names_a_foreign_service_only_if_it_calls_that() {
 }
 
 #[test]
+fn sentences_that_arrive_beside_facts_are_shown_to_nobody() {
+    let verdict = ServiceVerdict {
+        origin: "web".into(),
+        affected: vec!["web".into()],
+        headline: "Requests to web fail".into(),
+        given: Sentences { undo: SECRET.into(), ..Sentences::default() },
+        ..ServiceVerdict::default()
+    };
+    let mut nodes = crate::diagnosis::tests::cluster();
+    nodes[1].signals.as_mut().unwrap().verdicts = vec![verdict.clone()];
+    let findings = MonitorFindings { verdicts: vec![verdict], ..MonitorFindings::default() };
+
+    for audience in [team("web"), metrics_reader()] {
+        let found = audience.diagnose(nodes.clone(), Vec::new(), findings.clone());
+
+        assert!(found.incidents[0].summary.starts_with("Requests to web fail"), "{found:?}");
+        assert!(!format!("{found:?}").contains(SECRET), "{found:?}");
+    }
+}
+
+#[test]
 fn sentences_of_an_older_release_are_shown_only_to_readers_of_all_jobs() {
     let line = || format!("words that no release has had, about {SECRET}");
     let verdict = ServiceVerdict {
         origin: "web".into(),
         affected: vec!["web".into()],
-        summary: "Requests to web fail. The problem may begin at web or at blog".into(),
-        impact: line(),
-        evidence: vec![line()],
-        runners_up: vec![line()],
+        given: Sentences {
+            summary: "Requests to web fail. The problem may begin at web or at blog".into(),
+            impact: line(),
+            evidence: vec![line()],
+            runners_up: vec![line()],
+            ..Sentences::default()
+        },
         ..ServiceVerdict::default()
     };
     let findings = MonitorFindings {
@@ -207,7 +230,7 @@ fn team_sees_its_own_faults_and_no_other_name() {
         let found = diagnose(&team(own));
         let causes: Vec<Cause> = found.incidents.iter().map(|one| one.cause).collect();
         assert_eq!(causes, [Cause::ServiceDown, Cause::ClientsSuffer]);
-        assert_eq!(found.verdicts[0].undo, format!("repair {own}"));
+        assert_eq!(found.verdicts[0].sentences().undo, format!("repair {own}"));
         assert_eq!(found.incidents[1].context.errors[0].message, marker(own));
         let past = diagnose(&Audience::unrestricted()).incidents.into_iter();
         let past: Vec<_> = past.filter_map(|one| team(own).limit_past_incident(one)).collect();
@@ -236,8 +259,7 @@ fn team_gets_only_its_own_part_of_an_inquiry() {
         errors: vec![QuotedError { service: "blog-web".into(), ..QuotedError::default() }],
         ..ServiceVerdict::default()
     };
-    let mut findings = MonitorFindings { inquiries: vec![inquiry], ..MonitorFindings::default() };
-    findings.write();
+    let findings = MonitorFindings { inquiries: vec![inquiry], ..MonitorFindings::default() };
     let failures = names.map(|service| sites::FailingRoute { service, ..Default::default() });
     let mut nodes = crate::diagnosis::tests::cluster();
     nodes[0].signals.as_mut().unwrap().sites =
