@@ -2,17 +2,12 @@
 
 use crate::replica::Replica;
 use crate::service::JobApi;
-use serde::Deserialize;
 use synod_api_records::routes::ROUTES;
 use synod_diagnose::{PROBE_REPORTS, ProbeReport};
 use synod_http::Caller;
 use synod_jobs::JobError;
+use synod_jobs::api::LagRequest;
 use synod_kv_coordination::prefix_range;
-
-#[derive(Deserialize)]
-pub(super) struct LagRequest {
-    routes: Vec<String>,
-}
 
 fn lagging(replica: &Replica, routes: &[String]) -> Result<Vec<String>, JobError> {
     let mut revision = 0;

@@ -5,12 +5,11 @@ use crate::access::Permissions;
 use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use crate::writes::transaction;
-use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use synod_client::{Change, Condition};
 use synod_http::Caller;
-use synod_jobs::model::history::{self, Author, Commit, Entry, Kind, Query, Setting, Verb};
+use synod_jobs::model::history::{self, Author, Commit, Entry, Kind, Page, Query, Setting, Verb};
 use synod_jobs::model::state::keys;
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, UserId};
@@ -119,14 +118,11 @@ async fn store_command(keyspace: Keyspace, job: String, mut entry: Entry) -> Res
 }
 
 impl JobApi {
-    pub(crate) async fn history(&self, query: Query, caller: &Caller) -> Result<Value, JobError> {
+    pub(crate) async fn history(&self, query: Query, caller: &Caller) -> Result<Page, JobError> {
         let read = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| query.answer(replica.reader(), visibility))
         });
-        let page = read.await?;
-
-        let entries = Vec::from_iter(page.entries.iter().map(Entry::to_json));
-        Ok(json!({ "entries": entries, "has_more": page.has_more }))
+        read.await
     }
 }
 
@@ -134,6 +130,7 @@ impl JobApi {
 mod tests {
     use super::*;
     use bytes::Bytes;
+    use serde_json::json;
     use synod_jobs::model::releases::secret_file;
     use synod_jobs::{Entries, ReadRange, VolumeRecord};
     use synod_kv_coordination::file::FilePath;

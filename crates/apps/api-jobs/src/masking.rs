@@ -8,69 +8,70 @@
 use crate::service::{JobApi, parse};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use synod_http::Caller;
 use synod_jobs::JobError;
-use synod_jobs::api::{ReadResponse, ReleasesRequest};
+use synod_jobs::api::ReadResponse;
+use synod_jobs::api::methods::{History, Method, Read, Releases};
 use synod_jobs::logs::{LogFilter, LogPage, LoggedError, Matches, group_errors, parse_run};
-use synod_jobs::masking::MaskedLogs;
+use synod_jobs::masking::{FIELD, MaskedLogs};
 use synod_jobs::model::state::keys;
 use synod_jobs_secrets::{KnownSecrets, mask_prose};
 use synod_notify::{mask, mask_line};
 
+/// What is to be masked in a response of the job API.
+#[derive(PartialEq, Debug)]
+pub(crate) enum Masking {
+    Records,
+    Releases { application: String },
+    History,
+}
+
+impl Masking {
+    /// Removes the field by which a request asks for masking. Fails if the method cannot comply.
+    pub fn take_from(request: &mut Value, method: &str) -> Result<Option<Masking>, JobError> {
+        let field = request.as_object_mut().and_then(|fields| fields.remove(FIELD));
+        if !field.map_or(Ok(false), parse::<bool>)? {
+            return Ok(None);
+        }
+
+        match method {
+            Read::NAME => Ok(Some(Masking::Records)),
+            Releases::NAME => {
+                Ok(Some(Masking::Releases { application: parse(request["application"].clone())? }))
+            }
+            History::NAME => Ok(Some(Masking::History)),
+            _ => Err(JobError::Invalid(format!("the method {method:?} has no masked response"))),
+        }
+    }
+
+    fn apply(self, mut response: Value, known: &KnownSecrets) -> Result<Value, String> {
+        match self {
+            Masking::Records => {
+                return mask_records(parse(response).map_err(|e| e.to_string())?, known);
+            }
+            Masking::Releases { application } => {
+                for release in response.as_array_mut().into_iter().flatten() {
+                    mask_prose(release, &known.of_application(&application)?);
+                }
+            }
+            Masking::History => {
+                for entry in response["entries"].as_array_mut().into_iter().flatten() {
+                    let owner = entry["application"].as_str().ok_or("an entry has no owner")?;
+                    let secrets = known.of_application(owner)?;
+                    mask_prose(entry, &secrets);
+                }
+            }
+        }
+        Ok(response)
+    }
+}
+
 impl JobApi {
-    async fn with_secrets(
-        &self,
-        work: impl FnOnce(&KnownSecrets) -> Result<Value, String> + Send + 'static,
-    ) -> Result<Value, JobError> {
+    pub(crate) async fn mask(&self, masking: Masking, response: Value) -> Result<Value, JobError> {
         let secrets = self.secrets.clone();
-        let done =
-            synod_task::spawn_blocking(move || secrets.current().and_then(|known| work(&known)));
+        let done = synod_task::spawn_blocking(move || {
+            secrets.current().and_then(|known| masking.apply(response, &known))
+        });
         done.await.unwrap_or_else(|e| Err(e.to_string())).map_err(JobError::Invalid)
-    }
-
-    pub(super) async fn masked_read(
-        &self,
-        request: Value,
-        caller: &Caller,
-    ) -> Result<Value, JobError> {
-        let response = self.read(parse(request)?, caller).await?;
-        self.with_secrets(move |known| mask_records(response, known)).await
-    }
-
-    pub(super) async fn masked_releases(
-        &self,
-        request: Value,
-        caller: &Caller,
-    ) -> Result<Value, JobError> {
-        let request: ReleasesRequest = parse(request)?;
-        let application = request.application.clone();
-        let mut releases = json!(self.releases(request, caller).await?);
-
-        let masked = self.with_secrets(move |known| {
-            for release in releases.as_array_mut().into_iter().flatten() {
-                mask_prose(release, &known.of_application(&application)?);
-            }
-            Ok(releases)
-        });
-        masked.await
-    }
-
-    pub(super) async fn masked_history(
-        &self,
-        request: Value,
-        caller: &Caller,
-    ) -> Result<Value, JobError> {
-        let mut page = self.history(parse(request)?, caller).await?;
-
-        let masked = self.with_secrets(move |known| {
-            for entry in page["entries"].as_array_mut().into_iter().flatten() {
-                let application = entry["application"].as_str().ok_or("an entry has no owner")?;
-                let secrets = known.of_application(application)?;
-                mask_prose(entry, &secrets);
-            }
-            Ok(page)
-        });
-        masked.await
     }
 }
 
@@ -128,4 +129,28 @@ pub(crate) fn mask_logs(
     let mut page = matches.into_page();
     page.truncated |= found.truncated && filter.tail != Some(page.lines.len());
     Ok(MaskedLogs { page, errors, warnings })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::api::methods::Operations;
+    use synod_jobs::masking::METHODS;
+
+    #[test]
+    fn request_for_masking_is_obeyed_or_refused() {
+        let asking = |masked: Value| json!({ "application": "shop", "masked": masked });
+
+        for method in METHODS {
+            let mut request = asking(json!(true));
+            assert!(Masking::take_from(&mut request, method).unwrap().is_some(), "{method}");
+            assert_eq!(request, json!({ "application": "shop" }));
+
+            assert_eq!(Masking::take_from(&mut request, method).unwrap(), None);
+            assert!(Masking::take_from(&mut asking(json!("yes")), method).is_err());
+        }
+
+        // Its request ignores unknown fields.
+        assert!(Masking::take_from(&mut asking(json!(true)), Operations::NAME).is_err());
+    }
 }

@@ -4,16 +4,15 @@ use crate::logs::fetch_output;
 use crate::service::JobApi;
 use crate::tickets::{self, TicketSigner};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::{Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use synod_http::Caller;
 use synod_jobs::api::{
-    GetRequest, ListRequest, OutputRequest, PlanRequest, ReadEntry, ReadRequest, ReadResponse,
-    WAIT_MS_MAX,
+    GetRequest, GetResponse, ListRequest, ListResponse, OutputRequest, OutputResponse, PlanRequest,
+    ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX,
 };
 use synod_jobs::{
-    Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, dry_run, now_ms,
+    DryRun, Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, dry_run, now_ms,
 };
 use tokio::time::Instant;
 
@@ -98,7 +97,7 @@ impl JobApi {
         &self,
         request: GetRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<GetResponse, JobError> {
         let GetRequest { name, fingerprint: seen, wait_ms } = request;
         let scope = Scope::Job(name.clone());
         let has_changed = self.wait_for_change(&scope, seen.as_ref(), wait_ms, caller).await?;
@@ -112,17 +111,20 @@ impl JobApi {
                     replica.blocked_reasons(&view, visibility)?
                 });
                 view.check_job_readable(&name).map_err(JobError::Invalid)?;
-let stored =
+
+                let stored =
                     view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
-                let is_service = stored.record.job.is_service;
-                Ok(json!({
-                    "status": view.status_json(stored, now_ms()),
-                    "revision": stored.modified,
-                    "fingerprint": fingerprint(&entries),
-                    "is_healthy": is_service && !stored.record.rollout.in_progress
-                        && view.healthy_count(&stored.record) == view.desired_count(&stored.record.job),
-                    "failure": is_service.then(|| view.failure(&stored.record, now_ms())),
-                }))
+                let record = &stored.record;
+                let is_service = record.job.is_service;
+                Ok(GetResponse {
+                    status: view.status_json(stored, now_ms()),
+                    revision: stored.modified,
+                    fingerprint: fingerprint(&entries),
+                    is_healthy: is_service
+                        && !record.rollout.in_progress
+                        && view.healthy_count(record) == view.desired_count(&record.job),
+                    failure: is_service.then(|| view.failure(record, now_ms())).flatten(),
+                })
             })
         });
         get.await
@@ -133,27 +135,27 @@ let stored =
         &self,
         ListRequest { after, application }: ListRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<ListResponse, JobError> {
         let scope = Scope::Page { after, application };
         let list = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
                 let mut view = replica.view(&scope, visibility)?;
                 view.blocked_reasons = Some(replica.blocked_reasons(&view, visibility)?);
-                let jobs: Vec<Value> =
-                    view.jobs.values().map(|job| view.status_json(job, now_ms())).collect();
-                Ok(json!({ "jobs": jobs, "next": view.jobs.keys().nth(PAGE_JOBS_MAX - 1) }))
+                Ok(ListResponse {
+                    jobs: view.jobs.values().map(|job| view.status_json(job, now_ms())).collect(),
+                    next: view.jobs.keys().nth(PAGE_JOBS_MAX - 1).cloned(),
+                })
             })
         });
         list.await
     }
 
-    /// Returns the next part of the output of a task's latest run. `run` is null if the task has not
-    /// run, or if this node cannot fetch its output.
+    /// Returns the next part of the output of a task's latest run.
     pub(super) async fn output(
         &self,
         OutputRequest { name, task, stderr, offset }: OutputRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<OutputResponse, JobError> {
         let location = self.with_state(caller, move |replica, permissions| {
             let scope = Scope::Job(name.clone());
             let view =
@@ -162,7 +164,7 @@ let stored =
             view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
             Ok(view.output_location(&name, task))
         });
-        let Some((address, run)) = location.await? else { return Ok(json!({ "run": null })) };
+        let Some((address, run)) = location.await? else { return Ok(OutputResponse::default()) };
         let ticket = tickets::issue(&TicketSigner::from_keyspace(&self.keyspace), &run, now_ms());
         let ticket = ticket.unwrap_or_default();
         let stream = if stderr { "stderr" } else { "stdout" };
@@ -170,10 +172,12 @@ let stored =
         let query = format!("task={encoded}&ticket={ticket}&stream={stream}&from={offset}");
         let fetch = fetch_output(&self.output_access, &address, &query, OUTPUT_BYTES_MAX);
         Ok(match tokio::time::timeout(OUTPUT_TIMEOUT, fetch).await {
-            Ok(Some((offset, bytes))) => {
-                json!({ "run": run, "offset": offset, "data": BASE64_STANDARD.encode(bytes) })
-            }
-            _ => json!({ "run": null }),
+            Ok(Some((offset, bytes))) => OutputResponse {
+                run: Some(run),
+                offset: Some(offset),
+                data: Some(BASE64_STANDARD.encode(bytes)),
+            },
+            _ => OutputResponse::default(),
         })
     }
 
@@ -182,7 +186,7 @@ let stored =
         &self,
         PlanRequest { job }: PlanRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<DryRun, JobError> {
         job.validate().map_err(JobError::Invalid)?;
         let plan = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
@@ -191,7 +195,7 @@ let stored =
                     permissions.check_job(&view, &job)?;
                 }
                 view.check_planned_quotas(&job).map_err(JobError::Invalid)?;
-                Ok(json!(dry_run(&view, &job, visibility)))
+                Ok(dry_run(&view, &job, visibility))
             })
         });
         plan.await

@@ -4,13 +4,15 @@
 use crate::access::Permissions;
 use crate::releases::{files, on_behalf_of};
 use crate::replica::Replica;
-use crate::service::{JobApi, job_error};
+use crate::service::{JobApi, job_error, parse};
 use crate::writes::transaction;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_http::Caller;
+use synod_jobs::api::{
+    ForecastReport, PauseRequest, RemediesRequest, RemediesResponse, RemedyReport, RemedySwitch,
+};
 use synod_jobs::model::releases::{Cluster, ReleaseRequest, Submission, submit};
 use synod_jobs::{JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
 use synod_kv_coordination::{JOBS, Principal, prefix_range};
@@ -190,24 +192,12 @@ pub fn start(keyspace: &Keyspace, observe: ObserveFn) {
     keyspace.jobs().add(Healer { keyspace: keyspace.clone(), observe });
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ListRequest {
-    application: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct PauseRequest {
-    is_paused: bool,
-}
-
 /// Lists the remedies, oldest first, and the forecasts. Each item has its fields and its sentences.
 fn report(
     replica: &Replica,
     visibility: Visibility<'_>,
     application: Option<&str>,
-) -> Result<Value, JobError> {
+) -> Result<RemediesResponse, JobError> {
     let now_ms = now_ms();
     let sees_all = matches!(visibility, Visibility::All);
     let is_shown = |owner: &str| {
@@ -225,35 +215,37 @@ fn report(
     };
     let mut remedies = Vec::new();
     for remedy in ledger.remedies(&jobs).filter(|remedy| is_shown(&remedy.application)) {
-        let mut json = json!(remedy);
-        json["summary"] = remedy.summary().into();
-        json["details"] = remedy.details().into();
-        json["needs_help"] = ledger.unhelped(&jobs).any(|other| other == remedy).into();
-        remedies.push(json);
+        remedies.push(RemedyReport {
+            summary: remedy.summary(),
+            details: remedy.details(),
+            needs_help: ledger.unhelped(&jobs).any(|other| other == remedy),
+            record: parse(json!(remedy))?,
+        });
     }
 
     let mut forecasts = Vec::new();
     for forecast in read_forecasts(replica.reader())? {
         if forecast.ended_ms.is_none() && is_shown(&forecast.application) {
-            let mut json = json!(forecast);
-            json["left_ms"] = forecast.left_ms(now_ms).into();
-            json["summary"] = forecast.summary(now_ms).into();
-            json["advice"] = forecast.advice().into();
-            forecasts.push(json);
+            forecasts.push(ForecastReport {
+                summary: forecast.summary(now_ms),
+                advice: forecast.advice(),
+                left_ms: forecast.left_ms(now_ms),
+                record: parse(json!(forecast))?,
+            });
         }
     }
 
-    let switch =
-        Switch { user: ledger.switch.user.clone().filter(|_| sees_all), ..ledger.switch.clone() };
-    Ok(json!({ "switch": switch, "remedies": remedies, "forecasts": forecasts }))
+    let Switch { is_paused, user, at_ms } = ledger.switch.clone();
+    let switch = RemedySwitch { is_paused, user: user.filter(|_| sees_all), at_ms };
+    Ok(RemediesResponse { switch, remedies, forecasts })
 }
 
 impl JobApi {
     pub(crate) async fn remedies(
         &self,
-        request: ListRequest,
+        request: RemediesRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<RemediesResponse, JobError> {
         let read = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
                 report(replica, visibility, request.application.as_deref())
@@ -266,7 +258,7 @@ impl JobApi {
         &self,
         request: PauseRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<RemedySwitch, JobError> {
         let check = |permissions: Permissions<'_>| match permissions
             .has_permission(&prefix_range(JOBS.as_bytes()), KeyPermission::Write)
         {
@@ -280,6 +272,8 @@ impl JobApi {
         let switch = Switch { is_paused: request.is_paused, user, at_ms: now_ms() };
         let method = if switch.is_paused { "PauseRemedies" } else { "ResumeRemedies" };
         self.commit_for(caller, transaction(&[], &[switch.put()]), (method, ""), check).await?;
-        Ok(json!(switch))
+
+        let Switch { is_paused, user, at_ms } = switch;
+        Ok(RemedySwitch { is_paused, user, at_ms })
     }
 }

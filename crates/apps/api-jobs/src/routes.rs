@@ -4,13 +4,14 @@ use crate::access::Permissions;
 use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 use synod_api_records::console::{HOST_KEY, check_route};
 use synod_api_records::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
 use synod_api_records::routes::{ROUTES, RouteTarget, StoredRoutes, read_route, route_key};
 use synod_http::Caller;
-use synod_jobs::model::releases::{Cluster, Submission};
+use synod_jobs::api::{Empty, RoutesResponse};
+use synod_jobs::model::releases::{BalancerPorts, Cluster, Submission};
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
@@ -171,14 +172,14 @@ impl JobApi {
     }
 
     /// Returns the targets of the routes that lead to the caller's applications, by route.
-    pub(super) async fn routes(&self, caller: &Caller) -> Result<Value, JobError> {
+    pub(super) async fn routes(&self, caller: &Caller) -> Result<RoutesResponse, JobError> {
         let all_routes = self.read_routes(prefix_range(ROUTES.as_bytes())).await?;
         let services =
             all_routes.iter().map(|route| service_of(route).unwrap_or_default()).collect();
         let owners = self.owners(services, caller).await?;
         let users = self.keyspace.users();
         let permissions = Permissions { users: &users, principal: &caller.identity };
-        let mut routes = Map::new();
+        let mut routes = BTreeMap::new();
         for (route, (service, owner)) in all_routes.iter().zip(owners) {
             let owner = owner.or_else(|| permissions.owner_of_name(&service));
             if owner.is_some_and(|owner| permissions.has_application(&owner, KeyPermission::Read)) {
@@ -186,7 +187,7 @@ impl JobApi {
                 routes.insert(name, synod_facts::decode(&route.key, &route.value)?);
             }
         }
-        Ok(json!({ "routes": routes }))
+        Ok(RoutesResponse { routes })
     }
 
     /// Lets a caller who has any application ask about the balancers.
@@ -204,13 +205,12 @@ impl JobApi {
     }
 
     /// Returns the ports at which the public balancers listen.
-    pub(super) async fn balancer_ports(&self, caller: &Caller) -> Result<Value, JobError> {
+    pub(super) async fn balancer_ports(&self, caller: &Caller) -> Result<BalancerPorts, JobError> {
         let store = self.keyspace.users();
         let ports = self.with_balancers(caller, move |cluster| {
             cluster.balancer_ports(|user| store.users.contains_key(user))
         });
-        let ports = ports.await?;
-        Ok(json!(ports))
+        ports.await
     }
 
     /// Sets or removes routes, all or none.
@@ -218,7 +218,7 @@ impl JobApi {
         &self,
         mut request: RouteChanges,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<Empty, JobError> {
         if !(1..=CHANGES_MAX).contains(&request.targets.len()) {
             return Err(JobError::Invalid(format!("expected 1 to {CHANGES_MAX} routes")));
         }
@@ -285,7 +285,7 @@ impl JobApi {
             conditions.push(txn::unwritten_since(prefix_range(ROUTES.as_bytes()), revision));
             let write = txn::change_if(conditions, writes.clone());
             if self.commit_for(caller, write, ("RouteWrite", names.as_str()), check).await? {
-                return Ok(json!({}));
+                return Ok(Empty {});
             }
         }
         Err(JobError::Invalid(format!("the route for {names} was changed concurrently; try again")))

@@ -2,18 +2,21 @@
 
 use crate::Config;
 use crate::access::{self, Permissions};
+use crate::masking::Masking;
 use crate::replica::{Replica, unavailable};
 use crate::spec::{complete_spec, read_request};
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+use synod_changes::routes::{SetCertificate, SetRoutes};
 use synod_facts::ErrorKind;
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
-use synod_jobs::JobError;
+use synod_jobs::api::methods::*;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
+use synod_jobs::{JobChange, JobError};
 use synod_jobs_secrets::SecretCache;
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
@@ -71,6 +74,23 @@ fn permission(_: &Request) -> RequiredAccess {
     RequiredAccess::User
 }
 
+/// Matches a method's name. Each arm gets the method's request, and must yield its response.
+macro_rules! match_method {
+    ($name:ident, $json:ident; $($method:ident($request:pat) => $response:expr,)*) => {
+        match $name {
+            $($method::NAME => {
+                let $request = parse::<<$method as Method>::Request>($json)?;
+                let response: <$method as Method>::Response = $response;
+                Ok(json!(response))
+            })*
+            other => {
+                let reason = format!("the job API has no method {other:?}");
+                Err(JobError::refused(ErrorKind::UnknownMethod, reason))
+            }
+        }
+    };
+}
+
 impl JobApi {
     /// Registers the API.
     pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, config: &Config) -> JobApi {
@@ -102,13 +122,14 @@ impl JobApi {
 
     async fn handle(self, request: Request, caller: Caller) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let is_release = head.uri.path().strip_prefix(JOB_API_PATH) == Some("release");
+        let method = head.uri.path().strip_prefix(JOB_API_PATH).unwrap_or_default();
+        let is_release = method == Release::NAME;
         let limit = if is_release { crate::releases::REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let body = match read_body(body, limit).await {
             Ok(body) => body,
             Err(e) => return e.into(),
         };
-        if head.method != Method::POST {
+        if head.method != http::Method::POST {
             return error_response(&JobError::Invalid(
                 "the job API accepts only POST requests".into(),
             ));
@@ -117,7 +138,6 @@ impl JobApi {
             Ok(request) => request,
             Err(error) => return error_response(&error),
         };
-        let method = head.uri.path().strip_prefix(JOB_API_PATH).unwrap_or_default();
         let name = request["name"]
             .as_str()
             .or(request["job"]["name"].as_str())
@@ -127,7 +147,7 @@ impl JobApi {
         let waits = request["wait_ms"].as_u64() > Some(0);
         let batch = head.uri.query().and_then(|query| query.strip_prefix("batch=")?.parse().ok());
         let mut response = match self.dispatch(method, request, batch.unwrap_or(0), &caller).await {
-            Ok(json) => respond(StatusCode::OK, "application/json", json),
+            Ok(json) => respond(StatusCode::OK, "application/json", json.to_string()),
             Err(error) => {
                 if matches!(error, JobError::Denied(_)) {
                     access::log_denied(&caller, head.uri.path(), &name);
@@ -147,67 +167,76 @@ impl JobApi {
         mut request: Value,
         batch: u64,
         caller: &Caller,
-    ) -> Result<String, JobError> {
+    ) -> Result<Value, JobError> {
+        let masking = Masking::take_from(&mut request, method)?;
+
         if let Some(spec) = request.get_mut("job") {
             complete_spec(spec)?;
         }
         let services = request.pointer_mut("/intent/deploy/services").and_then(Value::as_array_mut);
         let specs = services.into_iter().flatten().filter_map(|service| service.get_mut("spec"));
         specs.filter(|spec| !spec.is_null()).try_for_each(complete_spec)?;
+
         self.keyspace.barrier().await.map_err(job_error)?;
-        if matches!(method, "deploy" | "revert") {
-            self.await_upgrade().await?;
-        }
         let request = self.restore_hidden(request, caller).await?;
 
-        let response = match method {
-            "ping" => {
-                let permissions =
-                    Permissions { users: &self.keyspace.users(), principal: &caller.identity };
-                json!(PingResponse {
-                    reads_all_images: Some(permissions.reads_all_images()),
-                    is_confined: permissions.is_confined(),
-                    is_upgraded: self.is_upgraded(),
-                })
+        if CHANGES.contains(&method) {
+            let change: JobChange = parse(json!({ method: request }))?;
+            if matches!(change, JobChange::Deploy { .. } | JobChange::Revert { .. }) {
+                self.await_upgrade().await?;
             }
-            "read" => json!(self.read(parse(request)?, caller).await?),
-            "get" => self.get(parse(request)?, caller).await?,
-            "list" => self.list(parse(request)?, caller).await?,
-            "output" => self.output(parse(request)?, caller).await?,
-            "plan" => self.plan(parse(request)?, caller).await?,
-            "image" => self.image(parse(request)?, caller).await?,
-            "submit" | "deploy" | "revert" | "stop" | "remove-volume" | "adopt-volume"
-            | "cancel-load" | "drain" | "forget-node" | "set-application" | "set-queue"
-            | "set-licences" | "restart-instance" => {
-                json!(self.change(parse(json!({ method: request }))?, batch, caller).await?)
-            }
-            "applications" => json!(self.applications(parse(request)?, caller).await?),
-            "release" => json!(self.release(parse(request)?, caller).await?),
-            "releases" => json!(self.releases(parse(request)?, caller).await?),
-            "forget-releases" => json!(self.forget_releases(parse(request)?, caller).await?),
-            "operate" => json!(self.operate(parse(request)?, caller).await?),
-            "operations" => json!(self.operations(parse(request)?, caller).await?),
-            "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
-            "history" => self.history(parse(request)?, caller).await?,
-            "remedies" => self.remedies(parse(request)?, caller).await?,
-            "pause-remedies" => self.pause_remedies(parse(request)?, caller).await?,
-            "discard-record" => json!(self.discard_record(parse(request)?, caller).await?),
-            "open-saved" => json!(self.open_saved(parse(request)?, caller)?),
-            "balancer-ports" => self.balancer_ports(caller).await?,
-            "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
-            "probe-routes" => json!(self.probe_routes(parse(request)?, caller).await?),
-            "masked-read" => self.masked_read(request, caller).await?,
-            "masked-releases" => self.masked_releases(request, caller).await?,
-            "masked-history" => self.masked_history(request, caller).await?,
-            "routes" => self.routes(caller).await?,
-            "set-routes" => self.change_routes(parse(request)?, caller).await?,
-            "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),
-            _ => {
-                let reason = format!("the job API has no method {method:?}");
-                return Err(JobError::refused(ErrorKind::UnknownMethod, reason));
-            }
-        };
-        Ok(response.to_string())
+            return Ok(json!(self.change(change, batch, caller).await?));
+        }
+
+        let response = self.answer(method, request, caller).await?;
+        match masking {
+            Some(masking) => self.mask(masking, response).await,
+            None => Ok(response),
+        }
+    }
+
+    async fn answer(&self, method: &str, json: Value, caller: &Caller) -> Result<Value, JobError> {
+        match_method! { method, json;
+            Ping(_) => self.ping(caller),
+            Read(request) => self.read(request, caller).await?,
+            Get(request) => self.get(request, caller).await?,
+            List(request) => self.list(request, caller).await?,
+            Output(request) => self.output(request, caller).await?,
+            Plan(request) => self.plan(request, caller).await?,
+            Image(request) => self.image(request, caller).await?,
+            Applications(request) => self.applications(request, caller).await?,
+            History(query) => self.history(query, caller).await?,
+            DiscardRecord(request) => self.discard_record(request, caller).await?,
+
+            Release(request) => self.release(request, caller).await?,
+            Releases(request) => self.releases(request, caller).await?,
+            ForgetReleases(request) => self.forget_releases(request, caller).await?,
+
+            Operate(request) => self.operate(request, caller).await?,
+            Operations(query) => self.operations(query, caller).await?,
+            CancelOperation(query) => self.cancel_operation(query, caller).await?,
+            OpenSaved(saved) => self.open_saved(saved, caller)?,
+
+            Remedies(request) => self.remedies(request, caller).await?,
+            PauseRemedies(request) => self.pause_remedies(request, caller).await?,
+
+            Routes(_) => self.routes(caller).await?,
+            SetRoutes(changes) => self.change_routes(changes, caller).await?,
+            SetCertificate(request) => self.set_certificate(request, caller).await?,
+            ProbeRoutes(request) => self.probe_routes(request, caller).await?,
+            BalancerPorts(_) => self.balancer_ports(caller).await?,
+            LaggingBalancers(request) => self.lagging_balancers(request, caller).await?,
+        }
+    }
+
+    fn ping(&self, caller: &Caller) -> PingResponse {
+        let users = self.keyspace.users();
+        let permissions = Permissions { users: &users, principal: &caller.identity };
+        PingResponse {
+            reads_all_images: permissions.reads_all_images(),
+            is_confined: permissions.is_confined(),
+            is_upgraded: self.is_upgraded(),
+        }
     }
 
     /// Runs `work` on a blocking thread, with the latest state and the caller's current

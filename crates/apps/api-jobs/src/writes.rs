@@ -3,7 +3,6 @@
 use crate::access::{Permissions, scope_to_check};
 use crate::replica::unavailable;
 use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
-use serde_json::{Value, json};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
 use synod_jobs::api::{ChangeResponse, ForgetRequest, ImageRequest, ImageResponse};
@@ -74,16 +73,16 @@ impl JobApi {
         &self,
         ImageRequest { name }: ImageRequest,
         caller: &Caller,
-    ) -> Result<Value, JobError> {
+    ) -> Result<ImageResponse, JobError> {
         let users = self.keyspace.users();
         Permissions { users: &users, principal: &caller.identity }.check_image(&name)?;
         let job = Job { image: Some(PinnedImage { name, digest: None }), ..Job::default() };
         self.check_digests(&job, caller).await?;
-        let Some(image) = self.pin(job).await?.image else { return Ok(Value::Null) };
+        let image = self.pin(job).await?.image.expect("pinning keeps a job's image");
         let client = self.own_client().await?;
         let ca = self.registry_ca.as_deref();
         let volumes = synod_jobs::image_volumes(&client, image.clone(), ca).await?;
-        Ok(json!(ImageResponse { image, volumes }))
+        Ok(ImageResponse { image, volumes })
     }
 
     /// Pins a spec's image. Unless the caller may write the spec directly, checks that it may read all

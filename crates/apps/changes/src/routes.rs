@@ -1,20 +1,27 @@
 //! Reads and writes routes: directly if the user may, and otherwise through the job API.
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_api_records::console;
 use synod_api_records::routes::{
-    CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, StoredRoutes,
-    check_changes, host_of,
+    CHANGE_ATTEMPTS_MAX, CertificateRequest, ROUTES, RouteChanges, RouteOptions, RouteTarget,
+    StoredRoutes, check_changes, host_of,
 };
 use synod_client::{Change, Client, Condition, Entry};
 use synod_facts::{Error, ErrorKind};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::JobError;
+use synod_jobs_records::api::{Empty, LagRequest, methods};
+use synod_jobs_records::{JobError, job_methods};
 
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
+
+job_methods! {
+    SetRoutes = "set-routes", RouteChanges => Empty;
+    /// Answers with notices.
+    SetCertificate = "set-certificate", CertificateRequest => Vec<String>;
+}
 
 /// The routes whose maintenance has started or ended.
 pub struct Maintenance {
@@ -61,11 +68,11 @@ pub async fn wait_for_balancers(
     timeout: Duration,
 ) -> Result<Option<String>, String> {
     let jobs = JobClient::new(client.clone());
-    let request = json!({ "routes": routes });
+    let request = LagRequest { routes: routes.to_vec() };
     let started = Instant::now();
 
     loop {
-        let problem = match jobs.call::<Vec<String>>("lagging-balancers", &request, None).await {
+        let problem = match jobs.call::<methods::LaggingBalancers>(&request).await {
             Ok(names) if names.is_empty() => return Ok(None),
             Err(JobError::Denied(_)) => {
                 return Ok(Some(
@@ -158,7 +165,7 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Erro
 }
 
 async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
-    JobClient::new(client.clone()).call_once::<Value>("set-routes", &json!(changes)).await?;
+    JobClient::new(client.clone()).call_once::<SetRoutes>(changes).await?;
     Ok(())
 }
 
@@ -188,17 +195,16 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>,
         }
     };
 
-    let visible_routes =
-        JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
+    let visible_routes = JobClient::new(client.clone()).call::<methods::Routes>(&Empty {}).await;
     let visible_routes = match visible_routes {
-        Ok(routes) => routes,
+        Ok(response) => response.routes,
         Err(JobError::Denied(_)) => return Ok(Err(denial)),
         Err(other) => return Err(other.into()),
     };
     let pair = |(route, target): (&String, &Value)| {
         (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
     };
-    Ok(Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect()))
+    Ok(Ok(visible_routes.iter().map(pair).collect()))
 }
 
 /// Returns the valid routes that the user may list. A user who may only write single routes has none.
@@ -222,7 +228,7 @@ mod tests {
         let changes = RouteChanges { targets, ..Default::default() };
         let mut stored = BTreeMap::new();
         let mut fits_after = |route: &str, target: &RouteTarget| {
-            let value = json!(target).to_string().into();
+            let value = serde_json::json!(target).to_string().into();
             let entry = Entry { value, created: 1, modified: 1, session: 0 };
             stored.insert(Bytes::from(format!("{ROUTES}{route}")), entry);
             check_fit(&stored, &changes).is_ok()

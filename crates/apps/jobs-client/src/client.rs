@@ -5,7 +5,6 @@
 use crate::images::pin_image;
 use crate::now_ms;
 use crate::{ZoneLookup, masking};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
@@ -13,10 +12,11 @@ use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror, Reply};
 use synod_facts::ErrorKind;
 use synod_jobs_placement::{Explanation, QueueShare};
+use synod_jobs_records::api::methods::{self, Method};
 use synod_jobs_records::api::{
-    ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
-    ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest,
-    ReadResponse, ReleaseStatus, ReleasesRequest,
+    ApplicationStatus, ApplicationsRequest, ChangeResponse, Empty, ErrorResponse, ImageRequest,
+    ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest, ReleaseStatus,
+    ReleasesRequest,
 };
 use synod_jobs_records::history;
 use synod_jobs_records::releases::{Intent, Plan, ReleaseRequest};
@@ -80,76 +80,64 @@ impl JobClient {
         self.client.clone()
     }
 
-    /// Calls a method of the job API. With a timeout, the request is sent once; without, it is
-    /// retried on other endpoints.
-    pub async fn call<R: DeserializeOwned>(
-        &self,
-        method: &str,
-        request: &(impl Serialize + Sync),
-        timeout: Option<Duration>,
-    ) -> Result<R, JobError> {
-        let path = format!("{JOB_API_PATH}{method}");
-        let json = serde_json::to_string(request).map_err(|e| JobError::Invalid(e.to_string()))?;
-        let reply = self.post_method(method, &json, timeout).await?;
-        if reply.status == 200 {
-            let invalid = |e: serde_json::Error| format!("invalid response to {path}: {e}");
-            let response = serde_json::from_slice(&reply.body).map_err(invalid);
-            return response.map_err(JobError::Invalid);
-        }
-        match serde_json::from_slice::<ErrorResponse>(&reply.body).map(JobError::from) {
-            Ok(error) => Err(error),
-            Err(_) => {
-                let json: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
-                let text = String::from_utf8_lossy(&reply.body);
-                let message = json["message"].as_str().unwrap_or(text.trim()).to_owned();
-                match reply.status {
-                    403 => Err(JobError::Denied(message)),
-                    _ => Err(JobError::Invalid(message)),
-                }
-            }
-        }
+    /// Calls a method of the job API, and retries on other endpoints.
+    pub async fn call<M: Method>(&self, request: &M::Request) -> Result<M::Response, JobError> {
+        self.call_within::<M>(request, None).await
     }
 
-    /// Prefers the method's masked form, if this process is to ask for it.
-    async fn post_method(
+    /// Like [`JobClient::call`], for a request that must not be repeated.
+    pub async fn call_once<M: Method>(
+        &self,
+        request: &M::Request,
+    ) -> Result<M::Response, JobError> {
+        // Find a node that has a quorum first, since the write cannot be retried on another.
+        self.ping().await?;
+        self.call_within::<M>(request, Some(CHANGE_TIMEOUT)).await
+    }
+
+    /// With a timeout, the request is sent once; without, it is retried on other endpoints.
+    pub(crate) async fn call_within<M: Method>(
+        &self,
+        request: &M::Request,
+        timeout: Option<Duration>,
+    ) -> Result<M::Response, JobError> {
+        let json = serde_json::to_value(request).map_err(|e| JobError::Invalid(e.to_string()))?;
+        let reply = self.post_masked(M::NAME, &json, timeout).await?;
+        decode_reply(M::NAME, &reply)
+    }
+
+    /// Asks for a masked response first, if this process is to.
+    async fn post_masked(
         &self,
         method: &str,
-        json: &str,
+        request: &Value,
         timeout: Option<Duration>,
     ) -> Result<Reply, Error> {
         if masking::METHODS.contains(&method) && masking::is_requested() {
-            let masked = format!("{}{method}", masking::METHOD_PREFIX);
-            let reply = self.post(&masked, json, timeout).await?;
+            let mut masked = request.clone();
+            masked[masking::FIELD] = true.into();
+
+            let reply = self.post(method, &masked, timeout).await?;
             if reply.status == 200 {
                 return Ok(reply);
             }
             masking::report_unmasked();
         }
-        self.post(method, json, timeout).await
+        self.post(method, request, timeout).await
     }
 
     async fn post(
         &self,
-        method: &str,
-        json: &str,
+        target: &str,
+        request: &Value,
         timeout: Option<Duration>,
     ) -> Result<Reply, Error> {
-        let path = format!("{JOB_API_PATH}{method}");
+        let path = format!("{JOB_API_PATH}{target}");
+        let json = request.to_string();
         match timeout {
-            Some(timeout) => self.client.post_once(&path, json, timeout).await,
-            None => self.client.post_with_retry(&path, json).await,
+            Some(timeout) => self.client.post_once(&path, &json, timeout).await,
+            None => self.client.post_with_retry(&path, &json).await,
         }
-    }
-
-    /// Like [`JobClient::call`], for a request that must not be repeated.
-    pub async fn call_once<R: DeserializeOwned>(
-        &self,
-        method: &str,
-        request: &(impl Serialize + Sync),
-    ) -> Result<R, JobError> {
-        // Find a node that has a quorum first, since the write cannot be retried on another.
-        self.ping().await?;
-        self.call(method, request, Some(CHANGE_TIMEOUT)).await
     }
 
     /// Reads a snapshot of this client's scope. It may hold other jobs too.
@@ -166,7 +154,7 @@ impl JobClient {
         Box::pin(async move {
             let request = ReadRequest { scope, explain, ..ReadRequest::default() };
             if request.scope != Scope::All
-                && let response = self.call::<ReadResponse>("read", &request, None).await?
+                && let response = self.call::<methods::Read>(&request).await?
                 && let Some(entries) = response.complete(&Entries::new())
             {
                 return Ok(response.into_snapshot(&entries));
@@ -206,7 +194,7 @@ impl JobClient {
 
     /// Runs the scheduler for a job without writing anything.
     pub async fn plan(&self, job: &Job) -> Result<DryRun, JobError> {
-        self.call("plan", &PlanRequest { job: job.clone() }, None).await
+        self.call::<methods::Plan>(&PlanRequest { job: job.clone() }).await
     }
 
     /// Makes any change, and returns the service's version.
@@ -225,8 +213,10 @@ impl JobClient {
         let field = tagged.as_object().and_then(|object| object.iter().next());
         let (method, request) = field.expect("every kind of change has fields");
 
-        let method = format!("{method}?batch={}", self.batch);
-        Ok(self.call_once::<ChangeResponse>(&method, request).await?.version)
+        self.ping().await?;
+        let target = format!("{method}?batch={}", self.batch);
+        let reply = self.post(&target, request, Some(CHANGE_TIMEOUT)).await?;
+        Ok(decode_reply::<ChangeResponse>(method, &reply)?.version)
     }
 
     /// Submits a job, replacing a finished or a scheduled job of the same name.
@@ -355,7 +345,7 @@ impl JobClient {
 
     /// Returns whether the user may read every image, and so can pin images without a node.
     pub async fn reads_all_images(&self) -> Result<bool, JobError> {
-        Ok(self.ping().await?.reads_all_images != Some(false))
+        Ok(self.ping().await?.reads_all_images)
     }
 
     /// Returns whether a node says that the user reaches routes only through the job API. An attempt
@@ -375,7 +365,7 @@ impl JobClient {
     }
 
     async fn ping(&self) -> Result<PingResponse, JobError> {
-        self.call("ping", &json!({}), None).await
+        self.call::<methods::Ping>(&Empty {}).await
     }
 
     /// Reports the applications that the user may see, or only the one with this name.
@@ -384,8 +374,7 @@ impl JobClient {
         name: Option<&str>,
     ) -> Result<Vec<ApplicationStatus>, JobError> {
         let request = ApplicationsRequest { name: name.map(str::to_owned) };
-        let response = self.call::<ApplicationsResponse>("applications", &request, None).await?;
-        Ok(response.applications)
+        Ok(self.call::<methods::Applications>(&request).await?.applications)
     }
 
     /// Asks for a release, or for other work on a whole application.
@@ -405,7 +394,7 @@ impl JobClient {
         let mut attempts = 1..=3;
         loop {
             // Its ID keeps a repetition from taking effect twice.
-            match self.call_once("release", &request).await {
+            match self.call_once::<methods::Release>(&request).await {
                 Err(JobError::Cluster(Error::Unavailable(_))) if attempts.next().is_some() => {}
                 done => return done,
             }
@@ -417,17 +406,37 @@ impl JobClient {
         &self,
         request: &ReleasesRequest,
     ) -> Result<Vec<ReleaseStatus>, JobError> {
-        self.call("releases", request, None).await
+        self.call::<methods::Releases>(request).await
     }
 
     /// Reads the history of applications.
     pub async fn history(&self, query: &history::Query) -> Result<history::Page, JobError> {
-        self.call("history", query, None).await
+        self.call::<methods::History>(query).await
     }
 
     /// Looks up an image through a node.
     pub async fn image(&self, name: &str) -> Result<ImageResponse, JobError> {
-        self.call("image", &ImageRequest { name: name.into() }, None).await
+        self.call::<methods::Image>(&ImageRequest { name: name.into() }).await
+    }
+}
+
+fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, JobError> {
+    if reply.status == 200 {
+        return serde_json::from_slice(&reply.body).map_err(|e| {
+            JobError::Invalid(format!("invalid response to {JOB_API_PATH}{method}: {e}"))
+        });
+    }
+    if let Ok(error) = serde_json::from_slice::<ErrorResponse>(&reply.body) {
+        return Err(error.into());
+    }
+
+    // The request was refused before it reached the job API.
+    let json: Value = serde_json::from_slice(&reply.body).unwrap_or_default();
+    let text = String::from_utf8_lossy(&reply.body);
+    let message = json["message"].as_str().unwrap_or(text.trim()).to_owned();
+    match reply.status {
+        403 => Err(JobError::Denied(message)),
+        _ => Err(JobError::Invalid(message)),
     }
 }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Once;
 use synod_jobs_logs::{ErrorGroup, LogPage};
+use synod_jobs_records::api::methods::{History, Method, Read, Releases};
 
 pub use synod_notify::without_cut_word;
 
@@ -16,10 +17,11 @@ pub const VARIABLE: &str = "SYNOD_MASKED";
 pub const UNMASKED_MARKER: &str = r#"{"is_masked":false}"#;
 /// The header of a report in which all secrets are masked.
 pub const MASKED_HEADER: &str = "synod-masked";
-/// Precedes one of [`METHODS`] to name its masked form, which an older node does not know.
-pub const METHOD_PREFIX: &str = "masked-";
+/// The field by which a request of [`METHODS`] asks for a masked response. A node that does not know it
+/// refuses the request, as it does for any unknown field, so success means that the response is masked.
+pub const FIELD: &str = "masked";
 /// The methods of the job API that quote programs to an assistant's commands.
-pub const METHODS: [&str; 3] = ["read", "releases", "history"];
+pub const METHODS: [&str; 3] = [Read::NAME, Releases::NAME, History::NAME];
 
 /// The response of [`LINES_PATH`](crate::api::LINES_PATH) with `masked=1`. The response of a node
 /// that ignores the parameter cannot be decoded as this.

@@ -3,7 +3,7 @@
 use crate::JobClient;
 use std::time::Duration;
 use synod_client::{Error, Mirror};
-use synod_jobs_records::api::{ReadRequest, ReadResponse};
+use synod_jobs_records::api::{ReadRequest, methods};
 use synod_jobs_records::{Entries, JobError, JobSnapshot, Scope};
 use tokio::sync::watch;
 
@@ -38,7 +38,7 @@ impl Watcher {
             }
             let timeout = Duration::from_millis(self.request.wait_ms) + RESPONSE_TIMEOUT;
             let timeout = self.request.fingerprint.is_some().then_some(timeout);
-            let response: ReadResponse = self.jobs.call("read", &self.request, timeout).await?;
+            let response = self.jobs.call_within::<methods::Read>(&self.request, timeout).await?;
             let Some(entries) = response.complete(&self.entries) else {
                 self.request.since = 0;
                 continue;

@@ -1,8 +1,11 @@
 //! The messages of the job API, which the nodes serve as JSON over HTTP.
 
+pub mod methods;
+
 use crate::releases::{Outcome, Release};
-use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
+use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, RolloutFailure, Scope};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use synod_client::Entry;
 use synod_facts::ErrorKind;
@@ -47,6 +50,10 @@ pub struct SavedRecords {
     /// Each job's name and record.
     pub records: Vec<(String, String)>,
 }
+
+/// A request or a response without fields.
+#[derive(Serialize, Deserialize)]
+pub struct Empty {}
 
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
@@ -139,6 +146,18 @@ pub struct OutputRequest {
     pub offset: u64,
 }
 
+#[derive(Serialize, Deserialize, Default)]
+pub struct OutputResponse {
+    /// The task's latest run. `None` if it has not run, or if the node cannot fetch its output.
+    pub run: Option<String>,
+    /// Where `data` starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
+    /// The output, in Base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data: Option<String>,
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GetRequest {
@@ -149,11 +168,31 @@ pub struct GetRequest {
     pub wait_ms: u64,
 }
 
+#[derive(Serialize, Deserialize)]
+pub struct GetResponse {
+    /// See [`JobSnapshot::status_json`].
+    pub status: Value,
+    /// The revision of the job's record.
+    pub revision: i64,
+    pub fingerprint: String,
+    /// Whether it is a service whose rollout has ended, and whose instances are all healthy.
+    pub is_healthy: bool,
+    pub failure: Option<RolloutFailure>,
+}
+
 #[derive(Serialize, Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 pub struct ListRequest {
     pub after: String,
     pub application: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ListResponse {
+    /// See [`JobSnapshot::status_json`].
+    pub jobs: Vec<Value>,
+    /// The value of `after` for the next page, if there may be one.
+    pub next: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -170,11 +209,10 @@ pub struct ImageRequest {
 
 #[derive(Serialize, Deserialize)]
 pub struct PingResponse {
-    pub reads_all_images: Option<bool>,
+    pub reads_all_images: bool,
     /// Whether the keys of routes and balancers are closed to the caller.
-    #[serde(default)]
     pub is_confined: bool,
-    /// Whether all nodes run this node's version, and the stored data is migrated.
+    /// Whether all nodes run this node's version, and the stored data is migrated. Version 0.5 omits it.
     #[serde(default)]
     pub is_upgraded: bool,
 }
@@ -260,6 +298,69 @@ pub struct ImageResponse {
 #[serde(deny_unknown_fields)]
 pub struct DiscardRequest {
     pub key: String,
+}
+
+/// The routes that lead to the caller's applications.
+#[derive(Serialize, Deserialize)]
+pub struct RoutesResponse {
+    /// Each route's target as it is stored, with the fields that this version does not know.
+    pub routes: BTreeMap<String, Value>,
+}
+
+/// Asks which public balancers have yet to apply the latest changes of these routes.
+#[derive(Serialize, Deserialize)]
+pub struct LagRequest {
+    pub routes: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemediesRequest {
+    /// Only this application.
+    pub application: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RemediesResponse {
+    pub switch: RemedySwitch,
+    /// Oldest first.
+    pub remedies: Vec<RemedyReport>,
+    pub forecasts: Vec<ForecastReport>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct RemedyReport {
+    pub summary: String,
+    pub details: Vec<String>,
+    pub needs_help: bool,
+    /// The fields of its record, which commands pass on.
+    #[serde(flatten)]
+    pub record: Map<String, Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ForecastReport {
+    pub summary: String,
+    pub advice: String,
+    pub left_ms: Option<u64>,
+    /// The fields of its record, which commands pass on.
+    #[serde(flatten)]
+    pub record: Map<String, Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PauseRequest {
+    pub is_paused: bool,
+}
+
+/// Whether the remedies of all applications are paused.
+#[derive(Serialize, Deserialize)]
+pub struct RemedySwitch {
+    pub is_paused: bool,
+    /// Who has last set it, if the caller may know.
+    pub user: Option<String>,
+    pub at_ms: u64,
 }
 
 /// The body of an error response.

@@ -10,7 +10,7 @@
 //! **Where to look**
 //! - `spec/`, `state/`: what a user asks for, and what the cluster stores. `state/snapshot.rs` holds all of it
 //!   at one revision, and `state/change.rs` turns a user's change into a write.
-//! - `api.rs`: the messages of the job API.
+//! - `api.rs`: the messages of the job API. `api/methods.rs` declares its methods.
 //! - `status/`: reports. `scheduling/` explains why tasks wait, and `scheduling/usage.rs` measures memory.
 //! - `services/`: versions, and the health of instances. `periodic/` has the schedules.
 //! - `releases/`: the records of releases, and their progress. `history/` records who changed what.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_base::printable;
 use synod_jobs_client::{JobClient, explain_pending, now_ms};
+use synod_jobs_records::api::methods;
 use synod_jobs_records::volumes::operations::{
     Command, Evacuation, EvacuationStep, OperationRequest, Purpose, VolumeMove, volume_keys_on,
 };
@@ -91,7 +92,7 @@ async fn submit_successor(
         ..last.clone()
     };
 
-    match with_timeout(context, jobs.call::<bool>("operate", &request, None)).await? {
+    match with_timeout(context, jobs.call::<methods::Operate>(&request)).await? {
         true => Ok(()),
         false => Err("the cluster has not taken it".into()),
     }

@@ -6,7 +6,7 @@ use synod_api_records::routes::ROUTES;
 use synod_backup::{Manifest, Repository, read_keys};
 use synod_client::Entry;
 use synod_jobs_client::JobClient;
-use synod_jobs_records::api::SavedRecords;
+use synod_jobs_records::api::{SavedRecords, methods};
 use synod_jobs_records::spec::private;
 use synod_jobs_records::state::keys;
 use synod_jobs_records::volumes::wal_archive::without_temporary_jobs;
@@ -125,7 +125,7 @@ async fn unseal(
     let jobs = JobClient::new(context.client().await?);
     for records in batches {
         let request = SavedRecords { keyring: keyring.to_owned(), records };
-        let call = jobs.call::<SavedRecords>("open-saved", &request, None);
+        let call = jobs.call::<methods::OpenSaved>(&request);
         let opened = match context.await_quorum(call).await? {
             Ok(opened) => opened,
             Err(JobError::Denied(_)) => return Ok(()),

@@ -4,9 +4,10 @@ use crate::{CliResult, host, stored, with_timeout};
 use std::time::Duration;
 use synod_cli_base::connect::ConnectArgs;
 use synod_jobs_client::JobClient;
+use synod_jobs_records::api::methods;
 use synod_jobs_records::volume_label;
 use synod_jobs_records::volumes::operations::{
-    Command, Evacuation, OldData, Operation, OperationQuery, OperationRequest, Purpose, VolumeMove,
+    Command, Evacuation, OldData, OperationQuery, OperationRequest, Purpose, VolumeMove,
 };
 use synod_operations::drain::{self, PlannedMove};
 use synod_operations::volume_move;
@@ -67,7 +68,7 @@ pub async fn evacuate(
     let mut last: Option<OperationRequest> = None;
 
     loop {
-        let listing = jobs.call::<Vec<Operation>>("operations", &query, None);
+        let listing = jobs.call::<methods::Operations>(&query);
         let operations = with_timeout(connect, listing).await?;
 
         if let Some(known) = evacuation.move_to_watch(&operations, last.as_ref()) {

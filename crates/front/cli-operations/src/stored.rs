@@ -9,6 +9,7 @@ use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note, printable, table};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobError;
+use synod_jobs_records::api::methods;
 use synod_jobs_records::volumes::operations::{
     Command, Line, Operation, OperationQuery, OperationRequest, State, Wait,
 };
@@ -52,7 +53,7 @@ pub(crate) async fn submit_request(
     let id = request.id.clone();
     let advice = || synod_advice::backup_operation(&id);
     let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
-    match connect.await_quorum(jobs.call("operate", &request, None)).await.map_err(unknown)? {
+    match connect.await_quorum(jobs.call::<methods::Operate>(&request)).await.map_err(unknown)? {
         Ok(true) => {}
         Ok(false) => return Ok(None),
         Err(e @ JobError::Cluster(_)) => return Err(unknown(e.to_string())),
@@ -116,9 +117,10 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
     let mut notice_at = None;
 
     loop {
-        let answer = jobs.call::<[Operation; 1]>("operations", &query, None);
+        let answer = jobs.call::<methods::Operations>(&query);
         match tokio::time::timeout(OUTAGE_MAX, answer).await {
-            Ok(Ok([one])) => {
+            Ok(Ok(mut found)) => {
+                let one = found.pop().ok_or_else(|| format!("found no operation {id}"))?;
                 let output = &one.status.output;
                 if prints {
                     has_gap |= output.skipped > query.after && one.request.json;
@@ -205,14 +207,13 @@ impl OperationsArgs {
         let OperationsArgs { id, cancel, scheduled, connect } = self;
         let jobs = JobClient::new(synod_cli_base::access::connect(&connect.endpoints).await?);
         let query = OperationQuery { id: id.clone(), after: usize::MAX, scheduled: *scheduled };
-        let found: Vec<Operation> =
-            with_timeout(connect, jobs.call("operations", &query, None)).await?;
+        let found = with_timeout(connect, jobs.call::<methods::Operations>(&query)).await?;
         let Some(id) = id else {
             list(connect, &found);
             return Ok(());
         };
         if *cancel {
-            let asked = jobs.call::<bool>("cancel-operation", &query, None);
+            let asked = jobs.call::<methods::CancelOperation>(&query);
             with_timeout(connect, asked).await?;
         }
         let one = watch(&jobs, id, !cancel && !connect.is_json()).await?;

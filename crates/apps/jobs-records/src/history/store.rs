@@ -228,10 +228,15 @@ pub struct Query {
 }
 
 /// The newest entries that match a query, newest first.
-#[derive(Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct Page {
+    #[serde(serialize_with = "with_descriptions")]
     pub entries: Vec<Entry>,
     pub has_more: bool,
+}
+
+fn with_descriptions<S: serde::Serializer>(entries: &[Entry], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(entries.iter().map(Entry::to_json))
 }
 
 fn applications(read: ReadRange<'_>) -> Result<Vec<String>, JobError> {

@@ -30,7 +30,7 @@ pub enum Intent {
     Rollback {
         /// The release. By default, the last change is undone.
         to: Option<u64>,
-        /// Has no effect, because secrets always keep their values. Clients of version 0.5 send it.
+        /// Has no effect here. A node of version 0.5 requires it, and rolls the secrets back unless it is set.
         #[serde(default)]
         keep_secrets: bool,
         /// Whether removed hosts, closed ports and looser rate limits return.

@@ -13,7 +13,7 @@ use synod_cli_base::note;
 use synod_facts::ErrorKind;
 use synod_jobs_client::JobClient;
 use synod_jobs_placement::format_bytes;
-use synod_jobs_records::api::{ApplicationStatus, DiscardRequest, ForgetRequest};
+use synod_jobs_records::api::{ApplicationStatus, DiscardRequest, ForgetRequest, methods};
 use synod_jobs_records::releases::Intent;
 use synod_jobs_records::spec::units::{parse_bytes, parse_cores};
 use synod_jobs_records::{Application, JobChange, JobWrite, QuotaKind};
@@ -288,10 +288,10 @@ async fn remove(
 }
 
 async fn forget_releases(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
-    let request = json!(ForgetRequest { application: name.to_owned() });
+    let request = ForgetRequest { application: name.to_owned() };
     let subject = format!("the releases of {name}");
 
-    match with_timeout(connect, jobs.call_once::<bool>("forget-releases", &request)).await? {
+    match with_timeout(connect, jobs.call_once::<methods::ForgetReleases>(&request)).await? {
         true => {
             connect.print(json!({ "deleted": subject }), format!("deleted {subject}"));
             Ok(())
@@ -311,8 +311,8 @@ async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResul
         return delete(connect, jobs, key, write).await;
     }
 
-    let request = json!(DiscardRequest { key: key.to_owned() });
-    match with_timeout(connect, jobs.call_once::<bool>("discard-record", &request)).await? {
+    let request = DiscardRequest { key: key.to_owned() };
+    match with_timeout(connect, jobs.call_once::<methods::DiscardRecord>(&request)).await? {
         true => {
             connect.print(json!({ "deleted": key }), format!("deleted {key}"));
             Ok(())

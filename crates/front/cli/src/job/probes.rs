@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use synod_cli_base::{note, printable};
 use synod_facts::ErrorKind;
 use synod_jobs_client::JobClient;
-use synod_jobs_records::releases::{ProbeRequest, ProbeResults};
+use synod_jobs_records::api::methods;
+use synod_jobs_records::releases::ProbeRequest;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -38,7 +39,7 @@ pub(super) async fn check(connect: &ConnectArgs, jobs: &JobClient, service: &str
     let mut progress = RolloutProgress::new();
     let asked = Instant::now();
     loop {
-        let call = jobs.call::<ProbeResults>("probe-routes", &request, None);
+        let call = jobs.call::<methods::ProbeRoutes>(&request);
         let results = match connect.await_quorum(call).await.map_err(unknown)? {
             Ok(results) => results,
             // Services must be restarted during an upgrade, too.

@@ -4,10 +4,11 @@ use super::with_timeout;
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 use synod_base::format_timestamp;
 use synod_cli_base::{line, note, printable};
 use synod_jobs_client::JobClient;
+use synod_jobs_records::api::{PauseRequest, RemediesRequest, RemediesResponse, methods};
 
 const RESUME: &str = "`synod application remedies --resume`";
 
@@ -23,17 +24,13 @@ pub(super) struct RemediesArgs {
     resume: bool,
 }
 
-fn text<'a>(item: &'a Value, field: &str) -> &'a str {
-    item[field].as_str().unwrap_or_default()
-}
-
-fn items<'a>(item: &'a Value, field: &str) -> &'a [Value] {
-    item[field].as_array().map_or(&[], Vec::as_slice)
-}
-
-async fn fetch(connect: &ConnectArgs, jobs: &JobClient, name: Option<&str>) -> CliResult<Value> {
-    let request = json!({ "application": name });
-    with_timeout(connect, jobs.call("remedies", &request, None)).await
+async fn fetch(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: Option<&str>,
+) -> CliResult<RemediesResponse> {
+    let request = RemediesRequest { application: name.map(str::to_owned) };
+    with_timeout(connect, jobs.call::<methods::Remedies>(&request)).await
 }
 
 pub(super) async fn print_forecasts(
@@ -42,16 +39,16 @@ pub(super) async fn print_forecasts(
     name: Option<&str>,
 ) -> CliResult {
     let report = fetch(connect, jobs, name).await?;
-    if items(&report, "forecasts").is_empty() {
+    if report.forecasts.is_empty() {
         note("nothing that you may see is known to be running out");
     }
 
-    for forecast in items(&report, "forecasts") {
+    for forecast in &report.forecasts {
         if connect.is_json() {
-            println!("{forecast}");
+            println!("{}", json!(forecast));
         } else {
-            line!("{}", text(forecast, "summary"));
-            line!("    {}", text(forecast, "advice"));
+            line!("{}", forecast.summary);
+            line!("    {}", forecast.advice);
         }
     }
     Ok(())
@@ -59,12 +56,12 @@ pub(super) async fn print_forecasts(
 
 impl RemediesArgs {
     async fn set_switch(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
-        let request = json!({ "is_paused": self.pause });
-        let switch = jobs.call_once::<Value>("pause-remedies", &request);
+        let request = PauseRequest { is_paused: self.pause };
+        let switch = jobs.call_once::<methods::PauseRemedies>(&request);
         let switch = with_timeout(connect, switch).await?;
 
         if connect.is_json() {
-            println!("{switch}");
+            println!("{}", json!(switch));
         } else if self.pause {
             line!("remedies are paused in all applications, until you run {RESUME}");
         } else {
@@ -79,28 +76,29 @@ impl RemediesArgs {
         }
 
         let report = fetch(connect, jobs, self.name.as_deref()).await?;
-        let switch = &report["switch"];
-        if switch["is_paused"] == true {
-            let user = switch["user"].as_str().map_or(String::new(), |user| format!(" by {user}"));
-            let time = format_timestamp(switch["at_ms"].as_u64().unwrap_or(0));
+        let switch = &report.switch;
+        if switch.is_paused {
+            let user = switch.user.as_ref().map_or(String::new(), |user| format!(" by {user}"));
+            let time = format_timestamp(switch.at_ms);
             note(&printable(&format!(
                 "remedies were paused{user} at {time}; {RESUME} allows them again"
             )));
         }
-        if items(&report, "remedies").is_empty() {
+        if report.remedies.is_empty() {
             note("found no remedy that you may see; a service allows them with `x-synod.remedies`");
         }
 
-        for remedy in items(&report, "remedies") {
+        for remedy in &report.remedies {
             if connect.is_json() {
-                println!("{remedy}");
+                println!("{}", json!(remedy));
                 continue;
             }
 
-            let time = format_timestamp(remedy["began_ms"].as_u64().unwrap_or(0));
-            line!("{time}  {}", text(remedy, "summary"));
-            for detail in items(remedy, "details") {
-                line!("    {}", detail.as_str().unwrap_or_default());
+            let began_ms = remedy.record.get("began_ms").and_then(|ms| ms.as_u64());
+            let time = format_timestamp(began_ms.unwrap_or(0));
+            line!("{time}  {}", remedy.summary);
+            for detail in &remedy.details {
+                line!("    {detail}");
             }
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 use super::call::{Call, Outcome, Receipt, Refusal};
 use serde_json::json;
+use synod_jobs_records::api::methods;
 use synod_jobs_records::volumes::operations::{
     BackupSelection, Command, Kind, Operation, OperationQuery, VolumeBackups, VolumeRestore,
 };
@@ -16,7 +17,7 @@ async fn submit(call: &Call, command: Command) -> Outcome {
     let is_json = command.kind() == Kind::VolumeBackups;
     let mut request = synod_changes::operation_request(Some(&call.name), command, is_json);
     request.id = operation_id(call)?;
-    match call.jobs.call::<bool>("operate", &request, None).await? {
+    match call.jobs.call::<methods::Operate>(&request).await? {
         true => Ok(Receipt::following(json!({ "operation": request.id }))),
         false => Err(Refusal::conflict(
             "nothing was done: the cluster has no target for backups, or refuses writes",
@@ -52,7 +53,7 @@ pub(super) async fn list(call: Call) -> Outcome {
 /// job API still refuses a second one with its ID.
 async fn earlier_attempt(call: &Call) -> Option<Operation> {
     let query = OperationQuery { id: Some(operation_id(call).ok()?), ..OperationQuery::default() };
-    call.jobs.call::<Vec<Operation>>("operations", &query, None).await.ok()?.pop()
+    call.jobs.call::<methods::Operations>(&query).await.ok()?.pop()
 }
 
 /// Replaces a volume's data with that of the parameter `backup`.

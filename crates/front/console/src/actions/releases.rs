@@ -41,7 +41,7 @@ pub(super) async fn roll_back(call: Call) -> Outcome {
     }
     call.submit(
         application,
-        Intent::Rollback { to: Some(to), keep_secrets: false, widen_access: false },
+        Intent::Rollback { to: Some(to), keep_secrets: true, widen_access: false },
     )
     .await
 }

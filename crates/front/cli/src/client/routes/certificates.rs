@@ -62,8 +62,9 @@ pub(crate) async fn upload(
     client: &Client,
     request: &CertificateRequest,
 ) -> CliResult<Vec<String>> {
-    let answer =
-        JobClient::new(client.clone()).call_once::<Vec<String>>("set-certificate", request).await;
+    let answer = JobClient::new(client.clone())
+        .call_once::<synod_changes::routes::SetCertificate>(request)
+        .await;
     answer.map_err(|e| e.to_string())
 }
 

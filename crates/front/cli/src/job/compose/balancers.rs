@@ -3,11 +3,11 @@
 use crate::CliResult;
 use crate::job::follow::Application;
 use crate::job::with_timeout;
-use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use synod_compose::Project;
 use synod_jobs_records::JobSnapshot;
+use synod_jobs_records::api::{Empty, methods};
 use synod_jobs_records::releases::BalancerPorts;
 
 /// How long to wait for the balancers to open a new port.
@@ -15,8 +15,7 @@ const REPORT_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 async fn read(application: Application<'_>) -> CliResult<BalancerPorts> {
-    let request = json!({});
-    let ports = application.jobs.call::<BalancerPorts>("balancer-ports", &request, None);
+    let ports = application.jobs.call::<methods::BalancerPorts>(&Empty {});
     with_timeout(application.connect, ports).await
 }
 

@@ -34,8 +34,8 @@ pub struct RollbackArgs {
     #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
     to: Option<u64>,
     /// Leave an application's secrets as they are, which is the default
-    #[arg(long)]
-    keep_secrets: bool,
+    #[arg(id = "keep_secrets", long = "keep-secrets")]
+    _keep_secrets: bool,
     /// Print what the rollback would change, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -205,8 +205,8 @@ impl RollbackArgs {
 
     async fn roll_back(&self, finder: &Finder, application: &str, to: Option<u64>) -> CliResult {
         let application = finder.whole(application);
-        let keep_secrets = self.keep_secrets;
-        let intent = |widen_access| releases::Intent::Rollback { to, keep_secrets, widen_access };
+        let intent =
+            |widen_access| releases::Intent::Rollback { to, keep_secrets: true, widen_access };
 
         // An older node refuses `widen_access`, and withholds nothing.
         let has_choice = self.may_widen()

@@ -524,14 +524,17 @@ const CLUSTER_METHODS: &str =
     "drain forget-node set-queue set-licences discard-record pause-remedies";
 
 /// Returns the methods that the job API dispatches, so that a new one needs a case below.
-fn api_methods() -> Vec<&'static str> {
+fn api_methods() -> BTreeSet<String> {
     let source = include_str!("../../../../../api-jobs/src/service.rs");
-    let (_, arms) = source.split_once("match method {").unwrap();
-    let (arms, _) = arms.split_once("UnknownMethod").unwrap();
+    let (_, arms) = source.split_once("match_method! {").unwrap();
+    let (arms, _) = arms.split_once('}').unwrap();
 
-    let lines = arms.lines().map(str::trim).filter(|line| line.starts_with(['"', '|']));
-    let patterns = lines.filter_map(|line| line.split("=>").next());
-    patterns.flat_map(|pattern| pattern.split('"').skip(1).step_by(2)).collect()
+    let name = |method: &str| {
+        let dashed = |c: char| if c.is_uppercase() { format!("-{c}") } else { c.to_string() };
+        String::from_iter(method.chars().map(dashed))[1..].to_lowercase()
+    };
+    let types = arms.lines().filter_map(|line| Some(line.trim().split_once('(')?.0));
+    types.map(name).chain(crate::api::methods::CHANGES.map(String::from)).collect()
 }
 
 /// Prepares what a method needs, and makes its write as bob.
@@ -598,9 +601,7 @@ fn call(world: &mut World, method: &str) {
             put(world, &volume_key, volume("lost").to_string());
             store(world, volume_key, volume("other"));
         }
-        "route" | "set-routes" => {
-            store(world, format!("{ROUTES}new.test"), json!({ "service": WEB }))
-        }
+        "set-routes" => store(world, format!("{ROUTES}new.test"), json!({ "service": WEB })),
         "set-certificate" => {
             store(world, format!("{CERTIFICATES}{SITE}"), json!({ "generation": 1 }))
         }
@@ -616,15 +617,14 @@ fn call(world: &mut World, method: &str) {
 
 #[test]
 fn every_method_of_the_job_api_that_changes_an_application_leaves_an_entry() {
-    let mut methods = BTreeSet::from_iter(api_methods());
-    methods.retain(|method| !method.starts_with("mask"));
+    let mut methods = api_methods();
     for exempt in READING_METHODS.split(' ').chain(CLUSTER_METHODS.split(' ')) {
         assert!(methods.remove(exempt), "{exempt} is no method");
     }
 
     for method in methods {
         let mut world = deployed();
-        call(&mut world, method);
+        call(&mut world, &method);
 
         let page =
             world.with_cluster(|cluster| Query::default().answer(cluster.read, Visibility::All));
