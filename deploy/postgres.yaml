@@ -281,8 +281,6 @@ configs:
       CONFIG, OFF, BROKEN = Path(env["PGBACKREST_CONFIG"]), RUN / "archive.off", RUN / "archive.broken"
       REPLAY, REACHED = DATA.parent / "replay", DATA.parent / "reached"
       NODES = collections.deque(env.get("SYNOD_ETCD_ENDPOINTS", "").split(","))
-      # Exists while no node is too old for an archive that overwrites nothing.
-      APPEND_ONLY = RUN / "archive.append-only"
       INTERVAL = 60
       # A segment is ended after this many intervals, or when its WAL no longer fits into one message.
       SEGMENT_INTERVALS = 60
@@ -388,11 +386,12 @@ configs:
               if child:
                   child.kill()
 
-      def request(method: str, path: str, body: str | bytes, address: str = "", timeout: int = 0) -> tuple[Any, bytes]:
+      def request(method: str, path: str, body: str | bytes, timeout: int = 0) -> tuple[Any, bytes]:
           import contextlib, http.client
           timeout = timeout or (120 if method == "PUT" else 30)
-          with contextlib.closing(http.client.HTTPConnection(address or NODES[0], timeout=timeout)) as node:
-              node.request(method, path, body, {"Synod-Append-Only": "1"} if APPEND_ONLY.exists() else {})
+          with contextlib.closing(http.client.HTTPConnection(NODES[0], timeout=timeout)) as node:
+              # Without this header, a node of the previous version overwrites files.
+              node.request(method, path, body, {"Synod-Append-Only": "1"})
               response = node.getresponse()
               return response, response.read()
 
@@ -438,8 +437,7 @@ configs:
           failure = None
           for _ in range(len(NODES)):
               try:
-                  if not post(f"/synod-archive/{path}/?enroll", None).get("append_only"):
-                      APPEND_ONLY.unlink(missing_ok=True)
+                  post(f"/synod-archive/{path}/?enroll", None)
                   return True
               except OSError as error:
                   failure = failure if error.errno in (404, 405) else error
@@ -447,13 +445,6 @@ configs:
           if failure:
               raise failure
           return False
-
-      def is_upgraded(address: str, path: str) -> bool:
-          try:
-              response, body = request("POST", f"/synod-archive/{path}/?enroll", "null", address, timeout=3)
-          except OSError:
-              return False
-          return bool(json.loads(body).get("append_only") if response.status == 200 else response.status == 404)
 
       def read_tail(anchor: dict[str, int]) -> tuple[int, bytes] | None:
           """Returns the end of the WAL, and its segment with zeros from there on, if that segment follows the anchor's."""
@@ -531,8 +522,6 @@ configs:
                   if not self.path:
                       OFF.touch()
                   return
-              if not APPEND_ONLY.exists() and all(is_upgraded(address, path) for address in NODES):
-                  APPEND_ONLY.touch()
               if system and path != self.path:
                   self.port = self.port or serve_https()
                   draft = RUN / "archive.draft"
@@ -610,7 +599,7 @@ configs:
                   self.snapshot = None
                   self.marks.clear()
                   return INTERVAL if OFF.exists() else 5
-              if anchor and APPEND_ONLY.exists() and self.extend(anchor):
+              if anchor and self.extend(anchor):
                   self.anchor = anchor
                   return INTERVAL
 

@@ -3,6 +3,7 @@
 
 mod advice;
 mod facts;
+mod versions;
 
 use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -310,6 +311,7 @@ pub fn run(root: &Path) -> Result<(), String> {
     log_lint::check_unused(&fields, &used, &mut findings);
     check_architecture(root, &mut findings)?;
     check_traps(root, &mut findings)?;
+    versions::check(root, &mut findings)?;
     crate::test_selection::check(root, &mut findings)?;
     crate::licences::check(root, &mut findings)?;
     crate::manual::check_links(root, &mut findings);

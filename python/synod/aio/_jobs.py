@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import contextlib
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Optional, Union
 
-from .._errors import NOT_FOUND, UNIMPLEMENTED, Busy, Denied, Refused
+from .._errors import NOT_FOUND, Busy, Refused
 from .._job_spec import Changes, qualified
 from .._jobs import JobStatus, status_of
 from .._wire import JsonCall
@@ -24,19 +23,12 @@ ATTEMPTS_MAX = 10
 
 
 class _NeedsCommand(Exception):
-    """The node does not support this call, but the `synod` command may."""
+    """No node has this output, but the `synod` command may find it in the archive."""
 
 
 async def _call(transport: Transport, method: str, writes: bool = False, **fields: Any) -> Any:
     request = JsonCall(f"/synod/v1/job/{method}", fields)
-    try:
-        return (await (transport.write(request) if writes else transport.read(request))).fields
-    except Refused as refused:
-        # Only root learns from an older node that a path does not exist.
-        is_hidden = isinstance(refused, Denied) and str(refused).startswith("etcdserver: perm")
-        if refused.code == UNIMPLEMENTED or is_hidden:
-            raise _NeedsCommand from refused
-        raise
+    return (await (transport.write(request) if writes else transport.read(request))).fields
 
 
 def _check_words(command: Sequence[str], options: Sequence[str]) -> None:
@@ -66,16 +58,9 @@ class Job:
     async def _get(self, seen: Optional[str] = None, wait: float = WAIT_MAX) -> Any:
         """Long-polls the node until the job's fingerprint is not `seen`, or for `wait` seconds."""
         wait = max(min(wait, WAIT_MAX, self._transport.timeout / 6), 0)
-        try:
-            return await _call(
-                self._transport, "get", name=self._name, fingerprint=seen, wait_ms=int(wait * 1000)
-            )
-        except _NeedsCommand:
-            await asyncio.sleep(min(wait, 0.5) if seen else 0)
-            output = await run_synod(
-                self._transport, ["job", "status"], "--output=json", self._name
-            )
-            return {"status": json.loads(output), "fingerprint": "unknown"}
+        return await _call(
+            self._transport, "get", name=self._name, fingerprint=seen, wait_ms=int(wait * 1000)
+        )
 
     async def status(self) -> JobStatus:
         """Returns the state of the job and of each task."""
@@ -153,11 +138,7 @@ class Job:
 
     async def stop(self) -> None:
         """Asks the job's tasks to exit, and kills them after five seconds."""
-        try:
-            await _call(self._transport, "stop", writes=True, name=self._name)
-        except _NeedsCommand:
-            await run_synod(self._transport, ["job", "stop"], self._name)
-            return
+        await _call(self._transport, "stop", writes=True, name=self._name)
         with contextlib.suppress(Busy):
             await self.wait(self._transport.timeout)
 
@@ -191,9 +172,8 @@ class Jobs:
         changes = Changes(command, image, count, cores, memory, gpus, env, application)
         if not options:
             spec = changes.batch_job(name)
-            with contextlib.suppress(_NeedsCommand):
-                await _call(self._transport, "submit", writes=True, job=spec)
-                return self.get(spec["name"])
+            await _call(self._transport, "submit", writes=True, job=spec)
+            return self.get(spec["name"])
         words = [*flags(None, name=name), *_words(changes, options)]
         output = await run_synod(
             self._transport, ["job", "run", "--detach", "--output=json"], *words
@@ -223,9 +203,8 @@ class Jobs:
         job = self.get(qualified(application, name))
         is_file = "/" in name or name.endswith((".hcl", ".nomad", ".yaml", ".yml"))
         if not options and not is_file:
-            with contextlib.suppress(_NeedsCommand):
-                await job._wait_healthy(await self._deploy(job.name, changes))
-                return job
+            await job._wait_healthy(await self._deploy(job.name, changes))
+            return job
         await run_synod(self._transport, ["deploy", name], *_words(changes, options))
         return job
 
@@ -255,14 +234,10 @@ class Jobs:
     async def all(self) -> list[JobStatus]:
         """Returns all jobs that the cluster knows, oldest first."""
         jobs: list[Any] = []
-        try:
-            after = ""
-            while after is not None:
-                page = await _call(self._transport, "list", after=after)
-                jobs, after = jobs + page["jobs"], page["next"]
-        except _NeedsCommand:
-            output = await run_synod(self._transport, ["job", "list"], "--output=json")
-            jobs = [json.loads(line) for line in output.splitlines()]
+        after = ""
+        while after is not None:
+            page = await _call(self._transport, "list", after=after)
+            jobs, after = jobs + page["jobs"], page["next"]
         return [status_of(job) for job in sorted(jobs, key=lambda job: job["submitted_ms"])]
 
 

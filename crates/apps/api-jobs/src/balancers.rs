@@ -26,7 +26,7 @@ fn lagging(replica: &Replica, routes: &[String]) -> Result<Vec<String>, JobError
     let mut names = Vec::new();
     for (key, entry) in replica.reader()(range.key, range.end, 0)? {
         let report: ProbeReport = synod_facts::decode(&key, &entry.value)?;
-        if report.is_public && report.applied_revision.max(report.revision) < revision {
+        if report.is_public && report.applied_revision < revision {
             names.push(report.balancer);
         }
     }

@@ -431,9 +431,9 @@ async fn start_command(
     job: String,
     task: u32,
 ) -> Result<(UnixStream, String, u32, Vec<String>), String> {
-    let shim = exec::connect(&dir.join(&wanted.run), &wanted).await.map_err(|_| {
-        format!("task {task} of job {job} has ended, or was started by an older version\n")
-    })?;
+    let shim = exec::connect(&dir.join(&wanted.run), &wanted)
+        .await
+        .map_err(|_| format!("task {task} of job {job} has ended\n"))?;
     let address = caller.address.ip();
     let command = format!("{:?}", wanted.command);
     tracing::info!(

@@ -37,7 +37,7 @@ pub async fn after(client: &Client, revision: i64) -> Result<Zones, String> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err("no leader has checked the DNS zones: the cluster has no quorum, or its leader runs an older version".into())
+    Err("no leader has checked the DNS zones: the cluster may have no quorum".into())
 }
 
 /// Commits changes, and returns their revision.

@@ -137,9 +137,9 @@ impl Project {
         }
     }
 
-    /// Keeps the volumes that older versions created for writable directories, which are named
-    /// after a service and a mount path. Such a volume does not say which directory it was, so a
-    /// service that may be the renamed owner of one is refused. So is a renamed directory.
+    /// Keeps the volumes of writable directories that are named after a service and a mount path.
+    /// Such a volume does not say which directory it was, so a service that may be the renamed owner
+    /// of one is refused. So is a renamed directory.
     pub(crate) fn keep_bind_volumes(&mut self, view: &JobSnapshot) {
         let names: Vec<String> = self.services.iter().map(|s| s.job.name.clone()).collect();
         let exists = |name: &str| view.volumes.contains_key(&(name.to_owned(), 0));

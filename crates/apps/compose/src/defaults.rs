@@ -6,7 +6,7 @@ use synod_jobs_records::{Job, JobSnapshot};
 /// Docker reserves nothing, so these are about what an idle container uses. They set no limit.
 const MEMORY: u64 = 32 << 20;
 const CORES_MILLI: u64 = 10;
-/// The defaults of release 0.3.
+/// The defaults that a deployed service may have instead.
 const EARLIER_MEMORY: u64 = 256 << 20;
 const EARLIER_CORES_MILLI: u64 = 100;
 
@@ -30,7 +30,7 @@ impl Reservations {
 }
 
 impl Service {
-    /// Spares a service that an older version has deployed an update only for a changed default.
+    /// Spares a deployed service an update only for a changed default.
     pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot) {
         let job = &mut self.job;
         let record = view.jobs.get(&job.name).map(|stored| &stored.record);

@@ -111,8 +111,7 @@ impl Service {
         job
     }
 
-    /// Spares a service that an older version has deployed an update only for the default policy,
-    /// unless it has exited with 0.
+    /// Spares a deployed service an update only for the default policy, unless it has exited with 0.
     pub(crate) fn keep_default_restart(&mut self, view: &JobSnapshot) {
         let job = &mut self.job;
         let Some(record) = view.jobs.get(&job.name).map(|stored| &stored.record) else { return };

@@ -497,7 +497,7 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     moved.carry_over(&view);
     assert!(only_refusal(&moved).contains(&format!("`name: {name}`")));
 
-    // Release 0.2 names the volume after the service and the mount path.
+    // The deployed volume is named after the service and the mount path.
     view.jobs.get_mut("myshop-a").unwrap().record.job.volumes[0].name = "myshop-a_b".into();
     view.volumes.clear();
     view.volumes.insert(("myshop-a_b".into(), 0), volume);

@@ -108,8 +108,6 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
         )));
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
-    // Older versions need this file to exist.
-    File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;
     if !initialized {
         // Sync the volume's directory, the `volumes` directory and the node's directory.
         for parent in dir.ancestors().take(3) {

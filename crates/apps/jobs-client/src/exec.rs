@@ -33,8 +33,7 @@ pub struct ExecRequest {
 }
 
 /// A command that the shim provides itself, so that the image needs no tools. It travels as the words
-/// of [`ExecRequest::command`], which an older shim fails to find as a program. It would ignore a new
-/// field.
+/// of [`ExecRequest::command`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Builtin {
     /// Starts the program of an [attached](crate::Job::is_attached) task, with this session's streams.
@@ -68,7 +67,7 @@ pub struct SqliteReport {
 }
 
 /// The beginning of the first word of a [`Builtin`].
-pub const BUILTIN_PREFIX: &str = "synod:";
+const BUILTIN_PREFIX: &str = "synod:";
 
 impl Builtin {
     /// Returns the words of the command.
@@ -131,8 +130,7 @@ pub struct VolumeRequest {
     pub started_ms: u64,
     pub volumes: Vec<synod_jobs_records::VolumeId>,
     /// For a snapshot: the node answers [`INCREMENTAL_GREETING`], and reads the index of an earlier copy.
-    /// It then sends the changes, the new index and a [`PauseReport`]. An older node ignores this field,
-    /// and sends all files.
+    /// It then sends the changes, the new index and a [`PauseReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incremental: bool,
 }

@@ -194,7 +194,7 @@ pub(crate) struct WriteTimes<'a> {
     /// The offsets of the file whose index is loaded.
     loaded: Range<u64>,
     index: Vec<u8>,
-    /// The file's modification time, for the output of older versions, which has no index.
+    /// The file's modification time, for output that has no index.
     modified_ms: u64,
 }
 

@@ -4,8 +4,7 @@
 //! All state lives in keys under `synod/job/`: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
-//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes. The
-//! admission of a change is here too, because the client applies it itself if a node is too old.
+//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes.
 //!
 //! **Where to look**
 //! - `spec/`, `state/`: what a user asks for, and what the cluster stores. `state/snapshot.rs` holds all of it

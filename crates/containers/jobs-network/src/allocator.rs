@@ -10,7 +10,7 @@ const NAMES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug)]
 pub struct Machine<'a> {
     pub is_live: bool,
-    /// `None` if it runs an older version, or is revoked.
+    /// `None` if it has not reported one, or is revoked.
     pub network: Option<&'a NodeNetwork>,
 }
 
@@ -34,7 +34,7 @@ pub fn assign_subnets(current: Option<&NetworkRecord>, machines: &Machines<'_>) 
     let range = record.range;
     let count = record.range.subnet_count();
     record.subnets.retain(|name, index| machines.contains_key(&**name) && *index < count);
-    // A node that was revoked or downgraded may return with another key, or on another machine.
+    // A node that was revoked may return with another key, or on another machine.
     let has_report = |name: &str| machines[name].network.is_some();
     record.joined.retain(|name| record.subnets.contains_key(name) && has_report(name));
     let mut taken = BTreeSet::from_iter(record.subnets.values().copied());

@@ -71,8 +71,8 @@ fn problems(record: &NetworkRecord, machines: &Machines<'_>, name: &str) -> Vec<
         |summary: String, remedy: &str| found.push(Problem { summary, remedy: remedy.into() });
     let Some(network) = machines[name].network else {
         let summary =
-            format!("{name} runs an older version, so calls with its containers take the relay");
-        add(summary, "finish the upgrade");
+            format!("{name} has reported no network, so calls with its containers take the relay");
+        add(summary, "start its worker, or remove the node");
         return found;
     };
     let NodeNetwork { routes, unreachable, error, .. } = network;
@@ -162,12 +162,12 @@ mod tests {
         let machines = live(&[("a", Some(&a)), ("b", Some(&b)), ("c", None)]);
         let status = NetworkStatus::new(&assign_subnets(None, &machines), &machines);
         assert!(status.nodes.iter().all(|node| node.path == Path::Relay));
-        let [firewall, release] = Vec::from_iter(status.problems())[..] else {
+        let [firewall, silent] = Vec::from_iter(status.problems())[..] else {
             panic!("{status:?}")
         };
         assert!(firewall.summary.starts_with("a cannot reach b by WireGuard"));
         assert!(firewall.remedy.starts_with("let UDP pass to m:2380"));
-        assert!(release.summary.starts_with("c runs an older version"));
+        assert!(silent.summary.starts_with("c has reported no network"));
     }
 
     #[test]

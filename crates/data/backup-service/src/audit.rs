@@ -79,20 +79,10 @@ async fn run_if_due(
     }
 
     let databases = wal_archive::databases(handle)?;
-    let runs: Runs = try_read_record(handle, RUNS_KEY)?.unwrap_or_default();
-    let is_recent =
-        |step: Step| runs.get(step.name()).is_some_and(|run| run.ended_ms >= audit.checked_ms);
-    let has_pruned = config.keep.is_some()
-        && runs.get(Step::Prune.name()).is_none_or(|run| !run.is_announced)
-        && (is_recent(Step::Create)
-            || is_recent(Step::Prune)
-            || read_key(handle, BACKUPS.running_key)?.is_some());
-
     let mut inventory = std::mem::take(kept);
     let config = config.clone();
     let work = synod_task::spawn_blocking(move || {
-        let result =
-            inspect(&mut audit, &mut inventory, &config, &cluster, &last, &databases, has_pruned);
+        let result = inspect(&mut audit, &mut inventory, &config, &cluster, &last, &databases);
         if let Err(error) = &result {
             tracing::warn!(%error, "cannot read the backup target");
         }
@@ -131,7 +121,6 @@ fn inspect(
     cluster: &str,
     last: &LastBackup,
     databases: &BTreeMap<String, wal_archive::Archived>,
-    has_pruned: bool,
 ) -> Result<(), BackupError> {
     let target = Target::parse(&config.target, |name| std::env::var(name).ok(), |_| {});
     let target = target.map_err(BackupError::Local)?;
@@ -147,7 +136,7 @@ fn inspect(
     audit.archives.retain(|service, _| databases.contains_key(service));
 
     let repository = Repository::open(target, BackupKey::read(&config.key_file)?)?;
-    let mut result = audit.audit_backups(&repository, inventory, cluster, has_pruned, now_ms());
+    let mut result = audit.audit_backups(&repository, inventory, cluster, now_ms());
     for (service, database) in databases {
         let archive = WalArchive::new(&repository, cluster, &database.application, service);
         let audited = archive.and_then(|archive| {

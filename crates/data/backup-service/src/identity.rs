@@ -9,7 +9,7 @@ use synod_kv_services::Keyspace;
 use synod_kv_state::{Command, Outcome};
 
 /// Returns the ID of the cluster's backups. Call it before writing any other key about backups,
-/// which would pass for the trace of an older version.
+/// which would pass for the trace of backups under the members' cluster ID.
 pub(super) async fn cluster_id(keyspace: &Keyspace) -> Result<String, String> {
     let handle = keyspace.handle();
     loop {

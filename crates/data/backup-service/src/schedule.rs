@@ -2,8 +2,8 @@
 //!
 //! The target and the key file are settings, not keys, so nobody can redirect backups through the
 //! API, and a restored copy of the cluster does not write to the original's target. Each step is an
-//! operation, whose claim includes the key of its lane. Older nodes claim only that key. Trials may
-//! take hours, so they have a lane of their own, and delay no backup.
+//! operation, whose claim includes the key of its lane. Trials may take hours, so they have a lane
+//! of their own, and delay no backup.
 
 use super::status::{is_rehearsal, read_key, read_record};
 use crate::Config;
@@ -112,9 +112,6 @@ pub(super) struct Run {
     /// Whether only the trials with a problem have run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_repeat: bool,
-    /// Whether pruning has told the audits what it deletes. A node of version 0.4 drops this with any run.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_announced: bool,
 }
 
 /// The last run of each step, by step name.
@@ -388,7 +385,6 @@ impl Scheduler {
             ended_ms,
             failed: !has_succeeded && !has_findings,
             has_findings,
-            is_announced: step == Step::Prune,
             is_repeat: operation.request.command
                 == Command::BackupTrial(BackupTrial { problems: true }),
         })

@@ -21,7 +21,7 @@ pub(super) fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>,
 }
 
 async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result<(), String> {
-    // The command of an older version names no directory, and takes no lock.
+    // Only a trial's load names a directory.
     let directory = |kv: &KeyValue| decode::<PendingLoad>(&kv.value)?.directory;
     if !handle.is_leader() || list(handle, PENDING_LOADS)?.iter().all(|kv| directory(kv).is_none())
     {

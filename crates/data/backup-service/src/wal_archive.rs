@@ -37,10 +37,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const PATH: &str = "/synod-archive";
 /// The variable of `deploy/postgres.yaml` that has `POSTGRES_ARCHIVE_DAYS`.
 const DAYS_VARIABLE: &str = "ARCHIVE_DAYS";
-/// Tells a database that this node reads tails and editions. Version 0.4 answers with an empty object.
+/// A database that runs the previous version's `deploy/postgres.yaml` sends no tails without this answer.
 const ENROLLED: &str = r#"{"append_only":true}"#;
-/// A database sends this header once all nodes have given that answer.
-const APPEND_ONLY: &str = "synod-append-only";
 /// The most requests that use the target at once, in all and for one application. Each may hold
 /// two copies of a part in memory.
 const REQUESTS_MAX: usize = 12;
@@ -239,14 +237,13 @@ impl Gateway {
             None if call.operation.stores_file() => message.to_vec(),
             None => Vec::new(),
         };
-        let is_append_only = head.headers.contains_key(APPEND_ONLY);
         let is_report = matches!(call.operation, Operation::Report(_));
         let gateway = self.clone();
         let work = synod_task::spawn_blocking(move || {
             let done = gateway.open().and_then(|repository| {
                 let archive = WalArchive::new(&repository, &cluster, &application, &call.service)?;
                 let mut series = archive.series(&call.series)?;
-                series.is_append_only = is_append_only;
+                series.is_append_only = true;
                 if call.operation.stores_file() {
                     let bytes = content.len() as u64;
                     let measure = || archive.application_bytes(now_ms());

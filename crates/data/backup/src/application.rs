@@ -1,8 +1,7 @@
 //! Backups of one application's volumes, which its team can make at any time.
 //!
 //! They form the series `CLUSTER/APPLICATION`. They have neither objects nor other volumes, so they must
-//! never pass for the cluster's latest backup, or displace one. Older versions take the series for another
-//! cluster's.
+//! never pass for the cluster's latest backup, or displace one.
 
 use crate::{BackupError, InstanceVolumes, Manifest, Repository, Result};
 

@@ -1,7 +1,7 @@
 //! Creates a backup: the volumes, the cells, the blobs that their keys refer to, then the manifest.
 
 use crate::key::random;
-use crate::lock::{Contention, LockKind};
+use crate::lock::LockKind;
 use crate::manifest::{CatalogEntry, CellManifest, InstanceVolumes, Manifest, hex};
 use crate::objects::{ObjectSource, copy_blobs};
 use crate::records::RecordWriter;
@@ -164,7 +164,7 @@ pub fn create(
 ) -> Result<Created> {
     repository.initialize()?;
     let lock = repository.lock(LockKind::Backup)?;
-    while lock.contention(LockKind::Prune)? != Contention::Free {
+    while lock.is_contended_by(LockKind::Prune)? {
         progress("waiting for `synod backup prune` to finish", 0, None);
         std::thread::sleep(PRUNE_POLL_INTERVAL);
     }

@@ -1,10 +1,10 @@
 //! Encrypted files whose content changes, in a target that may forbid overwriting.
 //!
-//! Unless such a file is overwritten, as readers of version 0.4 need, each new content is a numbered
-//! *edition* beside it: `NAME~part~editions/ORIGINAL/PAGE/NUMBER`.
+//! Unless such a file is overwritten, each new content is a numbered *edition* beside it:
+//! `NAME~part~editions/ORIGINAL/PAGE/NUMBER`.
 //!
 //! **Invariant**: `ORIGINAL` is a hash of the stored file, which has a random nonce. Whoever replaces or
-//! deletes that file thus ends its editions, even a release that does not know them.
+//! deletes that file thus ends its editions.
 
 use crate::manifest::hex;
 use crate::repository::read_file;

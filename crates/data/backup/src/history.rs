@@ -252,7 +252,7 @@ impl History {
 
 impl VolumeCopy<'_> {
     /// Returns whether this is a copy of the volume that was created at `created_ms`, and not of a
-    /// namesake. The backups of older versions do not say, so their date decides.
+    /// namesake. If a backup does not say, its date decides.
     pub fn is_of(&self, name: &str, created_ms: u64) -> bool {
         match self.volumes.created_ms.get(name) {
             Some(saved_ms) => *saved_ms == created_ms,

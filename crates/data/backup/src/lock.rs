@@ -4,9 +4,9 @@
 //! that is not renewed is broken by deleting it, and its owner finds out when it calls
 //! [`TargetLock::confirm`].
 //!
-//! A renewal overwrites nothing. It is a further lock file, which version 0.4 heeds like any other, and
-//! the owner ends the oldest of its files. It always confirms that oldest one, which is the one that a
-//! command has seen if it has listed the locks in the last minutes, and then broken all it saw.
+//! A renewal overwrites nothing. It is a further lock file, and the owner ends the oldest of its files.
+//! It always confirms that oldest one, which is the one that a command has seen if it has listed the
+//! locks in the last minutes, and then broken all it saw.
 //!
 //! A lock that cannot be deleted is ended by a *tombstone* beside it, which is deleted only after its lock.
 
@@ -22,11 +22,8 @@ use std::time::Duration;
 use synod_s3_client::time::now;
 
 const LOCKS: &str = "locks";
-/// Releases up to 0.4 write the time of each renewal to a file with this suffix.
-const RENEWAL_SUFFIX: &str = ".renewed";
-/// Releases up to 0.4 would take a tombstone for a lock if it began like one.
 const TOMBSTONE_PREFIX: &str = "ended-";
-/// Precedes the random part of the name of a lock whose owner looks for a tombstone.
+/// Precedes the random part of a lock's name. The previous version ends no other lock by a tombstone.
 const HEEDS_TOMBSTONE: &str = "-t";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(120);
 /// How many files an owner keeps. The oldest must be far from its expiry, and yet older than any listing
@@ -66,15 +63,6 @@ pub(crate) struct TargetLock {
     renewer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
 
-/// What other commands' locks mean for this one. The worst sorts last.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Contention {
-    Free,
-    /// A backup's lock has expired, but nothing can tell its owner so.
-    Unbreakable,
-    Held,
-}
-
 /// The files of one lock in a listing.
 #[derive(Default)]
 struct ListedLock {
@@ -82,8 +70,6 @@ struct ListedLock {
     is_ended: bool,
     /// The time in its name, in Unix ms.
     named_ms: u64,
-    /// The paths of its renewal and its tombstone.
-    companions: Vec<String>,
 }
 
 /// Groups the files in [`LOCKS`] by the path of their lock.
@@ -91,16 +77,12 @@ fn list_locks(target: &Target) -> Result<BTreeMap<String, ListedLock>> {
     let mut locks = BTreeMap::<String, ListedLock>::new();
     for file in target.list(LOCKS).map_err(BackupError::Target)? {
         let ended = file.strip_prefix(TOMBSTONE_PREFIX);
-        let name = ended.or(file.strip_suffix(RENEWAL_SUFFIX)).unwrap_or(&file);
+        let name = ended.unwrap_or(&file);
 
         let lock = locks.entry(format!("{LOCKS}/{name}")).or_default();
         lock.named_ms = name.splitn(3, '-').nth(2).and_then(|time| time.parse().ok()).unwrap_or(0);
         lock.is_ended |= ended.is_some();
-        if name == file {
-            lock.exists = true;
-        } else {
-            lock.companions.push(format!("{LOCKS}/{file}"));
-        }
+        lock.exists |= ended.is_none();
     }
     Ok(locks)
 }
@@ -114,22 +96,13 @@ fn read_time(target: &Target, name: &str) -> Result<u64> {
     Ok(String::from_utf8_lossy(&text).parse().unwrap_or(0))
 }
 
-fn renewal_file_name(name: &str) -> String {
-    format!("{name}{RENEWAL_SUFFIX}")
-}
-
 fn tombstone_name(name: &str) -> String {
     name.replacen('/', &format!("/{TOMBSTONE_PREFIX}"), 1)
 }
 
-fn try_delete(target: &Target, name: &str) -> Result<bool> {
-    let files = [name.to_owned(), renewal_file_name(name)];
-    target.try_delete_group(&files).map_err(BackupError::Target)
-}
-
 /// Releases or breaks a lock.
 fn end(target: &Target, name: &str) -> Result<()> {
-    if try_delete(target, name)? {
+    if target.try_delete_group(&[name.to_owned()]).map_err(BackupError::Target)? {
         return Ok(());
     }
 
@@ -148,8 +121,7 @@ pub(crate) fn end_postdated(target: &Target) -> Result<()> {
 }
 
 fn renewed_ms(target: &Target, name: &str, lock: &ListedLock) -> Result<u64> {
-    let renewal_ms = read_time(target, &renewal_file_name(name))?;
-    Ok(renewal_ms.max(read_time(target, name)?).max(lock.named_ms))
+    Ok(read_time(target, name)?.max(lock.named_ms))
 }
 
 impl Lease {
@@ -236,37 +208,35 @@ impl TargetLock {
         Ok(lock)
     }
 
-    /// Looks at the locks of this kind, and breaks expired ones.
-    pub fn contention(&self, kind: LockKind) -> Result<Contention> {
+    /// Returns whether a lock of this kind is held, and breaks expired ones.
+    pub fn is_contended_by(&self, kind: LockKind) -> Result<bool> {
         let target = &*self.lease.target;
         let prefix = format!("{LOCKS}/{}-", kind.prefix());
-        let mut contention = Contention::Free;
+        let mut is_held = false;
         for (name, lock) in list_locks(target)? {
             if !name.starts_with(&prefix) || !lock.exists || lock.is_ended {
                 continue;
             }
 
-            if !is_expired(renewed_ms(target, &name, &lock)?) {
-                contention = Contention::Held;
-            } else if kind == LockKind::Prune || name.contains(HEEDS_TOMBSTONE) {
+            if is_expired(renewed_ms(target, &name, &lock)?) {
                 end(target, &name)?;
-            } else if !try_delete(target, &name)? {
-                // Despite a tombstone, this backup would complete, without the chunks that were pruned.
-                contention = contention.max(Contention::Unbreakable);
+            } else {
+                is_held = true;
             }
         }
-        Ok(contention)
+        Ok(is_held)
     }
 
     /// Deletes what ended locks have left behind, oldest first, until the target refuses.
     pub fn sweep(&self) -> Result<()> {
         let target = &*self.lease.target;
         let mut locks = Vec::from_iter(list_locks(target)?);
-        locks.retain(|(_, lock)| lock.is_ended || !lock.exists && is_expired(lock.named_ms));
+        locks.retain(|(_, lock)| lock.is_ended);
         locks.sort_by_key(|(_, lock)| lock.named_ms);
 
-        for (name, lock) in locks {
-            let files = [vec![name], lock.companions].concat();
+        for (name, _) in locks {
+            let tombstone = tombstone_name(&name);
+            let files = [name, tombstone];
             if !target.try_delete_group(&files).map_err(BackupError::Target)? {
                 break;
             }

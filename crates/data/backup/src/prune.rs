@@ -3,7 +3,7 @@
 //! A chunk is deleted only if it is provably unused: every manifest and catalog in the target was
 //! read and authenticated, none references the chunk, and no running backup could add a reference.
 
-use crate::lock::{Contention, LockKind, TargetLock};
+use crate::lock::{LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest};
 use crate::records::read_catalog;
 use crate::repository::MANIFESTS;
@@ -97,13 +97,11 @@ pub fn prune(
     }
     let lock = if dry_run { None } else { Some(repository.lock(LockKind::Prune)?) };
     if let Some(lock) = &lock
-        && let contention = lock.contention(LockKind::Backup)?
-        && contention != Contention::Free
+        && lock.is_contended_by(LockKind::Backup)?
     {
         return Ok(PruneReport {
             retained: repository.list()?,
-            deferred: contention == Contention::Held,
-            refused: contention == Contention::Unbreakable,
+            deferred: true,
             ..Default::default()
         });
     }

@@ -4,7 +4,7 @@
 use crate::{BackupError, History, Manifest, Repository, Result, Selection};
 use serde::{Deserialize, Serialize};
 
-/// Ends the ID of an extra backup. Older versions would refuse to prune a manifest with a new field.
+/// Ends the ID of an extra backup.
 pub(crate) const EXTRA_SUFFIX: &str = "-e";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! A target together with its key: chunks and manifests.
 
 use crate::key::MAGIC;
-use crate::lock::{Contention, Lease, LockKind, TargetLock};
+use crate::lock::{Lease, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest, parse_hex};
 use crate::target::FILE_BYTES_MAX;
 use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target, Unreadable};
@@ -342,7 +342,7 @@ impl Repository {
     /// Takes a backup's lock. Fails while the target is being pruned.
     pub(crate) fn lock_against_pruning(&self) -> Result<TargetLock> {
         let lock = self.lock(LockKind::Backup)?;
-        if lock.contention(LockKind::Prune)? != Contention::Free {
+        if lock.is_contended_by(LockKind::Prune)? {
             return Err(BackupError::local(
                 "the target is being pruned: try again when that has ended, or 15 minutes after it was killed",
             ));

@@ -139,7 +139,7 @@ impl Remains {
         Ok(pruned)
     }
 
-    /// Returns the deleted manifests whose data has expired, as after pruning by version 0.4. A cluster's
+    /// Returns the deleted manifests whose data has expired, as after pruning without a note. A cluster's
     /// newest backup is never pruned, so its loss must not pass in silence.
     fn expired(&self, view: &Repository) -> Result<BTreeSet<String>> {
         let mut clusters = BTreeSet::new();

@@ -40,7 +40,7 @@ impl Identity {
     }
 
     /// Returns the ID that a cluster already has, if any. A cluster that `has_backups` but no
-    /// stored identity made them with an older version, under the members' cluster ID.
+    /// stored identity has made them under the members' cluster ID.
     pub fn existing_id(
         stored: Option<Identity>,
         members: u64,

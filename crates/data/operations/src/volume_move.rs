@@ -189,7 +189,7 @@ pub async fn run(context: &Context, jobs: &JobClient, request: &VolumeMove) -> O
     let view = with_timeout(context, jobs.scoped(synod_jobs_records::Scope::All).view()).await?;
     let key = select(&view, &request.volume)?;
 
-    // An attempt on an older node stores no sequence.
+    // An earlier attempt's sequence may not be stored.
     if context.journal.is_repeated() && view.volumes[&key].record.node == request.node {
         let record = &view.volumes[&key].record;
         let failed_ms = record.last_failover.as_ref().map(|past| past.orphan_ms);

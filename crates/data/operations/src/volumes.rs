@@ -390,8 +390,8 @@ impl VolumeSaver<'_> {
         let budget = self.budgets.entry((application.clone(), unrelated, purpose));
         let budget = budget.or_insert_with(|| DumpBudget::new(&self.view, application));
         match (started.map(|running| Output::new(running, budget, self.progress)), files) {
-            (Ok(output), Some(writer)) => output.store_files(self.repository, writer),
-            (Ok(output), None) => output.store_whole(self.repository, &[]),
+            (Ok(output), Some(writer)) => output.store_files(writer),
+            (Ok(output), None) => output.store_whole(self.repository),
             (Err(reason), _) => Ok(Err(reason.into())),
         }
     }

@@ -249,7 +249,7 @@ pub struct CellFlag {
 }
 
 impl CellFlag {
-    /// Timeout for listing cells. A server without cell support fails immediately.
+    /// Timeout for listing cells.
     const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
     /// Returns whether a cell other than `main` is selected.
@@ -257,9 +257,8 @@ impl CellFlag {
         self.cell.as_ref().is_some_and(|name| name != "main")
     }
 
-    /// Wraps `message` in a request for the selected cell. An older server would apply it to
-    /// `main`, so the cells are listed first. Listing needs a quorum; without one, the server
-    /// validates the name.
+    /// Wraps `message` in a request for the selected cell. The cells are listed first, so that an
+    /// error can name them. Listing needs a quorum; without one, the server validates the name.
     pub async fn wrap_request<T>(
         &self,
         connect: &ConnectArgs,

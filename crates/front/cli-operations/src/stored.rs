@@ -96,15 +96,9 @@ fn is_in_output(wait: &Wait) -> bool {
 }
 
 fn reason_to_wait(operation: &Operation, prints_output: bool) -> Option<String> {
-    match &operation.status.waiting {
-        Some(waiting) if prints_output && is_in_output(&waiting.wait) => None,
-        Some(waiting) => Some(printable(&waiting.to_string())),
-        // An older node gives no reason.
-        None if operation.status.state == State::Queued => {
-            Some("waiting for earlier operations: see `synod backup operations`".into())
-        }
-        None => None,
-    }
+    let waiting = operation.status.waiting.as_ref()?;
+    let is_printed = prints_output && is_in_output(&waiting.wait);
+    (!is_printed).then(|| printable(&waiting.to_string()))
 }
 
 /// Waits for an operation's end. Unless it `prints` the output, the result has it.

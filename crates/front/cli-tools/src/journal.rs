@@ -105,7 +105,7 @@ fn scan_journal(data_dir: &Path, dump: bool) -> CliResult {
     ))
 }
 
-/// Reads the mark file that describes the segments. Journals of older versions have none.
+/// Reads the mark file that describes the segments. A journal may have none.
 fn read_mark(dir: &Path) -> Result<Option<SegmentMark>, String> {
     match std::fs::read(dir.join(MARK_FILE)) {
         Ok(bytes) => SegmentMark::decode(&bytes, 0).map(Some).map_err(|e| without_remedy(&e)),

@@ -188,9 +188,7 @@ fn unresolved_problems(node: &NodeStatus) -> Vec<String> {
         None => vec![format!("{name} does not answer: {}", printable(&node.error))],
         // The node has no record of the scrub request.
         Some(status) if status.scrub.requested_ms == 0 => {
-            vec![format!(
-                "{name} has no record of the scrub request: the node has restarted, or runs an older version"
-            )]
+            vec![format!("{name} has no record of the scrub request: the node has restarted")]
         }
         Some(StorageStatus { scrub, .. }) => {
             let omitted = scrub.failed.saturating_sub(scrub.errors.len() as u64);

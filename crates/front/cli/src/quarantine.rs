@@ -194,7 +194,7 @@ fn plan(listed: &[QuarantinedBlob]) -> Vec<Plan> {
 fn newest_version(blobs: &[&QuarantinedBlob]) -> CliResult<Vec<BlobId>> {
     let Some((newest, older)) = blobs.split_last() else { return Ok(Vec::new()) };
     let Some((upload, _)) = &newest.upload else {
-        // Not every part has its number in the header: older versions and UploadPartCopy leave it out.
+        // Not every part has its number in the header: UploadPartCopy, for one, leaves it out.
         let is_large = |blob: &&QuarantinedBlob| blob.size.is_none_or(|size| size >= PART_MIN);
         if !older.is_empty() && blobs.iter().any(is_large) {
             return Err(

@@ -139,9 +139,7 @@ pub(crate) async fn call<T: DeserializeOwned>(
         200 => serde_json::from_slice(&body)
             .map_err(|e| CallError::Refused(format_error(&e.to_string()))),
         410 => Err(CallError::Revoked),
-        401 | 403 | 404 => Err(CallError::Unavailable(format_error(
-            "the node denied the request; its release may be too old",
-        ))),
+        401 | 403 | 404 => Err(CallError::Unavailable(format_error("the node denied the request"))),
         500.. => Err(CallError::Unavailable(format_error(&String::from_utf8_lossy(&body)))),
         _ => Err(CallError::Refused(format_error(&String::from_utf8_lossy(&body)))),
     }

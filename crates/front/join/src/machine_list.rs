@@ -5,7 +5,7 @@
 //!   namesake nor a rebuilt cluster inherits it.
 //! - A [`Destination`] is checked wherever it is parsed, because it reaches `ssh` on other people's computers.
 
-use crate::identity::{CallError, call};
+use crate::identity::call;
 use crate::messages::MACHINES_PATH;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -90,27 +90,23 @@ pub struct ListedMachine {
 /// The machines by name.
 pub type MachineList = BTreeMap<String, ListedMachine>;
 
-/// Stores the destinations in `changes`, and returns the whole list, as root. Returns `None` if the nodes that
-/// answer are too old to keep one.
+/// Stores the destinations in `changes`, and returns the whole list, as root.
 pub async fn exchange(
     access: &Access,
     endpoints: &[String],
     changes: &MachineList,
-) -> CliResult<Option<MachineList>> {
+) -> CliResult<MachineList> {
     let body = (!changes.is_empty()).then(|| json!(changes).to_string());
-    let mut has_older_node = false;
     let mut reasons = Vec::new();
 
     for endpoint in endpoints {
         match call(access, endpoint, MACHINES_PATH, body.as_deref()).await {
-            Ok(list) => return Ok(Some(list)),
-            // A node that knows the path refuses no well-formed request.
-            Err(CallError::Refused(_)) => has_older_node = true,
+            Ok(list) => return Ok(list),
             Err(error) => reasons.push(error.into_text()),
         }
     }
 
-    if has_older_node { Ok(None) } else { Err(reasons.join("; ")) }
+    Err(reasons.join("; "))
 }
 
 #[cfg(test)]

@@ -133,7 +133,7 @@ pub struct NodeSeed {
     /// The texts of the [`BACKUP_FILES`], if the node has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_files: Option<[String; 2]>,
-    /// The port of the node's object store, which the cluster's firewalls admit. Release 0.3 sends none.
+    /// The port of the node's object store, which the cluster's firewalls admit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3_port: Option<u16>,
 }
@@ -274,7 +274,7 @@ pub struct CredentialInfo {
     pub expires_ms: u64,
     /// The serial number of its certificate.
     pub serial: String,
-    /// When its certificate was issued, in Unix ms. Release 0.4 does not record that.
+    /// When its certificate was issued, in Unix ms, if that is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued_ms: Option<u64>,
     /// Whether the deletion of its user has ended it. Only a list sets this.

@@ -42,8 +42,8 @@ fn reads_file(job: &Job, file: &KeyRange) -> bool {
     paths.any(|path| path.parse::<FilePath>().is_ok_and(|path| key_of_file(&path) == *file))
 }
 
-/// Returns whether `new` is `old`, marked as initialized. An older version drops the fields that it does
-/// not know.
+/// Returns whether `new` is `old`, marked as initialized. The previous version drops the fields that it
+/// does not know.
 fn is_initialization(old: &VolumeRecord, new: &VolumeRecord) -> bool {
     let expected = VolumeRecord { initialized: true, ..old.clone() };
     let [known, written] = [&expected, new].map(|record| serde_json::json!(record));
@@ -113,9 +113,9 @@ mod tests {
         assert_eq!(by_revision, [false, true, true, false]);
         assert!(!allows(&old, write(&new, 7), Some(5)));
 
-        let of_older_release = VolumeRecord { origin_ms: 0, ..new.clone() };
-        assert!(allows(&old, write(&of_older_release, 0), Some(5)));
-        assert!(!allows(&new, write(&of_older_release, 0), Some(5)));
+        let lacks_a_field = VolumeRecord { origin_ms: 0, ..new.clone() };
+        assert!(allows(&old, write(&lacks_a_field, 0), Some(5)));
+        assert!(!allows(&new, write(&lacks_a_field, 0), Some(5)));
         for changed in [
             VolumeRecord { node: "w2".into(), ..new.clone() },
             VolumeRecord { created_ms: 9, ..new.clone() },

@@ -397,7 +397,7 @@ impl Reporter {
                 Err(elapsed) => (None, elapsed.to_string()),
             };
             failure.reason = format!("{}: {reason}", address_of(endpoint));
-            // A node of an older version denies the unknown path, so the others are still tried.
+            // A denial counts only if every node gives one.
             failure.is_denied &=
                 matches!(status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN));
             if status == Some(StatusCode::TOO_MANY_REQUESTS) {

@@ -125,7 +125,7 @@ impl Reader {
             published.users().users.keys().filter_map(|name| name.strip_prefix(BALANCER_USER));
         let balancers = Balancers {
             reports,
-            outdated: all.difference(&sessions).count(),
+            starting: all.difference(&sessions).count(),
             machines: machines.map(String::from).collect(),
             had_public: self.had_public,
         };

@@ -4,7 +4,7 @@ use crate::error::{Error, Result};
 use crate::inspect;
 use crate::layout::{
     BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE,
-    EARLIER_S3_PORT, FOUNDED, FOUNDING, Machine, NODE_USER, RECORD_FILE, Service, WORKER_DIR,
+    FOUNDED, FOUNDING, Machine, NODE_USER, RECORD_FILE, S3_PORT, Service, WORKER_DIR,
     balancer_settings, worker_settings,
 };
 use crate::plan::Step;
@@ -199,7 +199,7 @@ impl Setup {
                 }
             }
             let file = Service::Node.settings_file();
-            let s3_port = seed.s3_port.unwrap_or(EARLIER_S3_PORT);
+            let s3_port = seed.s3_port.unwrap_or(S3_PORT);
             if system::read(file)?.is_none_or(|text| Service::Node.is_packaged(&text)) {
                 system::write(
                     file,

@@ -33,7 +33,7 @@ const NODE_HTTP: SocketAddr = loopback(7070);
 pub const WORKER_PORT: u16 = 2378;
 /// The object store's port in a new cluster. Compose files publish the customary one.
 pub const S3_PORT: u16 = 2382;
-/// Its port in a cluster that version 0.3 has founded, whose firewalls and clients know no other.
+/// The customary port. A cluster that was founded with it keeps it, for its firewalls and clients.
 pub const EARLIER_S3_PORT: u16 = 9000;
 
 /// The setting with which the first node creates the cluster, and its replacement afterwards.

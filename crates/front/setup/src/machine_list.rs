@@ -17,11 +17,7 @@ use synod_join::machine_list::{self, Destination, MachineList};
 /// How long the cluster has to answer. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn exchange(
-    access: &Access,
-    endpoints: &[String],
-    changes: &MachineList,
-) -> Result<Option<MachineList>> {
+fn exchange(access: &Access, endpoints: &[String], changes: &MachineList) -> Result<MachineList> {
     let request = machine_list::exchange(access, endpoints, changes);
     let answer = system::block_on(async { tokio::time::timeout(TIMEOUT, request).await })?;
 
@@ -31,8 +27,7 @@ fn exchange(
 /// Brings an inventory up to date. Except in a dry run, it also sends the destinations that the cluster lacks.
 pub fn refresh(access: &Access, endpoints: &[String], inventory: &mut Inventory, dry_run: bool) {
     match exchange(access, endpoints, &MachineList::new()) {
-        Ok(Some(list)) => inventory.update(list),
-        Ok(None) => return,
+        Ok(list) => inventory.update(list),
         Err(e) => {
             return note(&format!(
                 "using this computer's list of machines, which may be out of date: {e}"
@@ -46,8 +41,7 @@ pub fn refresh(access: &Access, endpoints: &[String], inventory: &mut Inventory,
     }
 
     match exchange(access, endpoints, &contributions) {
-        Ok(Some(list)) => inventory.update(list),
-        Ok(None) => {}
+        Ok(list) => inventory.update(list),
         Err(e) => warn_unshared(&e),
     }
 }
@@ -59,10 +53,7 @@ fn warn_unshared(error: &Error) {
 /// Stores the destinations at which machines have just been set up, in place of any earlier ones.
 pub fn publish(access: &Access, endpoints: &[String], hosts: BTreeMap<String, String>) {
     let store = || -> Result {
-        let Some(mut list) = exchange(access, endpoints, &MachineList::new())? else {
-            return Ok(());
-        };
-
+        let mut list = exchange(access, endpoints, &MachineList::new())?;
         let mut changes = MachineList::new();
         for (name, text) in hosts {
             let Some(mut machine) = list.remove(&name) else { continue };

@@ -398,9 +398,6 @@ impl SignalSampler {
         let up = self.started.elapsed();
 
         let certificates = certificate_problems(handle);
-        let throttled =
-            certificates.iter().filter(|(_, remedy)| *remedy == CertificateRemedy::Wait);
-        let throttled_certificates = throttled.map(|(report, _)| report.clone()).collect();
         let (certificate_problems, certificate_remedies) = certificates.into_iter().unzip();
 
         let mut signals = Signals {
@@ -461,7 +458,6 @@ impl SignalSampler {
             exposed_proxies: exposed_proxies(handle),
             sites: (self.config.sites)(),
             certificate_problems,
-            throttled_certificates,
             certificate_remedies,
             deadlock: history.deadlock.clone(),
             previous_exit: self.previous_exit.get().cloned().unwrap_or_default(),

@@ -214,14 +214,9 @@ impl CertificateRecord {
 }
 
 fn problems(signals: &Signals) -> impl Iterator<Item = (&String, CertificateRemedy)> {
-    signals.certificate_problems.iter().enumerate().map(move |(index, report)| {
-        let remedy = match signals.certificate_remedies.get(index) {
-            Some(remedy) => *remedy,
-            None if signals.throttled_certificates.contains(report) => CertificateRemedy::Wait,
-            None => CertificateRemedy::CheckHost,
-        };
-        (report, remedy)
-    })
+    let remedies = signals.certificate_remedies.iter().copied();
+    let remedies = remedies.chain(std::iter::repeat(CertificateRemedy::CheckHost));
+    signals.certificate_problems.iter().zip(remedies)
 }
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {

@@ -123,8 +123,6 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     };
     let failing = jobs.failing.iter().filter(passes_checks).map(|entry| {
         let FailingInstance { service, instance, requests, failed } = entry;
-        // Older balancers can report more failures than requests.
-        let requests = requests.max(failed);
         Incident {
             cause: Cause::InstanceFailsRequests,
             node: service.clone(),

@@ -165,10 +165,7 @@ pub struct Signals {
     /// A sentence for each certificate that is not being obtained or renewed, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificate_problems: Vec<String>,
-    /// Those of these sentences in which the certificate authority has asked to wait.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub throttled_certificates: Vec<String>,
-    /// The remedy for each of the `certificate_problems`, in their order. Older nodes send none.
+    /// The remedy for each of the `certificate_problems`, in their order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificate_remedies: Vec<crate::CertificateRemedy>,
     /// Snapshots of the first cell that it is sending.

@@ -28,7 +28,7 @@ pub struct ProbeReport {
     pub is_ready: bool,
     /// The revision up to which each change of a route has been followed by a probe's result.
     pub revision: i64,
-    /// The revision of the newest route that it serves. Release 0.4 does not report it.
+    /// The revision of the newest route that it serves.
     pub applied_revision: i64,
     /// Why each failing route fails.
     pub failures: BTreeMap<String, String>,
@@ -65,7 +65,7 @@ pub struct SiteSignals {
     pub unprobed: usize,
     /// The balancers that have probed them.
     pub balancers: Vec<String>,
-    /// The number of balancers that are starting, or are too old to probe.
+    /// The number of balancers that are starting.
     pub pending: usize,
     /// The machines whose balancer does not report.
     pub missing: Vec<String>,
@@ -86,8 +86,8 @@ pub struct SiteSignals {
 #[derive(Default)]
 pub struct Balancers {
     pub reports: Vec<ProbeReport>,
-    /// The number of those that report their load, but no probes.
-    pub outdated: usize,
+    /// The number of those that report their load, but no probes yet.
+    pub starting: usize,
     /// The machines that have joined with a balancer.
     pub machines: BTreeSet<String>,
     /// Whether a public one has been seen.
@@ -96,13 +96,13 @@ pub struct Balancers {
 
 impl SiteSignals {
     pub fn new(routes: &[PublicRoute], balancers: &Balancers) -> SiteSignals {
-        let Balancers { reports, outdated, machines, had_public } = balancers;
+        let Balancers { reports, starting, machines, had_public } = balancers;
         let public = || reports.iter().filter(|one| one.is_public);
-        // An outdated balancer does not say which machine it is on.
+        // A balancer without a report of probes does not say which machine it is on.
         let is_missing =
-            |name: &&String| *outdated == 0 && reports.iter().all(|one| one.balancer != **name);
+            |name: &&String| *starting == 0 && reports.iter().all(|one| one.balancer != **name);
         let missing: Vec<String> = machines.iter().filter(is_missing).cloned().collect();
-        let is_absent = *outdated == 0 && public().next().is_none();
+        let is_absent = *starting == 0 && public().next().is_none();
         let probed = routes.iter().filter(|one| one.is_probed);
         let mut failures: Vec<FailingRoute> = Vec::new();
         for PublicRoute { route, service, .. } in probed.clone() {
@@ -122,7 +122,7 @@ impl SiteSignals {
         let probed = probed.count();
         let mut ready =
             Vec::from_iter(public().filter(|one| one.is_ready).map(|one| one.balancer.clone()));
-        let pending = outdated + public().count() - ready.len();
+        let pending = starting + public().count() - ready.len();
         // The report of a balancer's earlier process lasts until its session expires.
         ready.sort();
         ready.dedup();
@@ -264,7 +264,7 @@ pub(crate) fn coverage(nodes: &[Node]) -> Vec<String> {
     let gaps = [
         (sites.is_unchecked(), format!("{routes}, for lack of a balancer's report")),
         (sites.unprobed > 0, format!("{} without a probe", count(sites.unprobed, "route"))),
-        (sites.pending > 0, format!("{} starting or outdated", count(sites.pending, "balancer"))),
+        (sites.pending > 0, format!("{} starting", count(sites.pending, "balancer"))),
         (!sites.missing.is_empty(), format!("the way through {}", names(&sites.missing))),
     ];
     let gaps = Vec::from_iter(gaps.into_iter().filter(|gap| gap.0).map(|gap| gap.1));
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_balancers_are_named_unless_an_outdated_one_may_be_theirs() {
+    fn missing_balancers_are_named_unless_a_starting_one_may_be_theirs() {
         let machines = || ["n1", "n2"].map(String::from).into();
         let reports = vec![report("n1", None)];
         assert_eq!(
@@ -345,9 +345,9 @@ mod tests {
             ["", "n1", "n2"]
         );
         assert_eq!(places(&Balancers { had_public: true, ..Default::default() }), [""]);
-        let upgrading =
-            Balancers { outdated: 1, machines: machines(), had_public: true, reports: Vec::new() };
-        assert_eq!(places(&upgrading), [""; 0]);
+        let restarting =
+            Balancers { starting: 1, machines: machines(), had_public: true, reports: Vec::new() };
+        assert_eq!(places(&restarting), [""; 0]);
     }
 
     #[test]

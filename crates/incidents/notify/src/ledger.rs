@@ -26,7 +26,7 @@ pub(crate) struct Reported {
     pub awaits_operation: bool,
     /// Whether its resolution is due, and so may have been delivered.
     pub is_ending: bool,
-    /// `None` in the ledgers of version 0.4, which do not say what their messages were about.
+    /// `None` if the ledger does not say what its messages were about.
     pub signatures: Option<KnownSignatures>,
     /// The number of updates about another signature.
     pub revisions: u32,

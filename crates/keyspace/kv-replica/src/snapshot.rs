@@ -175,7 +175,7 @@ pub(crate) fn decode_meta(bytes: Bytes) -> Result<SnapshotMeta, DecodeError> {
     let index = r.varint("index")?;
     let term = r.varint("term")?;
     let membership = Membership::decode(&mut r)?;
-    // Absent in snapshots from releases before Multi-Paxos was added.
+    // A stored snapshot may end here.
     let joint_until = if r.remaining() > 0 { r.varint("end of the joint membership")? } else { 0 };
     r.end("end of the snapshot metadata")?;
     Ok(SnapshotMeta { index, term, membership, joint_until })

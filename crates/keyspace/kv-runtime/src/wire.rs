@@ -40,8 +40,7 @@ pub(crate) enum Handshake {
         to: u64,
         #[serde(default)]
         urls: Vec<String>,
-        /// The caller's incarnation, or 0 if not sent. `startup_state` is its durable state at
-        /// startup.
+        /// The caller's incarnation. `startup_state` is its durable state at startup.
         #[serde(default)]
         #[serde(rename = "life")]
         incarnation: u64,
@@ -68,7 +67,7 @@ pub(crate) enum Handshake {
 pub(crate) enum HandshakeResponse {
     /// Accepts a stream or a rejoin.
     Welcome {
-        /// Whether the responder supports relayed messages (`peer/relay.rs`).
+        /// Always true. The previous version relays nothing through a peer that leaves it out.
         #[serde(default)]
         #[serde(rename = "passes")]
         supports_relay: bool,

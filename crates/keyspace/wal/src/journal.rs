@@ -328,7 +328,7 @@ impl<D: Disk> Journal<D> {
         Err(JournalError::Corrupt { file: file.to_owned(), offset: 0, reason })
     }
 
-    /// Sets the format version of new segments, so that older versions can read them. The next
+    /// Sets the format version of new segments, so that tests can write each format. The next
     /// append rolls over if the current segment has another version. Clamped between
     /// [`VERSION_OLDEST`] and [`VERSION`].
     pub fn set_version(&mut self, version: u32) {

@@ -113,7 +113,7 @@ impl SpillIndex {
             let path = entry?.path();
             match parse_name(&path) {
                 Some((run, begin)) => paths.push((run, begin, path)),
-                // Left by an older version, which recreated the directory at startup.
+                // Without a run in its name, a file was not meant to outlive its process.
                 None => std::fs::remove_file(&path)?,
             }
         }

@@ -9,7 +9,7 @@ pub const URLS_PATH: &str = "/synod/objects/urls";
 /// The bucket with all images.
 pub const IMAGES: &str = "synod-images";
 /// The query parameter with which a `HEAD` asks only whether the repository itself has a blob or a
-/// manifest. The answer is status 204 or 404. An older node ignores it, and never answers with 204.
+/// manifest. The answer is status 204 or 404.
 pub const OWN_PARAM: &str = "synod-own";
 /// The query parameter that requests an object's [`ObjectHolders`], or the node addresses if its value is
 /// [`NODES_VALUE`].

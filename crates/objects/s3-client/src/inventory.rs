@@ -16,7 +16,7 @@ pub const UNUSED_PARAM: &str = "synod-unused";
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Provenance {
-    /// By any other client, or by Synod 0.4. This may be the only copy.
+    /// By any other client, or the record does not say. This may be the only copy.
     #[default]
     Pushed,
     /// A deployment has copied it from another registry.

@@ -41,7 +41,7 @@ struct HoldRecord {
     expires: u64,
 }
 
-/// Returns the prefix of holds. They sort after all trash entries, so older nodes never read them.
+/// Returns the prefix of holds. They sort after all trash entries.
 fn hold_prefix() -> Vec<u8> {
     [keys::trash_prefix(), b"hold-".to_vec()].concat()
 }

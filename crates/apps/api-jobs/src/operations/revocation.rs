@@ -42,7 +42,7 @@ fn must_cancel(operation: &Operation, users: &AuthStore, logouts: &[String]) -> 
         return false;
     };
 
-    // A record that an older node has written has only the name.
+    // A record may have only the name.
     let submitter = operation.identity.as_ref().and_then(|text| UserId::decode(text.as_bytes()));
     let submitter = submitter.unwrap_or_else(|| UserId::current(users, name.into()));
 

@@ -38,7 +38,7 @@ fn directory_gets_the_settings_of_the_entry_with_its_name() {
     let name = read(SERVICES).services[0].job.volumes[0].name.clone();
     let key = name.strip_prefix("myshop_").unwrap();
 
-    // The second volume has the name that older versions gave to a directory.
+    // The second volume is named after its service and its mount path.
     for (key, volume) in [(key, name.as_str()), ("myshop-web_app", "myshop-web_app")] {
         let text = format!("{SERVICES}volumes: {{ {key}: {FAILOVER} }}");
         let project = planned(&text, &with_volume(volume));

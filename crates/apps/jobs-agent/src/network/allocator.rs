@@ -1,7 +1,6 @@
 //! Stores the subnets of nodes and the virtual addresses of names.
 //!
-//! Every node that may schedule does this, and not only the leader, which may still run an older version.
-//! Each write depends on the revision of the network's record.
+//! Every node that may schedule does this. Each write depends on the revision of the network's record.
 
 use super::records::{NAMES, NETWORK, NODES, record};
 use crate::mirrored::{Records, Source};

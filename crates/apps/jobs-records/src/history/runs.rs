@@ -168,7 +168,7 @@ impl Commit<'_> {
                 entry.is_manual = request.is_manual;
                 entry.reason = (run.number() > 0).then(|| run.kind.to_string());
             } else {
-                // A node of an older version has taken the request.
+                // The history has no entry for the request.
                 let user = run.user.as_deref().unwrap_or("a user");
                 entry.reason = Some(format!("{}, for {user}", run.kind));
             }

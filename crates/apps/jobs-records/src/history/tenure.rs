@@ -1,8 +1,8 @@
 //! Tells an application's own past from that of an earlier application with its name.
 //!
-//! A removal can go unrecorded: an unreadable job names no application, a full keyspace stores
-//! nothing, and a node of version 0.4 records nothing. So a tenure names one of the application's
-//! keys, its *anchor*, and lasts only as long as that very key.
+//! A removal can go unrecorded: an unreadable job names no application, and a full keyspace stores
+//! nothing. So a tenure names one of the application's keys, its *anchor*, and lasts only as long as
+//! that very key.
 //!
 //! **Invariants**
 //! - An application that got an entry while it existed has a tenure, until its history is deleted.
@@ -144,7 +144,7 @@ pub(super) fn renew(
             }
             (since_ms, first_revision)
         }
-        // An older version has created it.
+        // Its creation is not recorded.
         Standing::Unclaimed if application_exists(read, application)? => (0, Some(0)),
         Standing::Unclaimed => (now_ms, Some(0)),
         Standing::Lapsed => (now_ms, None),

@@ -84,7 +84,7 @@ impl Archive<'_> {
         let Release { number, kind, user, at_ms, commit, source, content } =
             self.release(number)?;
         let mut content = content.try_map(|hash| self.spec(hash))?;
-        // Version 0.4 has recorded these, and a rollback would start them without their data.
+        // A stored release may have these, and a rollback would start them without their data.
         content.services.retain(|service| !service.spec.is_moment_copy());
 
         Ok(Release { number, kind, user, at_ms, commit, source, content })

@@ -174,8 +174,7 @@ pub struct Target {
     /// By route and option: the hash of a value that was set or removed by hand.
     #[serde(skip_serializing_if = "is_default")]
     pub manual_options: BTreeMap<String, BTreeMap<String, String>>,
-    /// The routes that the newest release has yet to write. A node of version 0.4 leaves `None`, which
-    /// stands for all that differ from the release.
+    /// The routes that the newest release has yet to write. `None` stands for all that differ from it.
     #[serde(skip_serializing_if = "is_default")]
     pub route_edits: Option<BTreeMap<String, RouteEdit>>,
     /// The hosts that have lost their last route, and still have a certificate.

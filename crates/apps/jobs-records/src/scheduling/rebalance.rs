@@ -15,8 +15,7 @@ use synod_jobs_placement::{RunningTask, chosen_node, move_reason, plan};
 /// The lock of the commands that take machines down one at a time. Nothing is rebalanced meanwhile.
 pub const MAINTENANCE_LOCK: &str = "synod-machine-reboot";
 
-/// How long a service is left alone after a move that was withdrawn or ended where it began, ms. The
-/// scheduler of version 0.4 ranks nodes differently.
+/// How long a service is left alone after a move that was withdrawn or ended where it began, ms.
 pub const FUTILE_COOLDOWN_MS: u64 = 6 * 3_600_000;
 
 /// Says in a grant why its instance is moving.

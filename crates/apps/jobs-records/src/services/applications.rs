@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_that_announces_tls_is_called_with_a_key_that_no_old_relay_sends() {
+    fn relay_that_announces_tls_is_called_with_a_key_that_is_never_sent_in_clear_text() {
         let tags = vec![relay_tag(2, "id"), TlsSupport::Calls.tag().unwrap()];
         let instance = InstanceRecord { address: "a:1".into(), tags, ..Default::default() };
         let found = endpoint("db", "0@n1", &instance, "secret").unwrap();

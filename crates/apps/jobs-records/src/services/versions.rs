@@ -21,7 +21,7 @@ pub struct Rollout {
     /// The version to roll back to if this one fails.
     #[serde(rename = "before", default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceVersion>>,
-    /// How the rollout in progress spares data. An older version does not keep it.
+    /// How the rollout in progress spares data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caution: Option<Caution>,
     /// The state of this version's release step, until it has succeeded.
@@ -41,7 +41,7 @@ pub struct Rollout {
     pub port_nodes: BTreeMap<String, String>,
 }
 
-/// Who deployed a version, and when. An older version does not keep it.
+/// Who deployed a version, and when.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Origin {
     /// Unix time, ms.
@@ -91,7 +91,7 @@ pub struct RolloutFailure {
     /// The tail of its stdout, if it kept exiting. Programs such as Redis say why only there.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stdout: String,
-    /// Whether a user has abandoned the version, which is no fault. An older version does not keep it.
+    /// Whether a user has abandoned the version, which is no fault.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_deliberate: bool,
 }

@@ -74,7 +74,7 @@ impl NodeOffer {
         }
     }
 
-    /// Reports a state. It is an attribute, which older schedulers can decode.
+    /// Reports a state, as an attribute that constraints can match.
     pub fn set_state(&mut self, state: NodeState) {
         for (marked, (name, value)) in
             [(NodeState::Full, DISK_FULL_ATTRIBUTE), (NodeState::Recovering, RECOVERING_ATTRIBUTE)]
@@ -142,8 +142,7 @@ pub struct NodeStatus {
     /// Its name.
     pub node: String,
     pub state: NodeState,
-    /// The start of that state, Unix time, ms. Unknown for a node of an older version, and for a loss
-    /// that the leader has not recorded yet.
+    /// The start of that state, Unix time, ms. Unknown while the node's record lags behind.
     pub since_ms: Option<u64>,
 }
 
@@ -213,8 +212,8 @@ impl JobSnapshot {
             let (state, since_ms) = record.absent_state(now_ms);
             let change = match self.offers.get(node) {
                 Some(offer) if offer.session == record.session => continue,
-                // An older version does not record a clean stop, so it would look like a loss.
-                Some(_) => RecordChange::Forget("the node runs an older version"),
+                // The record is of another session, so a clean stop would look like a loss.
+                Some(_) => RecordChange::Forget("the node has returned without its record"),
                 None if state != record.state => {
                     let since_ms = since_ms.unwrap_or(now_ms);
                     RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())

@@ -240,8 +240,8 @@ pub struct Grant {
     /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
-    /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if a
-    /// scheduler of an older version has written the grant.
+    /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if the
+    /// grant does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_fenced: Option<bool>,
     /// Other allocated resources.
@@ -569,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_older_releases_are_read() {
+    fn records_without_optional_fields_are_read() {
         let offer = r#"{"address":"http://a","machine":"m","cores_milli":2000,"memory":5,"attributes":{"os":"linux"}}"#;
         let offer: NodeOffer = decode(offer.as_bytes()).unwrap();
         assert_eq!((offer.cores_milli, offer.gpus.len(), offer.ports), (2_000, 0, (0, 0)));

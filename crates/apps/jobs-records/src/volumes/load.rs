@@ -285,10 +285,8 @@ pub fn next_load_step(
     let Some(marked_at) = marked_at.filter(|_| lost.is_empty()) else {
         return LoadStep::Begin(Box::new(begin_load(view, request, &lost, now_ms)));
     };
-    // An older version ignores the mark, and reports the instance as healthy.
-    let is_ready = |task: &TaskRecord| task.accepts_load || task.healthy_ms.is_some();
     match running {
-        Some((task, token)) if token > marked_at && is_ready(task) => LoadStep::Load,
+        Some((task, token)) if token > marked_at && task.accepts_load => LoadStep::Load,
         _ => LoadStep::Wait,
     }
 }

@@ -30,7 +30,7 @@ pub const ENDED: &str = "synod/backup/operation/ended/";
 /// revocation of such a credential cancels nothing.
 pub const LOGOUTS: &str = "synod/join/logout/";
 pub const CLAIMS: &str = "synod/backup/operation/claim/";
-/// The schedule's operations have their own keys, because older nodes would take them for unreadable restores.
+/// The schedule's operations have their own keys, so that no move or restore waits for them.
 pub const SCHEDULED_ACTIVE: &str = "synod/backup/operation/scheduled-active/";
 pub const SCHEDULED_ENDED: &str = "synod/backup/operation/scheduled-ended/";
 /// Begins the line of stderr that has a process's error as JSON. Messages never have control characters.
@@ -90,7 +90,7 @@ pub struct OperationQuery {
     pub id: Option<String>,
     /// The number of lines of output that the client already has.
     pub after: usize,
-    /// Whether to list the schedule's operations instead, whose kinds older clients cannot read.
+    /// Whether to list the schedule's operations instead.
     pub scheduled: bool,
 }
 

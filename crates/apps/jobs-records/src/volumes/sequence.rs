@@ -147,8 +147,7 @@ pub struct Sequence {
     /// The volumes that may be replaced only while they have no data.
     lost: Vec<VolumeKey>,
     session: Option<i64>,
-    /// Whether this attempt was told that its switch is committed. An older node drops the ID when it
-    /// rewrites a volume's record.
+    /// Whether this attempt was told that its switch is committed.
     has_committed: bool,
     /// The version of the service in which the restore command was last started.
     loading_version: Option<u64>,

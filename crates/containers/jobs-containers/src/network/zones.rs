@@ -17,7 +17,7 @@ const ZONES_DIR: &str = "zones";
 /// The most zones that a process keeps parsed.
 const CACHED_MAX: usize = 256;
 
-/// One network's names and containers. Keepers of earlier releases must be able to read it.
+/// One network's names and containers. Keepers of the previous version must be able to read it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct Zone {
     pub names: BTreeMap<String, ServiceName>,

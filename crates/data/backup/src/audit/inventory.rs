@@ -350,14 +350,11 @@ impl Stock {
 
 impl Audit {
     /// Audits all backups of the cluster. After an error, the audit is unchanged.
-    ///
-    /// A node of version 0.4 prunes without a note, so no backup is missed if the schedule `has_pruned`.
     pub fn audit_backups(
         &mut self,
         repository: &Repository,
         inventory: &mut Inventory,
         cluster: &str,
-        has_pruned: bool,
         now_ms: u64,
     ) -> Result<()> {
         let own = inventory.read_manifests(repository, cluster)?;
@@ -393,7 +390,7 @@ impl Audit {
 
         let is_bucket = matches!(repository.parts().0, Target::S3(_));
         stock.ids.retain(|id| !good.contains_key(id));
-        if is_bucket && !has_pruned && !stock.ids.is_empty() && holding.open_loss().is_none() {
+        if is_bucket && !stock.ids.is_empty() && holding.open_loss().is_none() {
             let pruned = pruned_ids(repository)?;
             if let Some(id) = stock.ids.iter().find(|id| !pruned.contains(id)) {
                 holding.record_loss(id.clone(), now_ms);

@@ -172,7 +172,7 @@ impl Bucket {
             return xml::parse_document(response.body(), LISTING).map_err(io::Error::other);
         }
 
-        // A key that was made for version 0.4 may lack this right, and must still restore.
+        // A key without this right must still restore.
         let refusals =
             [StatusCode::NOT_IMPLEMENTED, StatusCode::METHOD_NOT_ALLOWED, StatusCode::FORBIDDEN];
         let is_unknown = status.is_success() || refusals.contains(&status);

@@ -10,7 +10,7 @@ fn hour_takes_few_requests_and_overwrites_nothing() {
     let archive = WalArchive::new(&repository, "0", "shop", "db").unwrap();
     let mut series = archive.series("9-7").unwrap();
 
-    // The series begins as version 0.4 writes it.
+    // The series begins with files that were overwritten.
     set_bases(&series, &[1]);
     push(&series, 1, 1);
     let before = store.state().files.clone();

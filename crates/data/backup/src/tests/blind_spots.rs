@@ -84,7 +84,7 @@ fn chunk_that_is_overwritten_before_a_restart_is_noticed() {
         let mut audit = Audit::default();
         let mut is_lost_after_restart = |id: &str| {
             audit.backup.expect_backup(id);
-            audit.audit_backups(&repository, &mut Inventory::default(), "0", false, 1).unwrap();
+            audit.audit_backups(&repository, &mut Inventory::default(), "0", 1).unwrap();
             audit.backup.open_loss().is_some()
         };
         assert!(!is_lost_after_restart(&backup.id));
@@ -117,7 +117,7 @@ fn rot_in_an_unchanged_object_is_found_in_turn_and_repaired() {
     let mut is_lost_at = |hour: u64, id: &str| {
         audit.backup.expect_backup(id);
         let inventory = &mut Inventory::default();
-        audit.audit_backups(&repository, inventory, "0", false, hour * 3_600_000).unwrap();
+        audit.audit_backups(&repository, inventory, "0", hour * 3_600_000).unwrap();
         audit.backup.open_loss().is_some()
     };
     let mut downloads_at = |hour| {
@@ -152,7 +152,7 @@ fn earlier_backup_that_has_lost_a_chunk_no_longer_counts() {
         let mut inventory = Inventory::default();
         let mut audit = Audit::default();
         let mut look = || {
-            audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+            audit.audit_backups(&repository, &mut inventory, "0", 1).unwrap();
             let lost = audit.backup.open_loss().map(|loss| loss.name.clone());
             (audit.stock.as_ref().unwrap().count, lost)
         };
@@ -190,7 +190,7 @@ fn chunk_that_is_overwritten_during_its_own_backup_is_noticed() {
 
         if !is_first {
             cluster.back_up(&repository).unwrap();
-            audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+            audit.audit_backups(&repository, &mut inventory, "0", 1).unwrap();
         }
         if restarts {
             inventory = Inventory::default();
@@ -208,7 +208,7 @@ fn chunk_that_is_overwritten_during_its_own_backup_is_noticed() {
         assert!(has_opaque_etags || !listed(&repository).is_complete);
 
         audit.backup.expect_backup(&backup.id);
-        audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+        audit.audit_backups(&repository, &mut inventory, "0", 1).unwrap();
         assert!(audit.backup.open_loss().is_some(), "{has_opaque_etags} {is_first} {restarts}");
         assert!(!listed(&repository).is_complete);
     }
@@ -256,7 +256,7 @@ fn new_chunks_are_read_back_only_without_checksums_and_over_several_audits() {
         let mut inventory = Inventory::default();
         store.state().downloaded.clear();
         for number in 1..=audits {
-            audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+            audit.audit_backups(&repository, &mut inventory, "0", 1).unwrap();
             assert_eq!(audit.stock.as_ref().unwrap().is_unproven, number < audits);
         }
         assert_eq!(store.state().downloaded.len() > 100, has_opaque_etags);
@@ -283,7 +283,7 @@ fn series_without_a_base_backup_promises_nothing() {
     assert!(listed(repository).superseded.contains("db"));
 
     let mut audit = Audit::default();
-    audit.audit_backups(repository, &mut Inventory::default(), "0", false, 1).unwrap();
+    audit.audit_backups(repository, &mut Inventory::default(), "0", 1).unwrap();
     audit.audit_archive("db", &archive, 2_009, 1).unwrap();
     let status = audit.restorable(&["db".into()]).unwrap();
     assert!(status.contains("no new commit of db") && !status.contains("at least"), "{status}");

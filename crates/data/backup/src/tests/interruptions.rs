@@ -139,7 +139,7 @@ fn interrupted_audit_leaves_the_damage_to_the_next() {
     overwrite(&store, &backup.dumps().next().unwrap().1.chunks[0].file_name());
 
     let look = |audit: &mut Audit, inventory: &mut Inventory| {
-        audit.audit_backups(&repository, inventory, "0", false, 1)
+        audit.audit_backups(&repository, inventory, "0", 1)
     };
     let attempt = || {
         let mut audit = Audit::default();

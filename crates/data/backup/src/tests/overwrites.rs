@@ -1,47 +1,22 @@
 //! Nothing is overwritten in a bucket that would permit it.
 
 use super::store::{Policy, Store};
-use crate::lock::{Contention, LockKind, TargetLock};
+use crate::BackupError;
+use crate::lock::{LockKind, TargetLock};
 use crate::wal_archive::WalArchive;
 use crate::wal_archive::tests::segment;
-use crate::{BackupError, Target};
 use std::sync::Arc;
 use synod_s3_client::time::now;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Does what pruning does in version 0.4: deletes the expired locks of backups, and says whether one is held.
-fn is_held_for_old_prune(target: &Target, now_ms: u64) -> bool {
-    let read_time = |name: &str| {
-        let text = target.get(name).unwrap().unwrap_or_default();
-        String::from_utf8_lossy(&text).parse().unwrap_or(0_u64)
-    };
-
-    let mut is_held = false;
-    for file in target.list("locks").unwrap() {
-        if !file.starts_with("backup-") || file.ends_with(".renewed") {
-            continue;
-        }
-
-        let names = [format!("locks/{file}"), format!("locks/{file}.renewed")];
-        let renewed_ms = read_time(&names[0]).max(read_time(&names[1]));
-        if now_ms.saturating_sub(renewed_ms) < 15 * MINUTE_MS {
-            is_held = true;
-        } else {
-            target.delete(&names).unwrap();
-        }
-    }
-    is_held
-}
-
 #[test]
-fn lock_of_an_hour_overwrites_nothing_and_holds_off_an_old_prune() {
+fn lock_of_an_hour_overwrites_nothing() {
     let (store, _) = Store::start(Policy::Open);
     let target = Arc::new(store.target());
     let lock = TargetLock::acquire_at(&target, LockKind::Backup, 0).unwrap();
 
     for minute in (2..=60).step_by(2) {
-        assert!(is_held_for_old_prune(&target, minute * MINUTE_MS));
         lock.lease().renew(minute * MINUTE_MS).unwrap();
         lock.confirm().unwrap();
     }
@@ -79,23 +54,13 @@ fn lock_is_renewed_and_broken_where_nothing_can_be_deleted() {
     for _ in 0..5 {
         renewed.lease().renew(now()).unwrap();
     }
-    assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);
+    assert!(pruning.is_contended_by(LockKind::Backup).unwrap());
     renewed.confirm().unwrap();
     drop(renewed);
 
     let stalled = TargetLock::acquire_at(&target, LockKind::Backup, 0).unwrap();
-    assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Free);
+    assert!(!pruning.is_contended_by(LockKind::Backup).unwrap());
     assert!(matches!(stalled.confirm(), Err(BackupError::LockLost)));
-}
-
-#[test]
-fn renewed_lock_of_version_0_4_is_held() {
-    let (store, repository) = Store::start(Policy::Open);
-    store.state().change("locks/backup-0a-1", Some("1".into()));
-    store.state().change("locks/backup-0a-1.renewed", Some(now().to_string().into()));
-
-    let pruning = repository.lock(LockKind::Prune).unwrap();
-    assert_eq!(pruning.contention(LockKind::Backup).unwrap(), Contention::Held);
 }
 
 #[test]

@@ -125,23 +125,16 @@ fn thirty_nights_with_a_lock_of_ten_days() {
 }
 
 #[test]
-fn leftover_locks_stop_no_backup_and_pruning_needs_proof() {
+fn leftover_locks_stop_neither_backup_nor_pruning() {
     let (store, repository) = Store::start(Policy::NoDelete);
-    let leave = |name: &str| repository.parts().0.put(name, "1".into()).unwrap();
-    ["locks/prune-0a-1", "locks/prune-t0b-1", "locks/backup-t0c-1"].into_iter().for_each(leave);
+    let leave =
+        |name: &str| repository.parts().0.put(&format!("locks/{name}"), "1".into()).unwrap();
+    let names = ["prune-0a-1", "prune-t0b-1", "backup-t0c-1", "backup-0d-1", "backup-0d-1.renewed"];
+    names.into_iter().for_each(leave);
+
     create(&repository, &mut Cluster::default(), UNIX_EPOCH, &never_wait).unwrap();
-    assert!(!keep_three(&repository).refused);
-
-    // A backup of release 0.4 may still run, and may reuse a chunk that is no longer protected.
-    repository.put_chunk(b"unused").unwrap();
-    store.state().policy = Policy::Locked(1);
-    store.state().night = 1;
-    leave("locks/backup-0d-1");
     let report = keep_three(&repository);
-    assert_eq!((report.refused, report.removed_chunks), (true, 0));
-
-    store.state().night = 2;
-    assert_eq!(keep_three(&repository).removed_chunks, 1);
+    assert!(!report.refused && !report.deferred);
 }
 
 #[test]
@@ -155,7 +148,7 @@ fn refused_write_never_passes_for_a_stored_one() {
 }
 
 #[test]
-fn editions_continue_an_older_releases_file_and_yield_to_its_next_write() {
+fn editions_continue_a_file_and_end_when_it_is_overwritten() {
     let (store, repository) = Store::start(FOREVER);
     let read = || repository.read_mutable("file").unwrap().unwrap();
     repository.write_once("file", b"old").unwrap();

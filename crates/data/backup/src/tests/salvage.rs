@@ -115,7 +115,7 @@ fn backup_whose_data_has_expired_returns_only_if_it_is_the_newest() {
         cluster.back_up(&repository).unwrap()
     }));
 
-    // Version 0.4 prunes the first without a note, and a thief deletes the last.
+    // The first is pruned without a note, and a thief deletes the last.
     for backup in [&backups[0], &backups[2]] {
         let chunk = backup.dumps().next().unwrap().1.chunks[0].file_name();
         delete(&store, &backup.id);

@@ -265,7 +265,7 @@ fn audit_notices_any_chunk_and_any_backup_but_excuses_pruning() {
     let mut audit = Audit::default();
     audit.backup.expect_backup(&ids[2]);
     let mut lost = || {
-        audit.audit_backups(&repository, &mut inventory, "0", false, 1).unwrap();
+        audit.audit_backups(&repository, &mut inventory, "0", 1).unwrap();
         audit.backup.open_loss().map(|loss| loss.name.clone())
     };
 

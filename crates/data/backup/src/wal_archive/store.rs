@@ -42,7 +42,7 @@ pub struct Series {
     pub(super) archive: WalArchive,
     pub revision: u64,
     pub system_id: u64,
-    /// Whether files in a bucket change by editions alone, which version 0.4 does not see.
+    /// Whether files in a bucket change by editions alone. Readers accept overwritten ones too.
     pub is_append_only: bool,
 }
 

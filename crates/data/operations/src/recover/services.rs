@@ -34,7 +34,7 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
             continue;
         }
         let is_mounted = |job: &&Job| job.volumes.iter().any(|v| volumes.names.contains(&v.name));
-        // Backups of version 0.4 have the volumes of temporary services.
+        // A backup may have the volumes of temporary services.
         let is_temporary = saved.temporary.contains(&volumes.service);
         if !services.iter().any(is_mounted) && !volumes.service.is_empty() && !is_temporary {
             undeployed += 1;

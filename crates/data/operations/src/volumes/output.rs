@@ -85,13 +85,12 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Stores the output as it is. `start` is the part that has been read.
-    pub fn store_whole(mut self, repository: &Repository, start: &[u8]) -> Stored {
+    /// Stores the output as it is.
+    pub fn store_whole(mut self, repository: &Repository) -> Stored {
         let mut writer = DumpWriter::new(repository);
         let mut buffer = vec![0; FRAME_BYTES_MAX];
         // The queue has room, so this neither waits nor discards any output.
         let _ = self.command.input.try_send(FrameKind::Stdin.encode(&[]));
-        writer.write(start)?;
         let end = loop {
             match self.read(&mut buffer) {
                 Ok(count @ 1..) => writer.write(&buffer[..count])?,
@@ -103,11 +102,11 @@ impl<'a> Output<'a> {
     }
 
     /// Stores a node's answer to an incremental request.
-    pub fn store_files(mut self, repository: &Repository, writer: PackedWriter) -> Stored {
+    pub fn store_files(mut self, writer: PackedWriter) -> Stored {
         let mut greeting = [0; INCREMENTAL_GREETING.len()];
         let greeted = self.read_exact(&mut greeting);
         if greeted.is_ok() && greeting != INCREMENTAL_GREETING {
-            return self.store_whole(repository, &greeting);
+            return Ok(self.finish(Err(io::Error::other("the node has sent no snapshot"))));
         }
         if let Err(e) = greeted.and_then(|()| self.send_index(&writer)) {
             return Ok(self.finish(Err(e)));

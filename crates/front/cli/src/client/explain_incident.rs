@@ -44,7 +44,7 @@ pub(super) fn format_full(incident: &IncidentView) -> String {
 pub(super) fn format_brief(incident: &IncidentView) -> String {
     let is_ranked = incident.cause == Some(ReportedCause::Known(Cause::ClientsSuffer));
 
-    // A node of release 0.4 does not rank.
+    // Not every incident has ranked facts.
     let mut facts = incident.top_facts.clone();
     if facts.is_empty() {
         let error = incident.errors.first().map(ToString::to_string);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_of_an_older_node_begins_with_its_error() {
+    fn incident_without_ranked_facts_begins_with_its_error() {
         let brief = format_brief(&incident(json!({})));
         assert!(brief.contains("  why   web: KeyError (once)\n  harm"), "{brief}");
         assert_eq!(brief.lines().count(), 6);

@@ -8,7 +8,7 @@ use synod_cli_base::printable;
 /// Maximum number of services listed per zone in text output.
 const SERVICES_SHOWN: usize = 5;
 
-/// Fetches the report. Returns `None` if no node has one, as with nodes of an older version.
+/// Fetches the report. Returns `None` if no node has one.
 pub(super) async fn fetch(connect: &ConnectArgs) -> Option<ZoneReport> {
     get_json(connect, ZONES_PATH).await.ok()
 }

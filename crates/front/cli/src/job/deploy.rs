@@ -449,7 +449,7 @@ pub(super) async fn revert(
     };
     let version = with_timeout(connect, jobs.change(change)).await?;
 
-    // Only the result tells, because an older node keeps no port closed.
+    // The result tells which ports have stayed closed.
     let after = with_timeout(connect, own.view()).await?;
     if let Some((before, after)) = before.jobs.get(name).zip(after.jobs.get(name)) {
         let goal = target_version.or(before.record.rollout.previous_version());

@@ -7,7 +7,7 @@ use crate::terminal_mode::ModeGuard;
 use clap::Args;
 use rustix::termios::{Termios, tcgetwinsize};
 use std::io::{self, IsTerminal, Read};
-use synod_jobs_client::exec::{BUILTIN_PREFIX, ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
+use synod_jobs_client::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
 use synod_jobs_records::JobSnapshot;
 use synod_operations::exec::{find_run, start_session};
 use tokio::io::DuplexStream;
@@ -116,10 +116,6 @@ pub(super) fn explain_start_failure(output: &[u8]) -> Option<(String, i32)> {
         return None;
     }
     let is_missing = line.contains("not found") || line.contains("no such file");
-    let before_program = ["exec: \"", "file `", "cannot run "];
-    if before_program.iter().any(|words| line.contains(&format!("{words}{BUILTIN_PREFIX}"))) {
-        return Some(("an older version has started this instance: restart it".into(), 126));
-    }
     let of_runc = line.split_once("unable to start container process: ");
     let of_runc = of_runc.and_then(|(_, rest)| rest.split_once("exec: \"")?.1.split_once("\": "));
     let (program, reason) =
@@ -188,7 +184,6 @@ mod tests {
         assert_eq!(explain("executable file `bash` not found in $PATH: No such file\n"), missing);
         let denied = Some((r#"cannot run "/a": permission denied"#.to_owned(), 126));
         assert_eq!(runc(r#"\"/a\": permission denied"#), denied);
-        assert!(runc(r#"\"synod:pack\": not found"#).unwrap().0.contains("older version"));
         assert_eq!(explain("sh: bash: not found\n"), None);
     }
 }

@@ -133,7 +133,7 @@ impl OutputClient {
                 Ok(Ok((200, _, body))) => {
                     return serde_json::from_slice(&body).map_err(|e| e.to_string());
                 }
-                // A node without an object store, or of an older version.
+                // A node without an object store.
                 Ok(Ok((404 | 501, ..))) => has_answered = true,
                 Ok(Ok((_, _, body))) => {
                     failure = Some(String::from_utf8_lossy(&body).trim_end().to_owned())

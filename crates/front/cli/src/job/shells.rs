@@ -42,9 +42,7 @@ pub(super) async fn run(
     for (node, found) in view.offers.keys().zip(futures_util::future::join_all(calls).await) {
         match found.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
             Ok(found) => shells.extend(found),
-            Err(reason) => {
-                failures.push(format!("cannot ask {node}, which may be down or too old: {reason}"))
-            }
+            Err(reason) => failures.push(format!("cannot ask {node}, which may be down: {reason}")),
         }
     }
     let lost =

@@ -155,7 +155,7 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
 fn describe_unreachable(reason: &str) -> String {
     format!(
         "this computer cannot reach the cluster ({reason}). Commands need the machines' own \
-         addresses, on the ports 2378, 2379 and 2382 (9000 in an older cluster), or a machine whose sshd forwards connections. \
+         addresses, on the ports 2378, 2379 and 2382 (or 9000, if it was founded with that), or a machine whose sshd forwards connections. \
          SYNOD_SSH=USER@HOST names one"
     )
 }

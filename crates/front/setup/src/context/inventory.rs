@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn older_context_only_fills_gaps() {
+    fn context_with_hosts_only_fills_gaps() {
         let mut inventory = typed(&["a", "moved", "removed"]);
         inventory.update(list(&[("a", 1, None), ("moved", 2, Some("root@new")), ("d", 3, None)]));
 

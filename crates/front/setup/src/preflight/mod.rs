@@ -94,7 +94,7 @@ pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
         match Host::connect_quickly(destination) {
             Ok(host) if host.can_probe() => hosts.push(host),
             Ok(_) => {
-                gaps.push(format!("{name} is not checked, because it runs an earlier version"))
+                gaps.push(format!("{name} is not checked, because Synod is not installed there"))
             }
             Err(e) => gaps.push(format!("{name} is not checked: {e}")),
         }

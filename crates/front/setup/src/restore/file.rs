@@ -65,7 +65,7 @@ impl RecoveryFile {
             .ok_or("it needs a newer version of Synod".into())
     }
 
-    /// Returns the fields, which people and older versions read, and their checked copy.
+    /// Returns the fields, which people read, and their checked copy.
     fn to_text(&self) -> String {
         let mut json = serde_json::json!(self);
         let copy = checked_copy::encode(json.to_string().as_bytes());

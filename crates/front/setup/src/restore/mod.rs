@@ -199,13 +199,6 @@ impl Restore {
                 )));
             }
         }
-        // The machines may have got an older version, which would ignore the request.
-        if progress.is_rehearsal != self.is_rehearsal {
-            return Err(first.error("its version of Synod cannot rehearse".into()));
-        }
-        if self.as_of_ms.is_some() && progress.as_of_ms != self.as_of_ms {
-            return Err(first.error("its version of Synod has no --as-of".into()));
-        }
         let running = progress.original_machines.join(", ");
         if progress.stage == Stage::Planned && !running.is_empty() && !self.despite_original {
             return Err(Error::BadArgument(format!(

@@ -407,7 +407,7 @@ fn alarm_in_a_chat_begins_with_its_cause() {
 }
 
 #[test]
-fn record_and_ledger_of_version_0_4_continue_without_a_message() {
+fn record_and_ledger_that_lack_signatures_continue_without_a_message() {
     let records = r#"[{
         "id": "3f9c1a7be2", "harm": "a-web", "harms": {"a-web": [""]}, "since_ms": 1000,
         "until_ms": null, "is_unknown": false, "quiet_since_ms": null, "ending": null,

@@ -32,7 +32,7 @@ pub struct IncidentRecord {
     /// Its start and its end; Unix time, ms.
     pub since_ms: u64,
     pub until_ms: Option<u64>,
-    /// When it became an incident; Unix time, ms. It is 0 in the records of version 0.4.
+    /// When it became an incident; Unix time, ms. It is 0 if the record does not say.
     #[serde(default)]
     pub opened_ms: u64,
     /// Whether it stays open only because the source of its symptoms cannot be read.
@@ -43,7 +43,7 @@ pub struct IncidentRecord {
     pub criteria: BTreeMap<String, Criteria>,
     /// The time of its last symptom, if no recovery has followed; Unix time, ms.
     pub quiet_since_ms: Option<u64>,
-    /// `None` while it is open, and in the records of earlier releases.
+    /// `None` while it is open, and if the record does not say.
     pub ending: Option<Ending>,
     /// Its worst state before anyone intervened, with the latest guess at the origin until then.
     pub worst: Finding,

@@ -117,7 +117,7 @@ pub struct SessionRecord {
     /// The user who opened the session; empty if the cluster had no users then.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// That user's number at the time. Members of older versions do not write it.
+    /// That user's number at the time, if it is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_number: Option<u64>,
 }

@@ -114,8 +114,7 @@ impl VerifiedIncarnations {
         startup_state: WireDurableState,
     ) -> Option<String> {
         let mut verified = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Older versions send no incarnation.
-        if incarnation == 0 || verified.get(&from) == Some(&incarnation) {
+        if verified.get(&from) == Some(&incarnation) {
             return None;
         }
         let reason = describe_lost_state(&startup_state.into(), &observed_state(handle, from));

@@ -73,8 +73,6 @@ struct SendQueue {
     dial_failure: Cell<Option<DialFailure>>,
     /// The first and last time of the peer's consecutive reports that this member was removed.
     removal_reported: Cell<Option<(Instant, Instant)>>,
-    /// Whether the peer supports relayed messages.
-    supports_relay: Cell<bool>,
     route: Cell<RouteState>,
     /// The peer's report that this member has lost promises.
     lost_promises: RefCell<Option<String>>,
@@ -200,7 +198,6 @@ impl PeerLinks {
                 connected: Cell::new(false),
                 dial_failure: Cell::new(None),
                 removal_reported: Cell::new(None),
-                supports_relay: Cell::new(false),
                 route: Cell::default(),
                 lost_promises: RefCell::default(),
                 notify: Notify::new(),
@@ -274,7 +271,7 @@ impl PeerLinks {
         self.links.values().find_map(|link| link.queue.lost_promises.borrow().clone())
     }
 
-    /// Returns whether all `peers` are directly reachable and support quiescence.
+    /// Returns whether all `peers` are directly reachable.
     pub fn all_reachable(&self, peers: &BTreeSet<NodeId>) -> bool {
         let now = self.echoes.now_ms();
         peers.iter().all(|id| self.links.get(id).is_some_and(|link| link.queue.can_relay(now)))
@@ -282,7 +279,7 @@ impl PeerLinks {
 
     /// Sends a quiescence signal.
     pub fn send_signal(&self, to: NodeId, signal: &QuiesceSignal) {
-        if let Some(link) = self.links.get(&to).filter(|link| link.queue.supports_relay.get()) {
+        if let Some(link) = self.links.get(&to) {
             link.queue.put(QUIESCE_CELL, |out| signal.encode(out));
         }
     }
@@ -393,9 +390,9 @@ impl SendQueue {
         true
     }
 
-    /// Returns whether the peer is directly reachable and supports relaying.
+    /// Returns whether the peer is directly reachable.
     fn can_relay(&self, now: u64) -> bool {
-        self.supports_relay.get() && !self.route.get().is_link_down(now, self.connected.get())
+        !self.route.get().is_link_down(now, self.connected.get())
     }
 
     fn update_route<T>(&self, change: impl FnOnce(&mut RouteState) -> T) -> T {
@@ -429,9 +426,8 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
             _ => None,
         });
         match dialled {
-            Ok(DialOutcome::Open(stream, passes)) => {
+            Ok(DialOutcome::Open(stream)) => {
                 backoff = DIAL_BACKOFF_MIN;
-                queue.supports_relay.set(passes);
                 queue.update_route(RouteState::on_connect);
                 queue.removal_reported.set(None);
                 queue.bytes.borrow_mut().clear();
@@ -474,8 +470,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
 
 /// The result of dialling a peer whose machine is reachable.
 enum DialOutcome {
-    /// Connected. The flag is set if the peer supports relaying.
-    Open(Stream, bool),
+    Open(Stream),
     Removed,
     LostPromises(String),
     /// A different member listens at this address.
@@ -495,9 +490,7 @@ async fn dial(url: &str, handshake: &Handshake, tls: Option<&Tls>) -> io::Result
     };
     let (stream, response) = result?;
     match response {
-        HandshakeResponse::Welcome { supports_relay: passes } => {
-            Ok(DialOutcome::Open(stream, passes))
-        }
+        HandshakeResponse::Welcome { .. } => Ok(DialOutcome::Open(stream)),
         HandshakeResponse::Removed => Ok(DialOutcome::Removed),
         HandshakeResponse::Forgotten { reason: problem } => Ok(DialOutcome::LostPromises(problem)),
         HandshakeResponse::Refused { reason } => Ok(DialOutcome::WrongMember(reason)),

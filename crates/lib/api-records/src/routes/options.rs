@@ -43,7 +43,7 @@ pub const POLICIES: [&str; 5] = ["least", "round_robin", "random", "peak_ewma", 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RouteOptions {
-    /// Marks a TLS or TCP route, whose name a balancer of release 0.3 would take for a host.
+    /// Marks a TLS or TCP route.
     #[serde(skip_serializing_if = "Not::not")]
     pub passthrough: bool,
     /// Marks the route `*` of the default application. It gets no host that another route names, and the
@@ -169,8 +169,7 @@ fn is_host(text: &str) -> bool {
 }
 
 /// Checks that no route of the same host, or of any host, leads around the users or addresses of one of a
-/// service's routes. A server may take `//admin` or `/open/../admin` for `/admin`, and an older balancer
-/// would fall back to a broader route.
+/// service's routes. A server may take `//admin` or `/open/../admin` for `/admin`.
 pub fn check_restrictions(
     routes: &BTreeMap<String, RouteTarget>,
     service: &str,

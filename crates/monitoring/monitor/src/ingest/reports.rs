@@ -5,7 +5,7 @@
 //! others. Every node thus has the same label sets, which a query merges instead of summing. A
 //! series goes stale when a report omits it, or when its sender stops reporting.
 //!
-//! A report of logs may quote errors in comments, which older versions ignore. The quotes are a
+//! A report of logs may quote errors in comments. The quotes are a
 //! program's output, so they stay in memory and never enter a series. The same holds for the digests
 //! in the reports of balancers and of tasks, which name clients and processes.
 

@@ -211,7 +211,7 @@ impl Repository {
         Ok((media_type, text))
     }
 
-    /// Returns whether a deployment has written this manifest. Version 0.4 recorded no provenance, but
+    /// Returns whether a deployment has written this manifest. It may have no provenance, but
     /// its JSON is compact and has sorted keys. Engines begin with `schemaVersion` or `mediaType`.
     pub async fn is_own_build(&self, digest: &Digest) -> Result<bool, String> {
         let (_, text) = self.read_manifest(digest).await?;

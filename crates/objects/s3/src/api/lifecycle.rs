@@ -89,7 +89,7 @@ pub struct LifecycleRule {
     #[serde(default, skip_serializing_if = "is_default")]
     keeps_markers: bool,
     /// Whether the configuration was set with `varies_by_storage_class` (see [`MINIMUM_SIZES`]).
-    /// The flag is stored in every rule, since older nodes read the setting as a list of rules.
+    /// The flag is stored in every rule, since the setting is a list of rules.
     #[serde(default, skip_serializing_if = "is_default")]
     minimum_size_varies: bool,
 }

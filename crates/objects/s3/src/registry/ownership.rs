@@ -97,7 +97,7 @@ pub async fn has_blob(
         || is_reachable_from_manifests(ctx, name, role, digest).await?)
 }
 
-/// Searches a repository's manifests for a blob without a link. Older versions wrote no links, and
+/// Searches a repository's manifests for a blob without a link. A stored blob may have none, and
 /// an index may list another repository's image. Unreadable tags and manifests are skipped.
 async fn is_reachable_from_manifests(
     ctx: &Arc<StoreContext>,

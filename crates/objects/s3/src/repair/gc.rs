@@ -54,8 +54,7 @@ pub struct QuarantineTotals {
     pub restored_images: u64,
 }
 
-/// Returns the prefix of a node's tombstones. They sort after its repair entries, and older nodes
-/// discard them.
+/// Returns the prefix of a node's tombstones. They sort after its repair entries.
 pub fn tombstone_prefix(node: &str) -> Vec<u8> {
     [keys::repairs(node), b"x-dead-".to_vec()].concat()
 }

@@ -62,7 +62,7 @@ pub async fn watch(ctx: Arc<StoreContext>, lost_after: Duration) {
 /// Fetches a node's status, and returns whether the node is reachable.
 async fn check_node(ctx: &StoreContext, name: String, node: NodeRecord) -> (NodeStatus, bool) {
     let result = ctx.peers.status_at(&name, &node, false).await;
-    // An older member rejects the status request, but still counts as reachable. A rejection from a
+    // A member that rejects the status request still counts as reachable. A rejection from a
     // worker means that its keys are outdated, unless this node could not sign the request.
     let may_reject = node.worker.is_none() || ctx.peers.secret().await.is_err();
     let reachable = result.is_ok() || may_reject && !ctx.peers.unreachable().contains(&name);

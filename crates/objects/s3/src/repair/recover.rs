@@ -38,7 +38,7 @@ pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
         return Some(BlobRecord { size: first.size?, nodes, data_shards: 1, object: None });
     };
     let file_of = |shard| intact.iter().find(|file| file.shard() == Some(shard));
-    // Older headers have no size, which is then known only if all data shards exist.
+    // A header may have no size, which is then known only if all data shards exist.
     let size = label.size.or_else(|| (0..data).map(|shard| file_of(shard)?.size).sum())?;
     let holder = |shard| file_of(shard).map(|file| file.node.clone()).unwrap_or_default();
     let nodes: Vec<String> = (0..data + parity).map(holder).collect();

@@ -257,7 +257,7 @@ mod tests {
         }
     }
 
-    /// Parity is part of the on-disk format: files from older versions depend on it.
+    /// Parity is part of the on-disk format: stored files depend on it.
     #[test]
     fn parity_bytes_are_stable_across_releases() {
         let data: Vec<u8> = (0..4 * FRAME_DATA_BYTES).map(|n| (n % 251) as u8).collect();

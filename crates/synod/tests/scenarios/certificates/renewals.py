@@ -54,7 +54,7 @@ def store(host: str, fields: dict[str, Any]) -> None:
 
 
 def downgrade(host: str) -> None:
-    """Rewrites a record as release 0.2 stores it."""
+    """Rewrites a record without its authority."""
     wait_for("the first poll", lambda: record(host)["poll_at"] > time.time() + 7_200)
     current = record(host)
     names = ["generation", "not_before", "not_after", "failures", "error", "retry_at"]
@@ -94,7 +94,7 @@ def change_directory(staging: Authority, production: Authority) -> None:
     downgrade(OLD)
     production.refusals[HOST] = problem(500, "serverInternal", "Error creating new order")
     restart(SECOND, production)
-    wait_for("the old release's certificate to go", lambda: serial(production, OLD), 60)
+    wait_for("the certificate without an authority to go", lambda: serial(production, OLD), 60)
     wait_for("the failure", lambda: record(HOST)["failures"])
     assert serial(staging)
     del production.refusals[HOST]

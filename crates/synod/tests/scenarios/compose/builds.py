@@ -111,7 +111,7 @@ def dry_run() -> None:
 
 
 def old_build() -> None:
-    """Version 0.4 stored the same manifest, without the inputs."""
+    """The registry has the same manifest, without the inputs."""
     put("old/Dockerfile", "FROM base\nENV VERSION=1\n")
     write("old", web=box(IDLE, build="old"))
     succeeds("deploy")

@@ -134,7 +134,7 @@ def scripts() -> None:
 
 
 def finished_script() -> None:
-    """Earlier versions deployed a service without `restart` as `on-failure`."""
+    """A service without `restart` may be stored as `on-failure`."""
     log, mount = journal("finished")
     seed = box("echo run >>/out/log", mount)
     deployed("finished", {"seed": seed | {"restart": "on-failure"}})

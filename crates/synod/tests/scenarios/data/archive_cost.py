@@ -16,7 +16,6 @@ from scenarios.harness.base import ROOT, SYNOD, main, start, synod
 MINUTES = int(os.environ.get("MINUTES", "5"))
 TEMPLATE = Path(os.environ.get("TEMPLATE", ROOT / "deploy/postgres.yaml")).read_text()
 DAYS = 30
-# A quarter of what version 0.4 makes.
 REQUESTS_MAX = 250_000
 LOSS_MAX_S = 90
 COUNTS: Counter[str] = Counter()

@@ -1,7 +1,4 @@
-"""increments.py SYNOD PEERS [OLDER]: backups of a volume read only what has changed, and each stands alone.
-
-With OLDER, a binary that makes no incremental copies, the node begins as that release.
-"""
+"""increments.py SYNOD PEERS: backups of a volume read only what has changed, and each stands alone."""
 
 import json
 import os
@@ -32,8 +29,8 @@ def pauses_ms() -> list[int]:
     return [int(ms) for ms in re.findall(r"volumes/\S+ took_ms=(\d+)", Path("n1.log").read_text())]
 
 
-def back_up(program: Path = SYNOD) -> Any:
-    return json.loads(run(program, "backup", "create", "--to", *BACKUP, "--output=json"))
+def back_up() -> Any:
+    return json.loads(run(SYNOD, "backup", "create", "--to", *BACKUP, "--output=json"))
 
 
 def extract(name: str) -> None:
@@ -56,24 +53,6 @@ def restore() -> None:
     synod("volume", "restore", "files", "--from", *BACKUP, "--replace")
     assert directory("files") != original
     assert_equal(original, directory("files"))
-
-
-def upgrade(machine: Machine, older: Path) -> None:
-    def switch(program: Path) -> None:
-        machine.server[0] = str(program)
-        machine.crash()
-
-    back_up()
-    assert_restorable()
-    switch(SYNOD)
-    back_up(older)
-    assert_restorable()
-    back_up()
-    run(older, "backup", "prune", "--from", *BACKUP, "--keep=last=1,min-age=0s")
-    run(older, "backup", "check", "--from", *BACKUP)
-    switch(older)
-    restore()
-    switch(SYNOD)
 
 
 def check_busy_writer() -> None:
@@ -116,15 +95,12 @@ ctypes.CDLL(None).pthread_exit(0)
 
 
 def test() -> None:
-    older = Path(sys.argv[3]) if sys.argv[3:] else None
-    [machine] = start_cluster(1, "--jobs", program=older or SYNOD)
+    [machine] = start_cluster(1, "--jobs")
     synod("backup", "key", "backup.key")
     synod("deploy", "idle", "--volume=files", *SMALL, "--command", "sleep", "900")
     (directory("files") / "dir").mkdir()
     for number in range(16):
         (directory("files") / f"dir/{number}").write_bytes(os.urandom(MIB))
-    if older:
-        upgrade(machine, older)
     # The times of younger files prove nothing.
     time.sleep(3)
     back_up()

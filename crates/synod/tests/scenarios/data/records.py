@@ -32,8 +32,8 @@ def waiting_for(reason: str, *options: str) -> list[Any]:
 
 
 @contextlib.contextmanager
-def older_operation(kind: str, options: object) -> Iterator[str]:
-    """Plays a member of version 0.4 that runs an operation, and dies at the end of the block."""
+def operation_without_steps(kind: str, options: object) -> Iterator[str]:
+    """Plays a member that runs an operation, stores no steps, and dies at the end of the block."""
     name = os.urandom(6).hex()
     now_ms = int(time.time() * 1000)
     request = {"id": name, "kind": kind, "application": None, "options": options, "json": False}
@@ -69,12 +69,12 @@ def schedule() -> None:
 
 
 def upgrade() -> None:
-    with older_operation("backup_create", None) as backup:
+    with operation_without_steps("backup_create", None) as backup:
         pass
     assert "created backup" in synod("backup", "operations", backup)
 
     synod("put", "notes/one", "wrong")
-    with older_operation("backup_recover", {"prefix": "notes/", "replace": True}) as recovery:
+    with operation_without_steps("backup_recover", {"prefix": "notes/", "replace": True}) as recovery:
         command = start("behind", SYNOD, *RECOVER)
         wait_for("the way out", lambda: f"{recovery} --cancel" in Path("behind.log").read_text())
         assert value() == "wrong"
@@ -102,7 +102,7 @@ def diagnosis() -> None:
     broken = deploy_fragile("db", "--volume=data")
     chat().add("ops")
 
-    with older_operation("backup_recover", {"service": "db", "replace": True}) as recovery:
+    with operation_without_steps("backup_recover", {"service": "db", "replace": True}) as recovery:
         broken.touch()
         named = f"db is down during operation {recovery} (backup recover db, by root)"
         wait_for("the operation's name", lambda: named in synod("explain", "--output=json", check=False), 60)
@@ -195,7 +195,7 @@ def revocation() -> None:
     synod("user", "grant-role", "ann", "root")
     synod("put", "notes/one", "newer")
 
-    with older_operation("backup_recover", {"prefix": "notes/"}):
+    with operation_without_steps("backup_recover", {"prefix": "notes/"}):
         command = start("revoked", SYNOD, *RECOVER, as_ann)
         [queued] = wait_for("the queue", lambda: waiting_for("operation"))
         command.kill()

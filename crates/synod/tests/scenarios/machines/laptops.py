@@ -85,7 +85,7 @@ def second_laptop() -> None:
     join("b", "127.0.0.3")
     join("c", "127.0.0.4")
 
-    # The context of an older version fills the list, but brings no removed machine back.
+    # A context with `hosts` instead of `machines` fills the list, but brings no removed machine back.
     older = json.loads(context_file("first").read_text())
     del older["machines"]
     older["hosts"] = {name: f"root@{name}" for name in ("b", "c", "removed")}

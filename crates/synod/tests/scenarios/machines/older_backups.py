@@ -1,4 +1,4 @@
-"""older_backups.py SYNOD PEERS OLDER: version 0.4 writes a recovery file, a backup and a WAL archive, and this one restores them."""
+"""older_backups.py SYNOD PEERS OLDER: OLDER writes a recovery file, a backup and a WAL archive, and this one restores them."""
 
 import shutil
 import sys
@@ -20,7 +20,7 @@ def test() -> None:
         key, secret = start_bucket()
         shutil.copy(sys.argv[3], "share/older")
 
-        phase("version 0.4 backs up")
+        phase("the older version backs up")
         keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
         laptop.run("ln -sf /mnt/older /usr/bin/synod")
         laptop.run(f"{keys} synod init root@a --yes --backup-to {BUCKET} && synod backup recovery-file recovery.json")

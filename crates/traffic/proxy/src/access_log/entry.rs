@@ -182,7 +182,6 @@ impl Drop for AccessEntry {
         push_number(text, " ms=", us / 1_000);
         push_number(text, ".", us / 100 % 10);
 
-        // The label comes last, because clients of release 0.4 count the fields before the agent.
         let middle = text.len();
         if let Some(setting) = self.refused_by {
             push_word(text, " refused_by=", setting.name());

@@ -63,7 +63,7 @@ impl Authority {
                 ..record
             };
         }
-        // Release 0.2 does not record the authority.
+        // A record may lack its authority.
         if record.authority.is_empty() {
             record.authority = match is_staging {
                 Some(is_staging) if is_staging == self.is_staging => self.id.clone(),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_of_earlier_releases_stay_unless_they_are_for_testing() {
+    fn certificates_without_an_authority_stay_unless_they_are_for_testing() {
         let [production, staging] = [LETS_ENCRYPT, LETS_ENCRYPT_STAGING].map(Authority::new);
         for (authority, is_staging, adopted, is_ordered) in [
             (&production, Some(false), production.id.as_str(), false),

@@ -101,7 +101,7 @@ impl Nodes {
                     Ok(response) if response.headers().contains_key(STATUS_HEADER) => {
                         return read_body(response, RESPONSE_BYTES_MAX).await;
                     }
-                    Ok(_) => ("it runs an older version, or refuses this balancer".into(), false),
+                    Ok(_) => ("it refuses this balancer".into(), false),
                 },
             };
             failure = format!("{}: {reason}", address_of(&endpoint));

@@ -1,7 +1,7 @@
 //! What an operation is asked to do.
 //!
-//! A request never names a target or a file, because a member carries it out as root. Older nodes refuse
-//! options that they do not know, so a new field is left out while it has its default.
+//! A request never names a target or a file, because a member carries it out as root. The previous version
+//! refuses options that it does not know, so a new field is left out while it has its default.
 
 use super::Evacuation;
 use crate::volumes::postgres_major::DatabaseUpgrade;
@@ -232,7 +232,7 @@ impl Command {
             }
             Kind::BackupCreate => Ok(Command::BackupCreate),
             Kind::BackupVerify => Ok(Command::BackupVerify),
-            // Serde would fill a struct from a list, in which an older node has checked no rights.
+            // Serde would fill a struct from a list, and an option counts only by its name.
             _ if !options.is_object() => Err(serde::de::Error::custom("they have no names")),
             Kind::VolumeBackups => VolumeBackups::deserialize(options).map(Command::VolumeBackups),
             Kind::BackupRecover => BackupRecover::deserialize(options).map(Command::BackupRecover),
@@ -297,7 +297,7 @@ pub struct OperationRequest {
     pub command: Command,
     /// Whether the command prints JSON.
     pub json: bool,
-    /// The work that goes on after this move. An older node ignores it, and leaves that to the command.
+    /// The work that goes on after this move.
     pub evacuation: Option<Evacuation>,
 }
 

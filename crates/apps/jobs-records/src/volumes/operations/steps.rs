@@ -57,8 +57,7 @@ pub enum Report {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Steps {
-    /// Whether an earlier attempt may have done more than is stored here. Older nodes store no steps, and
-    /// drop those of a record that they write.
+    /// Whether an earlier attempt may have done more than is stored here.
     pub has_gap: bool,
     pub backup: Option<String>,
     pub unapproved: Option<String>,

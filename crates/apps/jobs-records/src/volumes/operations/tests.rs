@@ -124,8 +124,8 @@ fn api_takes_only_what_it_understands_and_no_prune() {
     }
 }
 
-/// Returns a running operation as version 0.4 stores it.
-fn older_record(kind: &str, options: &str) -> String {
+/// Returns a running operation that has neither steps nor an identity.
+fn record_without_steps(kind: &str, options: &str) -> String {
     format!(
         r#"{{"request":{{"id":"0123abcd","kind":"{kind}","application":"shop","options":{options},"json":false}},
         "user":"ann","is_confined":false,"submitted_ms":5,
@@ -141,7 +141,7 @@ fn unclaimed(record: &str) -> Active {
 }
 
 #[test]
-fn records_of_version_0_4_keep_their_form_and_their_fate() {
+fn records_without_steps_keep_their_form_and_their_fate() {
     let relocation = r#"{"volume":"data/0","node":"b","health_timeout_s":300,"old_data":"delete"}"#;
     let restore = r#"{"volume":"data","selection":{"backup":"B","cluster":null},"kind":"dump",
         "replace":true,"replica":null,"seen_ms":3,"time":null,"dry_run":false}"#;
@@ -159,7 +159,7 @@ fn records_of_version_0_4_keep_their_form_and_their_fate() {
         ("volume_recover", recover_node, "volume recover c", State::Failed),
         ("backup_recover", recover, "backup recover photos", State::Failed),
     ] {
-        let record = older_record(kind, options);
+        let record = record_without_steps(kind, options);
         let entry = unclaimed(&record);
         assert_eq!(entry.operation.request.title(), title);
         assert_eq!(json!(entry.operation), serde_json::from_str::<Value>(&record).unwrap());
@@ -172,7 +172,7 @@ fn records_of_version_0_4_keep_their_form_and_their_fate() {
 
 #[test]
 fn unknown_options_are_left_to_a_newer_member_and_hold_back_no_other_application() {
-    let record = older_record("volume_restore", r#"{"volume":"data","gently":true}"#);
+    let record = record_without_steps("volume_restore", r#"{"volume":"data","gently":true}"#);
     let mut active = vec![unclaimed(&record), queued(Kind::VolumeRestore, "blog")];
 
     assert_eq!(json!(active[0].operation), serde_json::from_str::<Value>(&record).unwrap());
@@ -224,7 +224,7 @@ fn waiting_operation_has_a_reason_and_a_way_out() {
 fn scheduled_operation_has_a_time_limit_and_ends_with_its_claim() {
     let operation = Operation::scheduled("0123abcd".into(), Command::BackupVerify, "a", 1);
     let day_ms = 86_400_000;
-    assert!(!operation.active_key().starts_with(ACTIVE), "older nodes would wait for it");
+    assert!(!operation.active_key().starts_with(ACTIVE), "moves and restores would wait for it");
     assert!(operation.check_time(day_ms / 2).is_ok() && operation.check_time(day_ms).is_err());
     assert!(queued(Kind::VolumeRestore, "shop").operation.check_time(day_ms).is_ok());
 

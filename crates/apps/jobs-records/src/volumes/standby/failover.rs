@@ -251,7 +251,7 @@ fn are_fences_confirmed(view: &JobSnapshot, node: &str, group: &Group) -> bool {
     match offer.record.unfenced_strays {
         Some(1..) => false,
         Some(0) if are_recorded && is_counted => true,
-        // Older versions record neither. Only the end of a rollout then rules out an earlier version.
+        // Without both, only the end of a rollout rules out an earlier version.
         _ => {
             let jobs = view.jobs_with(group);
             jobs.iter().all(|job| !view.jobs[&job.name].record.rollout.in_progress)

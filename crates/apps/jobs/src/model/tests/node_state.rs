@@ -75,7 +75,7 @@ fn failed_reload_counts_as_lost_but_clean_stop_does_not() {
 }
 
 #[test]
-fn node_of_an_older_release_is_listed_but_never_lost() {
+fn node_with_the_record_of_another_session_is_listed_but_never_lost() {
     let mut store = FakeKeyspace::default();
     put_record(&mut store, "w", NodeState::Lost, 10);
     store.put(keys::offer("w"), encode(&offer("w", NodeState::Ready)), 2);

@@ -97,8 +97,8 @@ impl Restore<'_> {
             }
         }
 
-        // Clients may have written since an earlier attempt switched, so nothing is replaced twice. An
-        // attempt on an older node stores no sequence.
+        // Clients may have written since an earlier attempt switched, so nothing is replaced twice. Its
+        // sequence may not be stored.
         let is_beside = self.request.time.is_some() && !self.request.replace;
         if !is_beside && newest_replica_ms(&view.jobs, &view.volumes, &key) != self.request.seen_ms
         {

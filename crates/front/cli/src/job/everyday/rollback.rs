@@ -208,7 +208,7 @@ impl RollbackArgs {
         let keep_secrets = self.keep_secrets;
         let intent = |widen_access| releases::Intent::Rollback { to, keep_secrets, widen_access };
 
-        // An older node refuses `widen_access`, and withholds nothing.
+        // The narrow plan fails if the release cannot serve without a closed port.
         let has_choice = self.may_widen()
             && match application.submit(intent(false), true).await {
                 Ok(narrow) => narrow.withholds_access,

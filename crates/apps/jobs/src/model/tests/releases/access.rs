@@ -124,7 +124,7 @@ fn changes_by_hand_survive_all_but_a_file_that_names_the_route() {
 }
 
 #[test]
-fn leader_that_drops_unknown_fields_keeps_changes_by_hand() {
+fn target_without_route_edits_keeps_changes_by_hand() {
     for intent in
         [set_variable(), Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true }]
     {

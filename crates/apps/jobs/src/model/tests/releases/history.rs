@@ -307,7 +307,7 @@ fn delete_without_space(world: &mut World, key: String) -> bool {
 
 /// Checks that the next owner of the name sees nothing of an application that `end` does away with.
 fn check_succession(end: fn(&mut World)) {
-    // An older version records no creation.
+    // A creation may be unrecorded.
     for creator in [Some(Author::synod()), None] {
         let mut world = World::new();
         world.author = creator;
@@ -352,7 +352,7 @@ fn next_owner_inherits_nothing_from_a_job_that_was_taken_over() {
 }
 
 #[test]
-fn next_owner_inherits_nothing_from_a_removal_by_an_older_version() {
+fn next_owner_inherits_nothing_from_an_unrecorded_removal() {
     check_succession(|world| {
         world.author = None;
         delete_web(world);
@@ -367,7 +367,7 @@ fn next_owner_inherits_nothing_from_a_removal_in_a_full_keyspace() {
     assert!(!delete_without_space(&mut deployed(), keys::target(SHOP)));
 }
 
-/// Checks that a namesake which an older version sets up with `create` sees nothing of the past.
+/// Checks that a namesake which `create` sets up without a record sees nothing of the past.
 fn check_unrecorded_succession(mut world: World, create: fn(&mut World)) {
     as_user(&mut world, "ann", |world| put(world, TOKEN_KEY, "1".into()));
     assert!(authors_for_team(&world).contains(&"ann".to_owned()));
@@ -400,7 +400,7 @@ fn with_one_job() -> World {
 }
 
 #[test]
-fn namesake_that_an_older_version_creates_inherits_nothing() {
+fn namesake_that_is_created_without_a_record_inherits_nothing() {
     check_unrecorded_succession(with_one_job(), |world| put_job(world, WEB, SHOP));
     check_unrecorded_succession(with_one_job(), |world| put_job(world, WORKER, SHOP));
 

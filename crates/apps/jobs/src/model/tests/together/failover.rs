@@ -78,16 +78,6 @@ fn first_copy_after_a_restore_takes_over_during_a_rollout() {
 }
 
 #[test]
-fn node_of_an_older_release_is_trusted_only_after_the_rollout() {
-    let mut world = after("");
-    world.machines.values_mut().for_each(|machine| machine.is_older = true);
-
-    world.play("failed-release 4 restore 15").unwrap();
-    assert_eq!(world.obstacle(), Some(Obstacle::Unconfirmed));
-    world.conclude().unwrap();
-}
-
-#[test]
 fn instance_that_outlives_its_grant_without_a_fence_prevents_a_failover() {
     let mut world = after("unfence 12");
     world.machine(&world.home()).is_slow_to_stop = true;

@@ -67,8 +67,6 @@ pub struct Machine {
     pub is_full: bool,
     /// Whether a process without a fence goes on after it has lost its grant.
     pub is_slow_to_stop: bool,
-    /// Whether it runs version 0.4, which does not report such processes.
-    pub is_older: bool,
     /// Whether its offer may be out of date although no key has changed.
     pub has_news: bool,
     pub heard_ms: u64,
@@ -142,7 +140,7 @@ impl Machine {
             is_granted(run) || self.is_slow_to_stop && process.lease_ms.is_none()
         });
         let strays = self.processes.keys().filter(|run| !is_granted(run)).count();
-        self.offer.unfenced_strays = (!self.is_older).then_some(strays);
+        self.offer.unfenced_strays = Some(strays);
 
         for (ref run, stop_reason) in grants {
             match self.processes.get_mut(run) {

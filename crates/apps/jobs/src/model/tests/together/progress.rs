@@ -159,7 +159,6 @@ impl World {
         let mut instances = home.processes.values().filter(|process| process.job == WEB);
         if instances.any(|process| process.lease_ms.is_none())
             || !self.job(WEB).has_failover()
-            || home.is_older
             || home.session.is_some() && home.session == volume.record.stray_session
         {
             self.doubt_ms = DOUBT_MS;
