@@ -126,7 +126,7 @@ fn thirty_nights_with_a_lock_of_ten_days() {
 
 #[test]
 fn leftover_locks_stop_neither_backup_nor_pruning() {
-    let (store, repository) = Store::start(Policy::NoDelete);
+    let (_store, repository) = Store::start(Policy::NoDelete);
     let leave =
         |name: &str| repository.parts().0.put(&format!("locks/{name}"), "1".into()).unwrap();
     let names = ["prune-0a-1", "prune-t0b-1", "backup-t0c-1", "backup-0d-1", "backup-0d-1.renewed"];
