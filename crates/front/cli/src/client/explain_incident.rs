@@ -43,7 +43,7 @@ pub(super) fn format_full(incident: &Incident<ReportedCause>) -> String {
 pub(super) fn format_brief(incident: &Incident<ReportedCause>) -> String {
     let is_ranked = incident.cause == ReportedCause::Known(Cause::ClientsSuffer);
 
-    // A recorded verdict without facts is not ranked.
+    // Not every incident has ranked facts.
     let mut facts = incident.context.top_facts.clone();
     if facts.is_empty() {
         let error = incident.context.errors.first().map(ToString::to_string);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn unranked_verdict_begins_with_its_error() {
+    fn incident_without_ranked_facts_begins_with_its_error() {
         let brief = format_brief(&incident(json!({})));
         assert!(brief.contains("  why   web: KeyError (once)\n  harm"), "{brief}");
         assert_eq!(brief.lines().count(), 6);
