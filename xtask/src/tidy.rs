@@ -3,6 +3,7 @@
 
 mod advice;
 mod facts;
+mod versions;
 
 use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-formats", 0, &[]),
     ("synod-facts", 0, &["synod-advice", "synod-base"]),
     ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
@@ -220,6 +222,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "formats",
     "facts",
     "consensus",
     "kv-state",
@@ -251,7 +254,9 @@ pub const PURE: &[&str] = &[
 ];
 
 /// Names banned in pure crates, with the reasons.
-const BANNED: [(&str, &str); 11] = [
+const BANNED: [(&str, &str); 13] = [
+    ("Timestamp::now", "time comes in as a Tick"),
+    ("Zoned::now", "time comes in as a Tick"),
     ("std::time", "time comes in as a Tick"),
     ("Instant::now", "time comes in as a Tick"),
     ("SystemTime", "time comes in as a Tick"),
@@ -310,6 +315,7 @@ pub fn run(root: &Path) -> Result<(), String> {
     log_lint::check_unused(&fields, &used, &mut findings);
     check_architecture(root, &mut findings)?;
     check_traps(root, &mut findings)?;
+    versions::check(root, &mut findings)?;
     crate::test_selection::check(root, &mut findings)?;
     crate::licences::check(root, &mut findings)?;
     crate::manual::check_links(root, &mut findings);

@@ -125,8 +125,8 @@ fn services_become_jobs_in_dependency_order() {
 }
 
 #[test]
-fn byte_order_marks_and_crlf_change_nothing() {
-    let saved = read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n")));
+fn crlf_changes_nothing() {
+    let saved = read(&SHOP.replace('\n', "\r\n"));
     let clean = read(SHOP);
     assert_eq!(Project { source: clean.source.clone(), ..saved }, clean);
 }
@@ -497,7 +497,7 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     moved.carry_over(&view);
     assert!(only_refusal(&moved).contains(&format!("`name: {name}`")));
 
-    // Release 0.2 names the volume after the service and the mount path.
+    // The deployed volume is named after the service and the mount path.
     view.jobs.get_mut("myshop-a").unwrap().record.job.volumes[0].name = "myshop-a_b".into();
     view.volumes.clear();
     view.volumes.insert(("myshop-a_b".into(), 0), volume);

@@ -40,8 +40,7 @@ pub(crate) enum Handshake {
         to: u64,
         #[serde(default)]
         urls: Vec<String>,
-        /// The caller's incarnation, or 0 if not sent. `startup_state` is its durable state at
-        /// startup.
+        /// The caller's incarnation. `startup_state` is its durable state at startup.
         #[serde(default)]
         #[serde(rename = "life")]
         incarnation: u64,
@@ -68,7 +67,7 @@ pub(crate) enum Handshake {
 pub(crate) enum HandshakeResponse {
     /// Accepts a stream or a rejoin.
     Welcome {
-        /// Whether the responder supports relayed messages (`peer/relay.rs`).
+        /// Always true. The previous version relays nothing through a peer that leaves it out.
         #[serde(default)]
         #[serde(rename = "passes")]
         supports_relay: bool,
@@ -170,12 +169,6 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     buffer.advance(8);
     let cell = buffer.get_u32_le();
     Ok(Some((cell, buffer.split_to(len).freeze())))
-}
-
-/// Returns the `host:port` of a peer URL.
-pub(crate) fn address(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.trim_end_matches('/')
 }
 
 #[cfg(test)]

@@ -11,9 +11,6 @@ use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 /// The number of a service's instances that have a name of their own.
 const NAMED_INSTANCES_MAX: u32 = 128;
 
-/// The attribute without which the previous version's relays would accept clear text from a node.
-pub const RELAY_TLS_ATTRIBUTE: (&str, &str) = ("synod.relay-tls", "1");
-
 /// The services on each application network, by network ID.
 pub type Applications = BTreeMap<String, Services>;
 
@@ -304,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_that_announces_tls_is_called_with_a_key_that_no_old_relay_sends() {
+    fn relay_that_announces_tls_is_called_with_a_key_that_is_never_sent_in_clear_text() {
         let tags = vec![relay_tag(2, "id"), TlsSupport::Calls.tag().unwrap()];
         let instance = InstanceRecord { address: "a:1".into(), tags, ..Default::default() };
         let found = endpoint("db", "0@n1", &instance, "secret").unwrap();

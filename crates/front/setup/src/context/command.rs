@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use synod_advice::shell_quote;
 use synod_cli_base::password::ask_hidden;
 use synod_cli_base::{line, note, table};
 use synod_jobs_client::now_ms;
 use synod_join::credential::{self, Credential, Standing};
-use synod_supervisor::shell::shell_quote;
 
 /// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
 const REHEARSAL: &str = "rehearsal";
@@ -155,7 +155,7 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
 fn describe_unreachable(reason: &str) -> String {
     format!(
         "this computer cannot reach the cluster ({reason}). Commands need the machines' own \
-         addresses, on the ports 2378, 2379 and 2382 (9000 in an older cluster), or a machine whose sshd forwards connections. \
+         addresses, on the ports 2378, 2379 and 2382 (or 9000, if it was founded with that), or a machine whose sshd forwards connections. \
          SYNOD_SSH=USER@HOST names one"
     )
 }
