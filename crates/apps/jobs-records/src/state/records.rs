@@ -557,7 +557,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_older_releases_are_read() {
+    fn records_without_optional_fields_are_read() {
         let offer = r#"{"address":"http://a","machine":"m","cores_milli":2000,"memory":5,"attributes":{"os":"linux"}}"#;
         let offer: NodeOffer = decode(offer.as_bytes()).unwrap();
         assert_eq!((offer.cores_milli, offer.gpus.len(), offer.ports), (2_000, 0, (0, 0)));
