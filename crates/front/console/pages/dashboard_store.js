@@ -1,5 +1,5 @@
 // @ts-check
-// Stores dashboards as `synod dashboard` does (`src/dashboard.rs`, `src/dashboard_store.rs`). They are ordinary keys, so the user's key permissions apply.
+// Stores dashboards as `synod dashboard` does (`dashboard_store.rs` of `synod-changes`). They are ordinary keys, so the user's key permissions apply.
 
 import { base64_of, error_message, fetch_json, keys_with_prefix, text_of } from "./api.js";
 import { list } from "./grafana.js";

@@ -9,8 +9,7 @@ use synod_jobs_records::JobSnapshot;
 use synod_jobs_records::releases::{Action, Deployment, Intent, Plan};
 use synod_jobs_records::volumes::operations::Command;
 use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
-use synod_operations::model::postgres_upgrade::Upgrade;
-use synod_operations::model::postgres_upgrade::{plan_upgrade, upgrade_before};
+use synod_operations::model::postgres_upgrade::{Upgrade, plan_upgrade, upgrade_before};
 use synod_operations::postgres_upgrade;
 
 /// The databases whose major version a deployment changes.

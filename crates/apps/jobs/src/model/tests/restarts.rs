@@ -12,8 +12,7 @@ use crate::{
 };
 use synod_jobs_records::Preemptor;
 use synod_oci::{Mount, MountSource};
-use synod_operations::model::backup::DumpAction;
-use synod_operations::model::backup::dump_targets;
+use synod_operations::model::backup::{DumpAction, dump_targets};
 
 fn limited(command: &str, limit: u32) -> Job {
     Job { restart_limit: Some(limit), stop_first: true, ..job(command, 1) }

@@ -10,8 +10,7 @@ use crate::{Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
 use std::collections::BTreeSet;
 use synod_base::Rng;
 use synod_client::Change;
-use synod_operations::model::backup::DumpAction;
-use synod_operations::model::backup::dump_targets;
+use synod_operations::model::backup::{DumpAction, dump_targets};
 
 const CLIENT: i64 = 77;
 

@@ -19,8 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::{Dump, History, InstanceVolumes, Manifest, Retention, VolumeData};
 use synod_base::Rng;
 use synod_client::Change;
-use synod_operations::model::backup::DumpAction;
-use synod_operations::model::backup::dump_targets;
+use synod_operations::model::backup::{DumpAction, dump_targets};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Enough rounds for an instance to stop, and to start again.

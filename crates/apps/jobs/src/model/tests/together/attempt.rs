@@ -15,8 +15,7 @@ use crate::model::volumes::standby::{is_out_of_reach, plan_promotion, standby_co
 use crate::model::volumes::status::newest_replica_ms;
 use crate::model::volumes::switch::{plan_move, plan_replacement, volume_group};
 use crate::{JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, volume_label};
-use synod_operations::model::backup::DumpAction;
-use synod_operations::model::backup::dump_targets;
+use synod_operations::model::backup::{DumpAction, dump_targets};
 use synod_operations::model::sequence::{
     Aftermath, Effect, Failure, Outcome, Sequence, Step, Wait,
 };
