@@ -1,7 +1,7 @@
 """upgrade_history.py SYNOD PEERS OLDER: a cluster of the previous version with a history is upgraded under traffic, with one command.
 
-It has releases, an open incident, standbys and a WAL archive. The new version then ends the incident, rolls back,
-fails over and restores a moment, each with what the older one has stored.
+It has releases, a history, restore points, an open incident, a standby, a WAL archive and a service made by flags. The
+new version reads the same of them. Then it ends the incident, rolls back with data, fails over and restores a moment, each with what the older one has stored.
 """
 
 import json
@@ -12,13 +12,14 @@ from typing import Any
 
 from scenarios.harness.base import ROOT, main, run, wait_for
 from scenarios.harness.booted import phase
+from scenarios.machines.notes import Notes
 from scenarios.machines.replicated_shop import ReplicatedShop
-from scenarios.year.applications import Application, Blog
+from scenarios.year.applications import Application, Versions
 from scenarios.year.checks import nothing_is_lost, visitors_are_served
 from scenarios.year.cluster import Cluster
-from scenarios.year.events.failover import await_copies, fail_over, with_failover
+from scenarios.year.events.failover import await_copies, fail_over
 from scenarios.year.events.machines import upgrade
-from scenarios.year.events.releases import code_of, expect_now, release
+from scenarios.year.events.releases import expect_now, release
 from scenarios.year.play import STATE
 from scenarios.year.visitor import Visitor
 from scenarios.year.world import World
@@ -29,6 +30,10 @@ LOGS = ROOT / "target/upgrade-history"
 ARCHIVED_MS = "synod get --print-value-only synod/backup/archives/shop-db"
 #: How far the clocks of a commit and of its acknowledgement may differ, seconds.
 SLACK = 3
+#: Commands whose output an upgrade must keep.
+READS = ("release list -p notes", "history notes", "rollback notes --with-data --dry-run", "releases default/clock", "volume list")
+#: The fields that change by themselves, and those in which an upgrade hides the values of variables.
+IGNORED = {"age_ms", "bytes", "copied_ms", "last_backup_ms", "settings", "size", "standby"}
 
 
 def launch(world: World, application: Application) -> None:
@@ -39,7 +44,7 @@ def launch(world: World, application: Application) -> None:
 
 
 def deploy_mailer(cluster: Cluster, script: str) -> None:
-    service = {"image": "wordpress:6", "entrypoint": ["sh", "-c", script], "restart": "always", "volumes": ["spool:/var/www/html"]}
+    service = {"image": "box:1", "pull_policy": "never", "entrypoint": ["sh", "-c", script], "restart": "always", "volumes": ["spool:/spool"]}
     cluster.laptop.run("mkdir -p mail")
     cluster.laptop.write("/root/mail/compose.yaml", json.dumps({"services": {"sender": service}, "volumes": {"spool": {}}}))
     cluster.must("synod deploy", "mail")
@@ -51,9 +56,9 @@ def mailer_incidents(cluster: Cluster) -> list[Any]:
 
 def open_incident(world: World) -> Any:
     """Deploys a service that crashes as soon as a file exists in its volume."""
-    script = "until test -e /var/www/html/broken; do sleep 1; done; echo 'Error: the relay refuses our key' >&2; exit 1"
+    script = "until test -e /spool/broken; do sleep 1; done; echo 'Error: the relay refuses our key' >&2; exit 1"
     deploy_mailer(world.cluster, script)
-    world.cluster.must("synod exec -T mail/sender touch /var/www/html/broken")
+    world.cluster.must("synod exec -T mail/sender touch /spool/broken")
     [incident] = wait_for("the incident", lambda: mailer_incidents(world.cluster), 240)
     wait_for("its message", lambda: [message for message in world.chat.problems() if message.application == "mail"], 120)
     return incident
@@ -69,6 +74,26 @@ def end_incident(world: World, incident: Any) -> None:
     wait_for("its end", lambda: all(message.application != "mail" for message in world.chat.problems()), 300)
     assert [found["id"] for found in mailer_incidents(cluster)] == [incident["id"]]
     cluster.must("synod application remove mail --volumes --yes")
+
+
+def differences(old: Any, new: Any, path: str) -> list[str]:
+    """Lists what `new` lacks of `old`. It may have more fields."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return [found for name in old.keys() - IGNORED for found in differences(old[name], new.get(name), f"{path}.{name}")]
+    if isinstance(old, list) and isinstance(new, list):
+        missing = (one for one in old if all(differences(one, other, path) for other in new))
+        return [min((differences(one, other, path) for other in new), key=len, default=[f"{path} is empty"])[0] for one in missing]
+    return [] if old == new else [f"{path} was {old!r}, and is {new!r}"]
+
+
+def roll_back_with_data(world: World, notes: Notes, state: Versions) -> None:
+    since = world.cluster.query("rollback notes --with-data --dry-run")[0]["discards_since_ms"] / 1000
+    with notes.ledger.lock:
+        world.cluster.must("synod rollback --with-data --yes", notes.name)
+        notes.ledger.accept_loss("db", since)
+    expect_now(world, notes, state)
+    visitors_are_served(world)
+    nothing_is_lost(world)
 
 
 def await_archive(shop: ReplicatedShop) -> int:
@@ -102,18 +127,21 @@ def play(world: World) -> None:
     (shop.directory / "postgres.yaml").write_text(OLDER_POSTGRES)
     launch(world, shop)
 
-    blog = Blog(cluster)
-    blog.prepare()
-    compose = blog.directory / "compose.yaml"
-    compose.write_text(with_failover(compose.read_text()))
-    launch(world, blog)
-    first_release = code_of(blog)
-    release(world, blog.name)
+    notes = Notes(cluster)
+    notes.prepare()
+    launch(world, notes)
+    first_release = notes.versions()
+    release(world, notes.name)
+    for colour in ("red", "blue"):
+        cluster.must(f"synod deploy clock --image box:1 --no-port --env COLOUR={colour} --min-healthy-time 1s --command sleep 9000")
 
     incident = open_incident(world)
     moment = await_archive(shop)
-    await_copies(blog, time.time())
+    await_copies(notes, time.time())
     visitors_are_served(world)
+
+    before = {command: cluster.query(command) for command in READS}
+    assert all(before.values()), before
 
     phase("the upgrade")
     began = time.time()
@@ -123,17 +151,21 @@ def play(world: World) -> None:
         if visitor.last_failure > began:
             world.report(f"a request has failed {visitor.last_failure - began:.0f} s after the upgrade began: {visitor.error}")
     nothing_is_lost(world)
+    for command, old in before.items():
+        for difference in differences(old, cluster.query(command), command):
+            world.report(difference)
 
     phase("the incident goes on, and ends")
     end_incident(world, incident)
 
-    phase("a rollback to a release of the previous version")
-    cluster.must("synod rollback", blog.name)
-    expect_now(world, blog, first_release)
+    phase("rollbacks to a restore point and to a service of the previous version")
+    roll_back_with_data(world, notes, first_release)
+    cluster.must("synod rollback default/clock")
+    assert cluster.laptop.run("synod exec -T default/clock sh -c 'echo $COLOUR'").strip() == "red"
 
     phase("a failover to a standby of the previous version")
-    await_copies(blog, time.time())
-    fail_over(world, blog)
+    await_copies(notes, time.time())
+    fail_over(world, notes)
     nothing_is_lost(world)
 
     phase("a moment before the upgrade")
@@ -155,5 +187,4 @@ def test() -> None:
 
 
 ReplicatedShop.build()
-Blog.build()
 main(test)

@@ -166,10 +166,15 @@ class Cluster:
 
         return wait_for(f"the machine of {target}", find)
 
-    def registry(self) -> Registry:
+    def registry_login(self) -> tuple[str, tuple[str, str]]:
+        """Returns the registry's URL and a key pair, and makes this process trust it."""
         [pair], member = self.query("object key"), self.members[0]
         os.environ["SSL_CERT_FILE"] = str(member.root / "etc/synod/cluster.pem")
-        return Registry(f"https://{url_host(member.address)}:{member.s3_port()}", pair["access_key"], pair["secret_key"])
+        return f"https://{url_host(member.address)}:{member.s3_port()}", (pair["access_key"], pair["secret_key"])
+
+    def registry(self) -> Registry:
+        url, pair = self.registry_login()
+        return Registry(url, *pair)
 
     def request(self, first: int, path: str, body: bytes | None, headers: dict[str, str], seconds: float) -> tuple[int, bytes]:
         """Asks the first machine that accepts a connection, as a browser does with DNS records."""
