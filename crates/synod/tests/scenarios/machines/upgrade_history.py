@@ -163,7 +163,7 @@ def play(world: World) -> None:
     cluster.must("synod rollback default/clock")
     assert cluster.laptop.run("synod exec -T default/clock sh -c 'echo $COLOUR'").strip() == "red"
 
-    phase("a failover to a standby of the previous version")
+    phase("a failover")
     await_copies(notes, time.time())
     fail_over(world, notes)
     nothing_is_lost(world)
