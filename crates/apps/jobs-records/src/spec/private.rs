@@ -21,7 +21,8 @@ const SEALED: &str = "(sealed:";
 pub const PREFIXES: &[&str] = &[JOBS, RELEASES];
 
 /// The variables that are settings of Synod, which it must also read from a backup without the key.
-const SETTINGS: [&str; 13] = [
+const SETTINGS: [&str; 14] = [
+    "ARCHIVE_DAYS",
     "PGDATA",
     "POSTGRES_INITDB_WALDIR",
     "SYNOD_BACKUP_AUTO_DUMP",
