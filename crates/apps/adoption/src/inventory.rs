@@ -98,13 +98,15 @@ impl Engine {
     }
 }
 
-/// What the user has agreed to do without.
+/// What an inventory may do without.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Waivers<'a> {
     /// Paths on Docker's machine, and services.
     pub left_behind: &'a [String],
     /// Whether a volume that no container mounts may start empty.
     pub starts_empty: bool,
+    /// Whether the project has yet to get the volumes that its images declare. A later inventory judges those.
+    pub lacks_image_volumes: bool,
 }
 
 /// Where Docker has a volume's data.
@@ -349,6 +351,8 @@ impl Inventory {
                 (None, MountKind::Volume) if is_hidden => self.refusals.push(format!(
                     "{name}: Docker keeps {target} in a volume of its own, which would stay behind: add `{target}` to the service's `volumes`"
                 )),
+                (None, MountKind::Volume)
+                    if waivers.lacks_image_volumes && container.declared_volumes.contains(target) => {}
                 (None, _) => {
                     let problem = format!(
                         "{name}: {source} is not copied, because the file keeps nothing at {target}"

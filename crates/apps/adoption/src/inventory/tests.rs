@@ -141,8 +141,23 @@ fn data_stays_behind_only_at_the_users_request() {
     assert!(all.contains("--leave-behind /srv/media") && all.contains("--start-empty"), "{all}");
 
     let left_behind = ["/srv/media/".to_owned()];
-    assert_eq!(refusals("new", Waivers { left_behind: &left_behind, starts_empty: true }), "");
-    assert_eq!(refusals("old", Waivers { left_behind: &[], starts_empty: true }), "");
+    let empty = Waivers { starts_empty: true, ..Waivers::default() };
+    assert_eq!(refusals("new", Waivers { left_behind: &left_behind, ..empty }), "");
+    assert_eq!(refusals("old", empty), "");
+}
+
+#[test]
+fn volume_of_an_image_is_judged_once_the_project_has_such_volumes() {
+    let mut web = container("web", "web", mount(MountKind::Volume, "/docker/cache", "/cache"));
+    web.declared_volumes = vec!["/cache".into()];
+    let (project, engine) = (read("name: blog\nservices: { web: { image: web } }"), engine(&[web]));
+    let refusals = |lacks_image_volumes| {
+        let waivers = Waivers { lacks_image_volumes, ..Waivers::default() };
+        Inventory::new(&project, &engine, waivers).refusals.concat()
+    };
+
+    assert_eq!(refusals(true), "");
+    assert!(refusals(false).contains("keeps nothing at /cache"));
 }
 
 #[test]

@@ -62,6 +62,8 @@ struct Adoption<'a> {
     /// The calls that any observation has seen leave the project, by service.
     outside_calls: BTreeMap<String, SocketAddr>,
     inventory: Inventory,
+    /// Whether the project has the volumes that its images declare.
+    is_prepared: bool,
     /// The release, once it has been checked and its files are uploaded.
     intent: Option<Intent>,
     copies: Option<Copies>,
@@ -107,6 +109,7 @@ pub(in crate::job) fn run(
             engine: Engine::default(),
             outside_calls: BTreeMap::new(),
             inventory: Inventory::default(),
+            is_prepared: false,
             intent: None,
             copies: None,
             failure: None,
@@ -235,7 +238,11 @@ impl Adoption<'_> {
 
     fn read_inventory(&self) -> Inventory {
         let args = &self.deploy.compose;
-        let waivers = Waivers { left_behind: &args.leave_behind, starts_empty: args.start_empty };
+        let waivers = Waivers {
+            left_behind: &args.leave_behind,
+            starts_empty: args.start_empty,
+            lacks_image_volumes: !self.is_prepared,
+        };
         Inventory::new(&self.project, &self.engine, waivers)
     }
 
@@ -261,6 +268,7 @@ impl Adoption<'_> {
         let prepared =
             super::prepare(self.application, &mut self.project, self.deploy, files, starts_closed);
         self.intent = self.runtime.block_on(prepared)?;
+        self.is_prepared = true;
         Ok(())
     }
 
