@@ -9,23 +9,32 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
-use synod_jobs::Job;
 use synod_jobs::model::releases::StoredFile;
+use synod_jobs::{Job, RunEnd};
 use synod_jobs_output::WORK_DIR;
 
 /// The directory with a lock file for each instance that uses host resources.
 const LOCKS_DIR: &str = "locks";
+
+/// The end of a run that cannot start.
+pub(crate) struct FailedStart(pub RunEnd);
+
+impl From<String> for FailedStart {
+    fn from(error: String) -> FailedStart {
+        FailedStart(RunEnd::NotStarted { error })
+    }
+}
 
 /// Adds the job's secrets, the variables that Synod sets, and the volumes and user to `spec`.
 pub(crate) async fn complete(
     runner: &TaskRunner,
     job: &Job,
     spec: &mut LaunchSpec,
-) -> Result<(), String> {
+) -> Result<(), FailedStart> {
     if let Some(setting) = job.hidden_setting() {
         return Err(format!(
             "{setting} is sealed, and the node that was asked could not unseal it: see `synod admin secrets status`"
-        ));
+        ).into());
     }
 
     let settings = &runner.shared.settings;
@@ -70,7 +79,7 @@ pub(crate) async fn complete(
         }
     }
     prepare_dirs(job, &work, &data, spec.run_as.as_ref())
-        .map_err(|e| format!("cannot prepare {}: {e}", work.display()))
+        .map_err(|e| format!("cannot prepare {}: {e}", work.display()).into())
 }
 
 /// Returns the user of a program without an image. With `task_user`, refuses a task that could read

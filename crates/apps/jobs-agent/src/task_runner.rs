@@ -376,8 +376,8 @@ impl TaskRunner {
         };
         let job = &*confined;
         let mut spec = self.launch_spec(job, self.environment(job), cgroup);
-        if let Err(error) = launch::complete(self, job, &mut spec).await {
-            return (None, Err(error));
+        if let Err(launch::FailedStart(end)) = launch::complete(self, job, &mut spec).await {
+            return (None, Ok(Outcome::Finished(RunOutcome::Ended { end, stderr: String::new() })));
         }
         match Prepared::wait_for_image(&self.shared, job, cgroup, spec, commands, stop_reason).await
         {

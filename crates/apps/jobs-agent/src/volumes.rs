@@ -6,6 +6,7 @@
 //! regardless of the state in the agent or the cluster.
 
 use crate::NodeSettings;
+use crate::launch::FailedStart;
 use crate::task_runner::{AgentContext, TaskRunner};
 use rustix::io::{FdFlags, fcntl_setfd};
 use serde::{Deserialize, Serialize};
@@ -21,8 +22,7 @@ use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::orphans::is_assigned;
-use synod_jobs::model::volumes::placement::DATA_MISSING;
-use synod_jobs::{Job, JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
+use synod_jobs::{Job, JobSnapshot, RunEnd, Stored, VolumeId, VolumeKey, VolumeRecord};
 use tokio::sync::watch;
 
 /// Entries in a volume's directory.
@@ -44,9 +44,11 @@ fn volume_dir(jobs_dir: &Path, key: &VolumeKey, record: &VolumeRecord) -> PathBu
 }
 
 /// Returns the directory of a task's volume, and creates it on first use.
-pub(crate) async fn open(runner: &TaskRunner, key: VolumeKey) -> Result<PathBuf, String> {
+pub(crate) async fn open(runner: &TaskRunner, key: VolumeKey) -> Result<PathBuf, FailedStart> {
     let shared = &*runner.shared;
-    let failed = |reason: &dyn std::fmt::Display| format!("volume {}: {reason}", keys::label(&key));
+    let failed = |reason: &dyn std::fmt::Display| {
+        FailedStart::from(format!("volume {}: {reason}", keys::label(&key)))
+    };
     if !runner.grant.extras.mounts(runner.task, &key) {
         return Err(failed(&"the scheduler did not assign it to this task"));
     }
@@ -61,6 +63,10 @@ pub(crate) async fn open(runner: &TaskRunner, key: VolumeKey) -> Result<PathBuf,
             Err(OpenError::Changed) => {
                 return Err(failed(&"the volume's record was modified concurrently"));
             }
+            Err(OpenError::Missing(dir)) => {
+                let dir = dir.display().to_string();
+                return Err(FailedStart(RunEnd::DataMissing { volume: key.clone(), dir }));
+            }
             Err(OpenError::Cluster(e)) => return Err(failed(&e)),
             Err(OpenError::Unusable(reason)) => return Err(failed(&reason)),
         }
@@ -70,6 +76,8 @@ pub(crate) async fn open(runner: &TaskRunner, key: VolumeKey) -> Result<PathBuf,
 enum OpenError {
     /// The record changed after it was read.
     Changed,
+    /// This directory has lost its data.
+    Missing(PathBuf),
     Cluster(Error),
     Unusable(String),
 }
@@ -88,7 +96,9 @@ async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, Ope
     let initialized = record.initialized;
     let ensured = synod_task::spawn_blocking(move || ensure_dir(&target, initialized)).await;
     let ensured = ensured.unwrap_or_else(|e| Err(io::Error::other(e)));
-    ensured.map_err(|e| OpenError::Unusable(format!("{}: {e}", dir.display())))?;
+    if !ensured.map_err(|e| OpenError::Unusable(format!("{}: {e}", dir.display())))? {
+        return Err(OpenError::Missing(dir));
+    }
     if !initialized {
         let unchanged = Condition::Modified(record_key.clone(), modified);
         let put = Change::Put(record_key, encode(&VolumeRecord { initialized: true, ..record }), 0);
@@ -98,14 +108,11 @@ async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, Ope
     Ok(dir)
 }
 
-/// Creates a new volume's directory durably, or checks that an existing volume's is still there.
-fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
+/// Creates a new volume's directory durably. Returns false if an existing volume's data is gone.
+fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<bool> {
     let data = dir.join(DATA_DIR);
     if initialized && !data.try_exists()? {
-        return Err(io::Error::other(format!(
-            "{DATA_MISSING}. Put the directory back, or load its dump with `synod backup recover \
-             --volumes`"
-        )));
+        return Ok(false);
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
     // Older versions need this file to exist.
@@ -116,7 +123,7 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
             File::open(parent)?.sync_all()?;
         }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// A lock on a file in a volume's directory.
@@ -294,17 +301,17 @@ mod tests {
     fn initialized_volume_is_never_recreated_empty() {
         let node = tempfile::tempdir().unwrap();
         let dir = node.path().join("volumes/data.0.7");
-        assert!(ensure_dir(&dir, true).is_err_and(|e| e.to_string().contains("missing")));
+        assert!(!ensure_dir(&dir, true).unwrap());
         assert!(!dir.exists());
         ensure_dir(&dir, false).unwrap();
-        ensure_dir(&dir, true).unwrap();
+        assert!(ensure_dir(&dir, true).unwrap());
     }
 
     #[test]
     fn locked_volume_cannot_be_relocked_or_deleted() {
         let node = tempfile::tempdir().unwrap();
         let dirs = ["volumes/used.0.7", "volumes/free.0.7"].map(|dir| node.path().join(dir));
-        dirs.iter().for_each(|dir| ensure_dir(dir, false).unwrap());
+        dirs.iter().for_each(|dir| assert!(ensure_dir(dir, false).unwrap()));
         let lock = |is_shared: bool, job: &str, task: u32| {
             let locks = VolumeLock::for_task(&dirs[0], is_shared, &Job::service(job), task);
             locks.iter().map(VolumeLock::acquire).collect::<io::Result<Vec<File>>>()

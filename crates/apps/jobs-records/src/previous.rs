@@ -28,6 +28,10 @@ pub const PREFIXES: &[&str] = &[keys::JOBS, RELEASES, keys::TASKS, keys::GRANTS]
 pub(crate) const UPLOAD_VARIABLE: &str = "SYNOD_UPLOAD";
 /// Begins the error of an unhealthy run that its node has killed.
 const KILLED: &str = "killed: ";
+/// Follows the volume and its directory, in the error of a run that has not started for lack of data.
+const DATA_MISSING: &str = ": its data is missing, and the instance will not start";
+const DATA_MISSING_ADVICE: &str = " with an empty volume. Put the directory back, or load its dump \
+                                   with `synod backup recover --volumes`";
 /// Separates the service from the version, in the name of the job that preempts for an update.
 const VERSION_SEPARATOR: &str = ", version ";
 
@@ -105,7 +109,13 @@ fn convert(key: &[u8], value: &[u8], form: Form) -> Option<Vec<u8>> {
 
 /// The scheduler and the workers write too many grants and tasks to decode them all.
 fn may_have_marked_end(key: &[u8], value: &[u8]) -> bool {
-    let tags = [r#""preempted""#, r#""unhealthy""#, r#""killed""#];
+    let tags = [
+        r#""preempted""#,
+        r#""unhealthy""#,
+        r#""killed""#,
+        r#""not_started""#,
+        r#""data_missing""#,
+    ];
     [keys::TASKS, keys::GRANTS].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
         && std::str::from_utf8(value).is_ok_and(|json| tags.iter().any(|tag| json.contains(tag)))
 }
@@ -150,7 +160,7 @@ fn convert_ends(value: &mut Value, form: Form) {
                 value["by"] = by;
             }
         }
-        Some("unhealthy" | "killed") => {
+        Some("unhealthy" | "killed" | "not_started" | "data_missing") => {
             if let Some(end) = in_form::<RunEnd>(value, form, RunEnd::serialize) {
                 *value = end;
             }
@@ -214,6 +224,11 @@ impl Serialize for RunEnd {
                 let error = format!("{KILLED}{reason}");
                 Unhealthy { error, is_own_limit: *is_own_limit }.serialize(serializer)
             }
+            RunEnd::DataMissing { volume: (name, number), dir } => {
+                let error =
+                    format!("volume {name}/{number}: {dir}{DATA_MISSING}{DATA_MISSING_ADVICE}");
+                RunEnd::serialize(&RunEnd::NotStarted { error }, serializer)
+            }
             other => RunEnd::serialize(other, serializer),
         }
     }
@@ -222,15 +237,31 @@ impl Serialize for RunEnd {
 impl<'de> Deserialize<'de> for RunEnd {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RunEnd, D::Error> {
         let end = Value::deserialize(deserializer)?;
-        let unhealthy = end["error"].as_str().filter(|_| end["why"] == "unhealthy");
-
-        match unhealthy.and_then(|text| text.strip_prefix(KILLED)) {
-            Some(reason) => {
-                let is_own_limit = end["is_own_limit"].as_bool().unwrap_or(false);
-                Ok(RunEnd::Killed { reason: reason.into(), is_own_limit })
-            }
+        match marked_end(&end) {
+            Some(marked) => Ok(marked),
             None => RunEnd::deserialize(&end).map_err(D::Error::custom),
         }
+    }
+}
+
+/// Returns the end that an error stands for, if it has a mark.
+fn marked_end(end: &Value) -> Option<RunEnd> {
+    let text = end["error"].as_str()?;
+    match end["why"].as_str()? {
+        "unhealthy" => Some(RunEnd::Killed {
+            reason: text.strip_prefix(KILLED)?.into(),
+            is_own_limit: end["is_own_limit"].as_bool().unwrap_or(false),
+        }),
+        "not_started" => {
+            let (subject, _) = text.strip_prefix("volume ")?.split_once(DATA_MISSING)?;
+            let (label, dir) = subject.split_once(": ")?;
+            let (name, number) = label.rsplit_once('/')?;
+            Some(RunEnd::DataMissing {
+                volume: (name.into(), number.parse().ok()?),
+                dir: dir.into(),
+            })
+        }
+        _ => None,
     }
 }
 

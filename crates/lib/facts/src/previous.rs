@@ -12,12 +12,6 @@ pub const NO_INODES: &str = "its disk has no inodes left";
 /// Marks a check that timed out in an instance's record, which agents and balancers share.
 pub const CHECK_TIMED_OUT: &str = "no result within";
 
-/// Returns whether an instance has not started because the data of its volume is gone.
-pub fn is_data_missing(error: &str, volume: &str, number: u32) -> bool {
-    error.starts_with(&format!("volume {volume}/{number}: "))
-        && error.contains("its data is missing, and the instance will not start")
-}
-
 /// Returns whether a node has exited for lack of inodes.
 pub fn lacked_inodes(exit_reason: &str) -> bool {
     exit_reason.ends_with(NO_INODES)

@@ -133,6 +133,26 @@ fn kill_is_told_from_a_failed_check() {
 }
 
 #[test]
+fn missing_data_is_told_from_other_failed_starts() {
+    let old = concat!(
+        r#"{"state":{"state":"waiting"},"before":[{"node":"n1","end":{"why":"not_started","error":"#,
+        r#""volume db/2: /v/db: its data is missing, and the instance will not start with an empty "#,
+        r#"volume. Put the directory back, or load its dump with `synod backup recover --volumes`"},"#,
+        r#""at_ms":1,"token":2},"#,
+        r#"{"node":"n1","end":{"why":"not_started","error":"volume db/2: in use"},"at_ms":3,"#,
+        r#""token":4}],"lost":0}"#,
+    );
+    let task: TaskRecord = read(old);
+    let missing = RunEnd::DataMissing { volume: ("db".into(), 2), dir: "/v/db".into() };
+    assert_eq!(task.attempts[0].end, missing);
+    assert!(matches!(task.attempts[1].end, RunEnd::NotStarted { .. }));
+    assert_eq!(encode(&task), old);
+
+    let new = converted::<TaskRecord>(&keys::task("db", 2), old);
+    assert_eq!(new["before"][0]["end"]["why"], "data_missing");
+}
+
+#[test]
 fn offer_states_capabilities_that_the_model_does_not_have() {
     let offer =
         NodeOffer { attributes: [("os".into(), "linux".into())].into(), ..Default::default() };

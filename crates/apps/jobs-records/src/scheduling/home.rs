@@ -1,7 +1,7 @@
 //! The node of a service that its clients or its files tie to one machine.
 
 use crate::volumes::placement::NODE_ATTRIBUTE;
-use crate::{Attempt, Job, JobSnapshot, RunEnd, TaskState};
+use crate::{Attempt, Job, JobSnapshot, TaskState};
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use synod_jobs_placement::{Affinity, Constraint, Operator, Preferences};
@@ -17,7 +17,7 @@ fn affinity(node: &str, weight: i32) -> Affinity {
 }
 
 fn has_started(run: &Attempt) -> bool {
-    !matches!(run.end, RunEnd::NotStarted { .. })
+    !run.end.is_failed_start()
 }
 
 impl Job {
@@ -75,7 +75,7 @@ impl JobSnapshot {
         };
         // A node on which it cannot start must not keep it.
         match &task.state {
-            TaskState::Ended { end: RunEnd::NotStarted { .. }, .. } => None,
+            TaskState::Ended { end, .. } if end.is_failed_start() => None,
             TaskState::Ended { node, .. } => Some(node),
             _ => task.attempts.last().filter(|run| has_started(run)).map(|run| &run.node),
         }
@@ -118,7 +118,7 @@ impl JobSnapshot {
                 && one.job.has_fixed_port(number)
                 && tasks.any(|task| match &task.state {
                     TaskState::Running { .. } => true,
-                    TaskState::Ended { end, .. } => !matches!(end, RunEnd::NotStarted { .. }),
+                    TaskState::Ended { end, .. } => !end.is_failed_start(),
                     _ => task.attempts.last().is_some_and(has_started),
                 })
         })

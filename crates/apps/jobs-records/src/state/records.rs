@@ -318,6 +318,8 @@ pub enum RunEnd {
         /// The error message.
         error: String,
     },
+    /// It was not started, because the directory of one of its volumes is gone.
+    DataMissing { volume: crate::VolumeKey, dir: String },
 }
 
 impl RunEnd {
@@ -327,6 +329,11 @@ impl RunEnd {
     /// Returns whether its node has killed it to keep space for other applications.
     pub(crate) fn is_killed_for_others(&self) -> bool {
         matches!(self, RunEnd::Killed { is_own_limit: false, .. })
+    }
+
+    /// Returns whether the run ended before its program began.
+    pub fn is_failed_start(&self) -> bool {
+        matches!(self, RunEnd::NotStarted { .. } | RunEnd::DataMissing { .. })
     }
 
     /// Returns whether the task exited with code 0.
@@ -369,6 +376,12 @@ impl fmt::Display for RunEnd {
             RunEnd::Unhealthy { error } => write!(f, "restarted because it was unhealthy: {error}"),
             RunEnd::Killed { reason, .. } => write!(f, "killed: {reason}"),
             RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
+            RunEnd::DataMissing { volume: (name, number), dir } => write!(
+                f,
+                "not started: volume {name}/{number}: {dir}: its data is missing, and the instance \
+                 will not start with an empty volume. Put the directory back, or load its dump with \
+                 `synod backup recover --volumes`"
+            ),
         }
     }
 }
@@ -407,7 +420,7 @@ impl Attempt {
 
     /// Returns the node address and run name that locate the output, if the run started.
     pub fn output_location(&self, job: &str, task: u32) -> Option<(String, String)> {
-        let started = !self.address.is_empty() && !matches!(self.end, RunEnd::NotStarted { .. });
+        let started = !self.address.is_empty() && !self.end.is_failed_start();
         started.then(|| (self.address.clone(), run_name(job, task, self.token)))
     }
 }

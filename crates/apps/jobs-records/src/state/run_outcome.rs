@@ -83,10 +83,8 @@ impl RestartPolicy {
     fn restarts(&self, end: &RunEnd, exits: u32) -> bool {
         // The limit is for the program's own exits.
         let is_own = *end != RunEnd::MACHINE_OUT_OF_MEMORY
-            && !matches!(
-                end,
-                RunEnd::NotStarted { .. } | RunEnd::Unhealthy { .. } | RunEnd::Killed { .. }
-            );
+            && !end.is_failed_start()
+            && !matches!(end, RunEnd::Unhealthy { .. } | RunEnd::Killed { .. });
         match self.limit.filter(|_| is_own) {
             Some(limit) => !end.is_success() && exits <= limit,
             None => self.is_service,

@@ -2,7 +2,7 @@
 
 use crate::state::runs::run_name;
 use crate::volumes::stateful::awaits_peers;
-use crate::{Job, JobRecord, JobSnapshot, Rollout, RunEnd, TaskState};
+use crate::{Job, JobRecord, JobSnapshot, Rollout, TaskState};
 use serde::Serialize;
 use synod_formats::format_age;
 
@@ -106,7 +106,7 @@ impl JobSnapshot {
         let task = self.task(job, number)?;
         let (address, token) = match &task.state {
             // A run that never started has no output.
-            TaskState::Ended { end: RunEnd::NotStarted { .. }, .. } => return None,
+            TaskState::Ended { end, .. } if end.is_failed_start() => return None,
             TaskState::Running { address, token, .. } | TaskState::Ended { address, token, .. } => {
                 (address, token)
             }

@@ -30,11 +30,6 @@ use synod_jobs_placement::{Constraint, Operator};
 /// The attribute that holds a node's name.
 pub(crate) const NODE_ATTRIBUTE: &str = "node";
 
-/// The error for an instance whose volume data is missing. A task's record stores only the error's
-/// text.
-pub const DATA_MISSING: &str =
-    "its data is missing, and the instance will not start with an empty volume";
-
 /// A volume's name, and the number of the instance that it belongs to.
 pub type VolumeKey = (String, u32);
 
@@ -252,11 +247,9 @@ pub fn lacks_volume_data(view: &JobSnapshot, job: &str, key: &VolumeKey) -> bool
         return missing.iter().any(|id| id.is(key, record));
     }
     // Until the node has looked, only the instance's failed start says so.
-    let (volume, number) = key;
-    let task = view.task(job, *number).filter(|task| task.state == TaskState::Waiting);
+    let task = view.task(job, key.1).filter(|task| task.state == TaskState::Waiting);
     let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
-    let Some(RunEnd::NotStarted { error }) = end else { return false };
-    synod_facts::previous::is_data_missing(error, volume, *number)
+    matches!(end, Some(RunEnd::DataMissing { volume, .. }) if volume == key)
 }
 
 /// Removes the pending tasks that are blocked by their volumes. Keeps only one task that has no

@@ -10,7 +10,6 @@ use crate::model::tests::volume::database;
 use crate::model::volumes::backup::dump_targets;
 use crate::model::volumes::load::{finish_load, next_load_step, volume_condition};
 use crate::model::volumes::orphans::{adopt_volume, is_assigned};
-use crate::model::volumes::placement::DATA_MISSING;
 use crate::{
     Attempt, DUMP_VARIABLE, DumpAction, Job, JobChange, JobSnapshot, JobWrite, LoadRequest,
     LoadStep, NodeOffer, PendingLoad, RunEnd, TaskRecord, TaskState, VolumeCondition, VolumeId,
@@ -161,11 +160,10 @@ impl Site {
             let task = if grant.record.stop_reason.is_some()
                 || volume.initialized && !disk.contains_key(&id)
             {
-                let error = format!("volume data/0: {DATA_MISSING}");
                 let end = if disk.contains_key(&id) {
                     RunEnd::Stopped
                 } else {
-                    RunEnd::NotStarted { error }
+                    RunEnd::DataMissing { volume: key(), dir: "/data".into() }
                 };
                 changes.push(Change::Delete(keys::grant(node, job, 0)));
                 let mut task = TaskRecord::transition(previous, TaskState::Waiting);

@@ -9,7 +9,6 @@ use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
-use crate::model::volumes::placement::DATA_MISSING;
 use crate::{
     JobSnapshot, NodeOffer, NodeRecord, NodeState, RunEnd, StopReason, TaskRecord, TaskState,
     VolumeId, VolumeRecord, VolumeSize,
@@ -191,7 +190,7 @@ impl Machine {
                 store.put(keys::volume(&id.name, id.instance), encode(&record), 0);
                 self.disk.insert(id, Data::new());
             } else if !self.disk.contains_key(&id) {
-                let end = RunEnd::NotStarted { error: DATA_MISSING.into() };
+                let end = RunEnd::NotStarted { error: "its data is missing".into() };
                 return self.end(store, run, end, None, now_ms);
             }
         }
