@@ -4,13 +4,12 @@
 //! All state lives in keys under `synod/job/`: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
-//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes. The
-//! admission of a change is here too, because the client applies it itself if a node is too old.
+//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes.
 //!
 //! **Where to look**
 //! - `spec/`, `state/`: what a user asks for, and what the cluster stores. `state/snapshot.rs` holds all of it
 //!   at one revision, and `state/change.rs` turns a user's change into a write.
-//! - `api.rs`: the messages of the job API.
+//! - `api.rs`: the messages of the job API. `api/methods.rs` declares its methods.
 //! - `previous.rs`: the formats of the previous version, which no other module knows.
 //! - `status/`: reports. `scheduling/` explains why tasks wait, and `scheduling/usage.rs` measures memory.
 //! - `services/`: versions, and the health of instances. `periodic/` has the schedules.
