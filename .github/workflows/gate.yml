@@ -20,6 +20,9 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+      volumes:
+        # The test machines' overlays cannot be stored on the container's own overlay.
+        - /tmp
     steps:
       - uses: actions/checkout@v4
         with:

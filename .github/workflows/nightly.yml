@@ -9,64 +9,22 @@ permissions:
   contents: read
 
 jobs:
-  binary:
+  all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    container: rust:1.95-bookworm
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo xtask package deb
-      - uses: actions/upload-artifact@v4
-        with:
-          name: binary
-          path: target/package/synod-linux-amd64
-          retention-days: 1
-
-  part:
-    needs: binary
-    strategy:
-      fail-fast: false
-      matrix:
-        part:
-          - quick
-          - searches
-          - cluster-1
-          - cluster-2
-          - cluster-3
-          - cluster-4
-          - diagnosis
-          - year
-          - manual
-          - manual-long
-          - packages
-          - debian
-          - peers
-          - paxos
-          - zab
-          - seeds
-          - planted-clusters
-          - planted-orders
-          - planted-services
-          - documentation
-    runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     # The peers are pinned to Debian 12's packages. The tests create namespaces, mounts and cgroups.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
       volumes:
+        # The test machines' overlays cannot be stored on the container's own overlay.
+        - /tmp
         # Debian 12 has no package of the `docker compose` plugin.
         - /usr/libexec/docker/cli-plugins:/usr/libexec/docker/cli-plugins:ro
-    env:
-      SYNOD_PROGRAM: /opt/synod/synod-linux-amd64
-      TEST_PROGRAM: /opt/synod/synod-linux-amd64
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade tests build earlier releases from the history.
+          # The upgrade tests build the previous version from the history.
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -74,9 +32,12 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - uses: actions/download-artifact@v4
+      # Keeps the previous version's binary, and the costs that order the tests.
+      - uses: actions/cache@v4
         with:
-          name: binary
-          path: /opt/synod
-      - run: chmod +x "$SYNOD_PROGRAM"
-      - run: .ci/all ${{ matrix.part }}
+          path: |
+            target/peers/synod-*
+            target/test-costs.tsv
+          key: nightly-${{ hashFiles('xtask/src/previous_release.rs') }}-${{ github.run_id }}
+          restore-keys: nightly-${{ hashFiles('xtask/src/previous_release.rs') }}-
+      - run: .ci/all

@@ -1,12 +1,22 @@
-//! The levels of tests. `docs/internals/testing.md` says what each proves and when to run it.
+//! The three levels of tests. `docs/internals/testing.md` says when to run each.
 
-use crate::package::{self, Arch, PROGRAM_ENV};
-use crate::runner::{OPTIMIZED, Runner, Test, check_schedule, discover, test_targets};
+use crate::qualify::{self, Part};
+use crate::runner::{OPTIMIZED, Runner, Test, check_schedule, discover, scenarios, test_targets};
 use crate::{client, peers, previous_release, root, run, searches, tidy};
 use std::path::{Path, PathBuf};
 
-/// Test targets that the quick level leaves out.
-const DEEP_TARGETS: [&str; 4] = ["cluster", "debian", "packages", "peers"];
+/// The first level that runs a test. Each of the three levels includes those before it.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Level {
+    Quick,
+    Gate,
+    All,
+    /// The test runs only for a version, in this part of `cargo xtask qualify`.
+    Version(Part),
+}
+
+/// Test targets with real processes, or with other products.
+const DEEP_TARGETS: [&str; 3] = ["cluster", "peers", "scenarios"];
 
 /// One short test with real processes for each subsystem. The quick level runs them all, and fails
 /// if one no longer exists. Only the test of Compose needs root, and programs that `.ci/run`
@@ -31,39 +41,99 @@ const END_TO_END: [(&str, &str); 13] = [
 /// another one brought. Searches are shorter than under `--all`.
 const GATE_ENV: &[(&str, &str)] = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
 
+/// What `--all` sets unless you have: it streams 10 GiB through the HTTP server, and injects every
+/// fault of the diagnosis's catalogue.
+const ALL_ENV: [(&str, &str); 2] = [("SYNOD_STREAM_MIB", "10240"), ("SYNOD_FAULTS", "all")];
+
+/// The consensus protocols besides the default.
+const OTHER_PROTOCOLS: [&str; 2] = ["paxos", "zab"];
+
+/// Words in the names of the cluster tests that `--all` repeats on the other protocols.
+const PER_PROTOCOL: [&str; 6] =
+    ["partitions", "faults", "members", "snapshots", "starts", "clients"];
+
+/// The suites that run on the default protocol only, although their names have such words.
+const ONE_PROTOCOL: [&str; 3] = ["compose::", "explain::", "mapreduce"];
+
+impl Level {
+    pub fn of(test: &Test) -> Result<Level, String> {
+        match test.scenario().and_then(|scenario| scenario.level.as_deref()) {
+            Some("gate") => return Ok(Level::Gate),
+            Some(part) => {
+                return part.parse().map(Level::Version).map_err(|e| format!("{test}: {e}"));
+            }
+            None => {}
+        }
+
+        let is_end_to_end = END_TO_END.iter().any(|(_, name)| test.name == *name);
+        Ok(match Part::of(test) {
+            Some(part) => Level::Version(part),
+            None if DEEP_TARGETS.contains(&&*test.target) && !is_end_to_end => Level::All,
+            None if searches::includes(test) => Level::Gate,
+            None => Level::Quick,
+        })
+    }
+}
+
 /// `cargo xtask test`, the README's command.
 pub fn quick(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
-    run_quick(Runner { env: GATE_ENV, ..runner }, &filters)
+    let tests = select(&prepare_quick(&root())?, &filters, |level| level == Level::Quick)?;
+    Runner { env: GATE_ENV, ..runner }.run(&tests)
 }
 
-/// `cargo xtask test --searches`.
-pub fn searches(args: &[&str]) -> Result<(), String> {
+/// The tests of `cargo xtask verify`: the quick level, a user's whole way, and the searches.
+pub fn gate(args: &[&str]) -> Result<(), String> {
+    let root = root();
     let (runner, filters) = parse(args)?;
-    searches::run(Runner { env: GATE_ENV, ..runner }, &filters)
+    let runner = Runner { env: GATE_ENV, ..runner };
+    let mut count = 0;
+    let mut run_stage = |tests: Vec<Test>| {
+        count += tests.len();
+        if tests.is_empty() { Ok(()) } else { runner.run(&tests) }
+    };
+
+    let mut tests = prepare_quick(&root)?;
+    run_stage(select(&tests, &filters, |level| level == Level::Quick)?)?;
+
+    let journeys = scenarios::list(&root, &synod_of(&tests)?)?;
+    run_stage(select(&journeys, &filters, |level| level == Level::Gate)?)?;
+
+    let mut selection = vec![OPTIMIZED, "--workspace"];
+    selection.extend(searches::TARGETS.iter().flat_map(|name| ["--test", name]));
+    tests.extend(discover(&root, &selection)?);
+    run_stage(select(&tests, &filters, |level| level == Level::Gate)?)?;
+
+    if count == 0 { Err("no test matches".into()) } else { Ok(()) }
 }
 
-/// `cargo xtask test --cluster`: real processes, real clients and faults.
-pub fn cluster(args: &[&str]) -> Result<(), String> {
+/// `cargo xtask test --all`: every test that is not left to `cargo xtask qualify`, from one build.
+pub fn all(args: &[&str]) -> Result<(), String> {
+    let root = root();
     let (runner, filters) = parse(args)?;
-    run_cluster(runner, &cluster_tests(&filters)?)
+    let mut tests = select(&build_all(&root)?, &[], |level| !matches!(level, Level::Version(_)))?;
+    tests.extend(on_other_protocols(&tests));
+    tests.retain(|test| test.matches(&filters));
+
+    let mut env = ALL_ENV.to_vec();
+    env.retain(|(name, _)| std::env::var_os(name).is_none());
+    let outcome = run_with_peers(Runner { env: &env, ..runner }, &tests);
+    if !filters.is_empty() {
+        return outcome;
+    }
+
+    let examples = run(&root, "cargo", &["test", OPTIMIZED, "--locked", "--workspace", "--doc"]);
+    outcome.and(examples)
 }
 
-/// `cargo xtask test --packages`: builds the release packages, and starts them.
-pub fn packages(args: &[&str]) -> Result<(), String> {
-    let (runner, filters) = parse(args)?;
-    run_packages(runner, &filters)
-}
-
-/// `cargo xtask test --debian`: installs the Debian package on current Linux, in a virtual machine.
-pub fn debian(args: &[&str]) -> Result<(), String> {
-    let (runner, filters) = parse(args)?;
-    run_debian(runner, &filters)
-}
-
-/// Returns whether the test belongs to the quick level or to the searches.
-pub fn is_quick(test: &Test) -> bool {
-    !DEEP_TARGETS.contains(&&*test.target) || END_TO_END.iter().any(|(_, name)| test.name == *name)
+fn on_other_protocols(tests: &[Test]) -> Vec<Test> {
+    let depends_on_protocol = |test: &&Test| {
+        test.target == "cluster"
+            && PER_PROTOCOL.iter().any(|word| test.name.contains(word))
+            && !ONE_PROTOCOL.iter().any(|suite| test.name.starts_with(suite))
+    };
+    let tests = tests.iter().filter(depends_on_protocol);
+    tests.flat_map(|test| OTHER_PROTOCOLS.map(|protocol| test.on_protocol(protocol))).collect()
 }
 
 /// Splits a level's arguments into options and filters.
@@ -84,108 +154,140 @@ fn parse<'a>(args: &[&'a str]) -> Result<(Runner<'static>, Vec<&'a str>), String
     Ok((runner, filters))
 }
 
-/// Builds only the test executables named `target`, and lists their tests that match. Selecting the
-/// whole workspace gives the dependencies the same features as in other builds.
-pub fn tests_of(target: &str, filters: &[&str]) -> Result<Vec<Test>, String> {
-    let mut tests = discover(&root(), &[OPTIMIZED, "--workspace", "--test", target])?;
-    tests.retain(|test| test.matches(filters));
-    Ok(tests)
+/// Returns the tests of the wanted levels that match the filters.
+pub fn select(
+    tests: &[Test],
+    filters: &[&str],
+    is_wanted: impl Fn(Level) -> bool,
+) -> Result<Vec<Test>, String> {
+    let mut selected = Vec::new();
+    for test in tests {
+        if is_wanted(Level::of(test)?) && test.matches(filters) {
+            selected.push(test.clone());
+        }
+    }
+    Ok(selected)
 }
 
-/// Builds the cluster tests, and lists those that match.
-pub fn cluster_tests(filters: &[&str]) -> Result<Vec<Test>, String> {
-    let mut tests = tests_of("cluster", &[])?;
-    check_schedule(&tests)?;
-    tests.retain(|test| test.matches(filters));
-    Ok(tests)
-}
-
-/// Builds the executables of the quick level, and lists all their tests.
-pub fn build_quick_tests(root: &Path) -> Result<Vec<Test>, String> {
+/// Builds the workspace's unit tests and the wanted test targets, and lists their tests. The
+/// targets of `qualify` are left out. Clippy checks that they compile.
+fn build(
+    root: &Path,
+    flags: &[&str],
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<Test>, String> {
     let mut targets = test_targets(root)?;
-    // `cluster` has the end-to-end tests. Clippy checks that the other deep targets compile.
-    targets.retain(|name| name == "cluster" || !DEEP_TARGETS.contains(&name.as_str()));
-    targets
-        .retain(|name| !searches::TARGETS.contains(&name.as_str()) && !name.ends_with("planted"));
+    targets.retain(|name| is_wanted(name) && !qualify::has_target(name));
 
-    let mut selection = vec!["--workspace", "--lib", "--bins"];
+    let mut selection = [flags, &["--workspace", "--lib", "--bins"]].concat();
     selection.extend(targets.iter().flat_map(|name| ["--test", name.as_str()]));
-    discover(root, &selection)
-}
+    let tests = discover(root, &selection)?;
 
-pub fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
-    let root = root();
-    tidy::run(&root)?;
-    peers::quick(&root)?;
-
-    let mut tests = build_quick_tests(&root)?;
+    // A renamed test would otherwise change its level, or its place in a run, unnoticed.
     check_schedule(&tests)?;
+    searches::check(&tests)?;
+    qualify::check(&tests)?;
     for (subsystem, name) in END_TO_END {
         if !tests.iter().any(|test| test.package == "synod" && test.name == name) {
             return Err(format!("the end-to-end test of {subsystem} is missing: {name}"));
         }
     }
-    tests.retain(|test| is_quick(test) && !searches::includes(test) && test.matches(filters));
-    runner.run(&tests)
+    Ok(tests)
 }
 
-pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
+/// Checks the source, and fetches and builds what the quick level needs. It reuses the build of
+/// `cargo run`. Lists all tests of that build.
+fn prepare_quick(root: &Path) -> Result<Vec<Test>, String> {
+    tidy::run(root)?;
+    peers::quick(root)?;
+    build(root, &[], |target| target != "peers" && !searches::TARGETS.contains(&target))
+}
+
+/// Makes the build of `--all`, and lists its tests and the scenarios.
+pub fn build_all(root: &Path) -> Result<Vec<Test>, String> {
+    let mut tests = build(root, &[OPTIMIZED], |_| true)?;
+    tests.extend(scenarios::list(root, &synod_of(&tests)?)?);
+    Ok(tests)
+}
+
+/// Returns the binary under test: `TEST_PROGRAM`, or the one that was built with these tests.
+fn synod_of(tests: &[Test]) -> Result<PathBuf, String> {
+    if let Some(program) = std::env::var_os("TEST_PROGRAM") {
+        return Ok(program.into());
+    }
+
+    let test = tests.iter().find(|test| test.package == "synod" && test.target == "cluster");
+    Ok(test.ok_or("there is no cluster test")?.synod())
+}
+
+/// Fetches and builds the other programs that the tests need, and runs the tests.
+pub fn run_with_peers(runner: Runner, tests: &[Test]) -> Result<(), String> {
     let root = root();
     // The tour uses none of the other products, which take long to fetch.
-    if tests.iter().all(|test| is_quick(test) || test.name.starts_with("tour::")) {
+    let needs_few = |test: &Test| {
+        matches!(Level::of(test), Ok(Level::Quick | Level::Gate)) || test.name.starts_with("tour::")
+    };
+    if tests.iter().all(needs_few) {
         peers::quick(&root)?;
     } else {
         peers::fetch(&root)?;
         peers::docker(&root)?;
     }
+
     let mut binaries = previous_release::for_tests(&root, tests)?;
     binaries.extend(client::for_tests(&root, tests)?);
     let mut env = runner.env.to_vec();
     env.extend(binaries.iter().map(|(variable, binary)| (*variable, binary.as_str())));
-    Runner { env: &env, ..runner }.run(tests)
+
+    Runner { env: &env, waits_for_cpu: true, ..runner }.run(tests)
 }
 
-pub fn run_packages(runner: Runner, filters: &[&str]) -> Result<(), String> {
-    let root = root();
-    package::run(&root, &["--binary", &static_binary(&root)?.to_string_lossy()])?;
-    peers::etcdctl(&root)?;
-    runner.run(&tests_of("packages", filters)?)
-}
-
-pub fn run_debian(runner: Runner, filters: &[&str]) -> Result<(), String> {
-    let root = root();
-    let program = match std::env::var_os(PROGRAM_ENV) {
-        Some(program) => root.join(program),
-        None => debug_binary(&root)?,
-    };
-    package::run(&root, &["deb", "--binary", &program.to_string_lossy()])?;
-    peers::quick(&root)?;
-    runner.run(&tests_of("debian", filters)?)
-}
-
-/// Builds the binary that the cluster tests run, and returns a copy without symbols, which would
-/// double the time for packaging and installing it.
+/// Builds the binary of `--all`, and returns a copy without symbols, which would double the time for
+/// packaging and installing it.
 pub fn debug_binary(root: &Path) -> Result<PathBuf, String> {
-    let built =
-        tests_of("cluster", &[])?.first().ok_or("there is no cluster test")?.binary("synod");
-    let stripped = package::output_dir(root)?.join("synod-debug");
+    let built = synod_of(&discover(root, &[OPTIMIZED, "--workspace", "--test", "cluster"])?)?;
+    let stripped = crate::package::output_dir(root)?.join("synod-debug");
     run(root, "strip", &[&built.to_string_lossy(), "-o", &stripped.to_string_lossy()])?;
     Ok(stripped)
 }
 
-/// Puts the release's binary where the tests of the packages look for it, and returns that path. It
-/// is built unless [`PROGRAM_ENV`] names one.
-pub fn static_binary(root: &Path) -> Result<PathBuf, String> {
-    let Some(program) = std::env::var_os(PROGRAM_ENV) else {
-        return package::build(root, Arch::host());
-    };
-    let program = root.join(program);
-    let expected = Arch::host().binary_path(root);
-    let failed = |error: std::io::Error| format!("{PROGRAM_ENV}: {}: {error}", program.display());
-    package::output_dir(root)?;
-    // Copying a file onto itself would empty it.
-    if expected.canonicalize().ok() != Some(program.canonicalize().map_err(failed)?) {
-        std::fs::copy(&program, &expected).map_err(failed)?;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_test_has_one_level() {
+        for (package, target, name, level) in [
+            ("synod-wal", "lib", "a::b", Level::Quick),
+            ("synod", "cluster", END_TO_END[0].1, Level::Quick),
+            ("synod-sim", "seeds", "a", Level::Gate),
+            ("synod", "cluster", "locks::a", Level::All),
+            ("synod-promql", "peers", "a", Level::All),
+            ("synod", "cluster", "mapreduce_hadoop::a", Level::Version(Part::Jvm)),
+            ("xtask", "cluster", "wheel::a", Level::Version(Part::Manual)),
+        ] {
+            assert_eq!(Level::of(&Test::example(package, target, name)), Ok(level), "{name}");
+        }
     }
-    Ok(expected)
+
+    #[test]
+    fn scenarios_declare_their_levels() {
+        let tests = scenarios::list(&root(), Path::new("synod")).unwrap();
+        let has = |module: &str, wanted: Level| {
+            !select(&tests, &[module], |level| level == wanted).unwrap().is_empty()
+        };
+
+        assert!(has("machines.journey::", Level::All));
+        assert!(has("machines.failover::", Level::All));
+        assert!(has("containers.flink::", Level::Version(Part::Jvm)));
+    }
+
+    #[test]
+    fn diagnosis_runs_on_one_protocol() {
+        let tests = ["faults::a", "explain::injected_faults", "locks::a"];
+        let repeated = on_other_protocols(&tests.map(|name| Test::example("p", "cluster", name)));
+        let names: Vec<String> = repeated.iter().map(Test::to_string).collect();
+
+        assert_eq!(names, ["p cluster faults::a (paxos)", "p cluster faults::a (zab)"]);
+    }
 }

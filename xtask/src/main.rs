@@ -7,16 +7,15 @@ mod levels;
 mod licences;
 mod log_lint;
 mod manual;
-mod nightly;
 mod package;
 mod peers;
 mod previous_release;
 mod proto;
+mod qualify;
 mod rca;
 mod runner;
 mod scripts;
 mod searches;
-mod test_selection;
 mod tidy;
 mod year;
 
@@ -27,18 +26,13 @@ const HELP: &str = "\
 cargo xtask <command>
 
   test [FILTERS]   the quick tests, with one end-to-end test for each subsystem
-  test -p CRATE    the tests that fit a change in that crate, by the table in docs/internals/testing.md
-  test --searches [FILTERS]  the long searches over seeds and orders of events
-  test --cluster [FILTERS]  all suites with real processes and real clients
-  test --packages [FILTERS]  build the packages, and start what is in them
-  test --debian [FILTERS]  install the Debian package in a virtual machine with Debian 13, and run containers
-                   FILTERS are words of test names, `--skip WORD`, `--nocapture` (show the output of
-                   passed tests) and `--strict` (a skipped test fails)
-  test --all [PARTS]  everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours.
-                   docs/internals/testing.md lists the parts
+  verify [FILTERS] the gate: format, linters, clippy, the quick tests, a user's whole way, and the long searches
+  test --all [FILTERS]  everything, from one build: also real processes, real clients and the scenarios
+                   FILTERS are words of a test's crate, target or name, `--skip WORD`, `--nocapture` (show
+                   the output of passed tests) and `--strict` (a skipped test fails)
+  qualify [PART [WORDS]]  the checks for a version, which take hours: see docs/internals/qualifying.md
   costs [WORDS]    list the tests and suites that took the most wall and CPU time when they last passed
   year --seed N    operate real applications on three machines through random events; `--help` has more
-  verify           the gate: format, linters, clippy, `test` and `test --searches`
   tidy             layers, banned calls, the map, links, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
   proto            write crates/keyspace/api-proto/src/generated after a change of a .proto file
@@ -60,13 +54,9 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let argv: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match argv.as_slice() {
-        ["test", "--all", parts @ ..] => nightly::run_parts(parts),
-        ["test", "--debian", rest @ ..] => levels::debian(rest),
-        ["test", "--cluster", rest @ ..] => levels::cluster(rest),
-        ["test", "--packages", rest @ ..] => levels::packages(rest),
-        ["test", "--searches", rest @ ..] => levels::searches(rest),
-        ["test", "-p", name] => test_selection::run(&root(), name),
+        ["test", "--all", rest @ ..] => levels::all(rest),
         ["test", rest @ ..] => levels::quick(rest),
+        ["qualify", rest @ ..] => qualify::run_parts(rest),
         ["costs", words @ ..] => runner::costs::print(&root(), words),
         ["year", rest @ ..] => year::run(rest),
         ["verify", rest @ ..] => verify(rest),
@@ -79,7 +69,7 @@ fn main() -> ExitCode {
         ["release", rest @ ..] => package::release::run(&root(), rest),
         ["rca", directory] => rca::run(Path::new(directory)),
         ["python"] => scripts::generate(&root()),
-        ["peers"] => peers::fetch(&root()).and_then(|_| peers::docker(&root())),
+        ["peers"] => peers::all(&root()),
         ["consul-api"] => consul_api(&root()),
         ["compare", rest @ ..] => compare::run(&root(), rest),
         ["bench", "cores", rest @ ..] => compare::cores(&root(), rest),
@@ -168,6 +158,5 @@ fn verify(args: &[&str]) -> Result<(), String> {
         clippy.and(scripts.join().unwrap_or_else(|_| Err("checking the scripts panicked".into())))
     })?;
 
-    levels::quick(args)?;
-    levels::searches(args)
+    levels::gate(args)
 }

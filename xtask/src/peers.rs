@@ -80,8 +80,7 @@ const AXE: &str = "axe-core@4.14.1";
 const OCI_CONFORMANCE: &str =
     "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
 /// Docker and its registry, the second runtime crun, and Let's Encrypt's test server.
-const DOCKER: [(&str, &str); 7] = [
-    ("tini", "0.19."),
+const DOCKER: [(&str, &str); 6] = [
     ("crun", "1.8."),
     ("libyajl2", "2.1."),
     ("docker-registry", "2.8."),
@@ -105,9 +104,10 @@ const DNS: [(&str, &str); 10] = [
     ("libevent-2.1-7", "2.1."),
     ("libprotobuf-c1", "1.4."),
 ];
-/// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
+/// runc and tini, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
 /// nginx judges the spellings of paths.
-const CONTAINERS: [(&str, &str); 7] = [
+const CONTAINERS: [(&str, &str); 8] = [
+    ("tini", "0.19."),
     ("nginx", "1.22."),
     ("runc", "1.1."),
     ("busybox-static", "1%3a1.35."),
@@ -194,13 +194,13 @@ fn create_dir(root: &Path) -> Result<PathBuf, String> {
     Ok(dir)
 }
 
-/// Fetches what the quick tests use: etcdctl, and the programs that make and run images.
+/// Fetches what the gate uses: etcdctl, and the programs that make and run images.
 pub fn quick(root: &Path) -> Result<(), String> {
     etcdctl(root)?;
     let fetch = |(name, version): &(&str, &str)| debian(&dir(root), name, version);
-    // Other distributions have other versions, and one test is not worth stopping all for.
+    // Other distributions have other versions, and two tests are not worth stopping all for.
     if let Err(error) = CONTAINERS.iter().try_for_each(fetch) {
-        eprintln!("the test of Compose will be skipped: {error}");
+        eprintln!("the tests of containers will be skipped: {error}");
     }
     Ok(())
 }
@@ -220,7 +220,28 @@ pub fn batch_tools(root: &Path) -> Result<PathBuf, String> {
     Ok(dir)
 }
 
-/// Fetches any missing test dependencies and returns the directory.
+/// `cargo xtask peers`.
+pub fn all(root: &Path) -> Result<(), String> {
+    fetch(root)?;
+    docker(root)?;
+    jvm(root)
+}
+
+/// Fetches the missing peers that run in a JVM.
+pub fn jvm(root: &Path) -> Result<(), String> {
+    let dir = create_dir(root)?;
+    maven(&dir, "kafka", &KAFKA)?;
+    maven(&dir, "cassandra", &CASSANDRA)?;
+    maven(&dir, "flink", &FLINK)?;
+    maven(&dir.join("flink"), "s3", &FLINK_S3)?;
+    maven(&dir, "hbase", &HBASE)?;
+    maven(&dir, "solr", &SOLR)?;
+    reference_zookeeper(root)?;
+    batch_tools(root)?;
+    Ok(())
+}
+
+/// Fetches the missing clients and servers that need no JVM, and returns the directory.
 pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     let dir = create_dir(root)?;
     python(&dir, "py", &PYTHON)?;
@@ -233,14 +254,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "mcp", &[MCP])?;
     python(&dir, "shop", &SHOP)?;
     python(&dir, "otel", &OPENTELEMETRY)?;
-    maven(&dir, "kafka", &KAFKA)?;
-    maven(&dir, "cassandra", &CASSANDRA)?;
-    maven(&dir, "flink", &FLINK)?;
-    maven(&dir.join("flink"), "s3", &FLINK_S3)?;
-    maven(&dir, "hbase", &HBASE)?;
-    maven(&dir, "solr", &SOLR)?;
-    reference_zookeeper(root)?;
-    batch_tools(root)?;
+    python(&dir, "mrjob", &MRJOB)?;
     for (name, version) in DEBIAN {
         debian(&dir, name, version)?;
     }

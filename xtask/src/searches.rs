@@ -1,7 +1,6 @@
 //! The long searches over seeds and orders of events. The gate runs them after the quick level.
 
-use crate::root;
-use crate::runner::{OPTIMIZED, Runner, Test, discover};
+use crate::runner::Test;
 
 /// The test targets that only search. They run millions of steps, so their cores are optimised.
 pub const TARGETS: [&str; 4] = ["cells", "explore", "random", "seeds"];
@@ -30,19 +29,12 @@ pub fn includes(test: &Test) -> bool {
     TARGETS.contains(&&*test.target) || TESTS.iter().any(|start| name.starts_with(start))
 }
 
-pub fn run(runner: Runner, filters: &[&str]) -> Result<(), String> {
-    let root = root();
-    let mut tests = crate::levels::build_quick_tests(&root)?;
+/// Checks that each entry of [`TESTS`] matches one of the workspace's tests.
+pub fn check(tests: &[Test]) -> Result<(), String> {
     for start in TESTS {
         if !tests.iter().any(|test| test.to_string().starts_with(start)) {
             return Err(format!("xtask/src/searches.rs lists {start}, which matches no test"));
         }
     }
-
-    let mut selection = vec![OPTIMIZED, "--workspace"];
-    selection.extend(TARGETS.iter().flat_map(|name| ["--test", name]));
-    tests.extend(discover(&root, &selection)?);
-
-    tests.retain(|test| includes(test) && test.matches(filters));
-    runner.run(&tests)
+    Ok(())
 }

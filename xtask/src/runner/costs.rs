@@ -30,7 +30,7 @@ impl Costs {
         text.lines().skip(1).map(row).collect::<Option<_>>().map(Costs)
     }
 
-    fn read(root: &Path) -> Result<Costs, String> {
+    pub(super) fn read(root: &Path) -> Result<Costs, String> {
         match std::fs::read_to_string(root.join(FILE)) {
             Ok(text) => Costs::parse(&text).ok_or_else(|| format!("{FILE} is damaged: delete it")),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Costs::default()),

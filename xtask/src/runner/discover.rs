@@ -1,5 +1,6 @@
 //! Builds the test executables and lists their tests.
 
+use super::scenarios::Scenario;
 use crate::{clear_cargo_env, tidy};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,8 +10,7 @@ use std::time::Duration;
 
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
 /// CPU shares or delays, or expect the diagnosis to find nothing but the fault that they inject.
-const EXCLUSIVE: [&str; 10] = [
-    "compose::scripts::reference_application_is_unharmed",
+const EXCLUSIVE: [&str; 8] = [
     "explain::injected_faults",
     "explain::postmortems::",
     "cgroup_v2::",
@@ -18,11 +18,10 @@ const EXCLUSIVE: [&str; 10] = [
     "memory_budgets::",
     "objects_faults::",
     "scale::ten_thousand_locks",
-    "setup::volumes_of_wordpress_and_gitea_fail_over",
     "tour::",
 ];
 
-/// Prefixes of tests that take many minutes. They start first, so that a run does not end with them.
+/// Prefixes of tests that may take hours.
 const LONGEST: [&str; 2] = ["wheel::", "etcd_export::"];
 
 /// Cargo's flags for every test target. Unlike `--tests`, the pattern includes the targets that have
@@ -32,37 +31,65 @@ pub const ALL_TARGETS: [&str; 4] = ["--lib", "--bins", "--test", "*"];
 /// Cargo's flag that optimises the cores and the storage engines of a debug build.
 pub const OPTIMIZED: &str = "--config=.cargo/optimized.toml";
 
-/// One test function.
+/// One test function, or one run of a scenario.
 #[derive(Clone)]
 pub struct Test {
     pub package: String,
     /// The Cargo target: a library, a binary or an integration test.
     pub target: String,
     pub name: String,
+    /// The consensus protocol of its clusters, unless that is the default.
+    pub(super) protocol: Option<&'static str>,
     pub(super) package_dir: PathBuf,
-    pub(super) executable: PathBuf,
+    pub(super) program: Program,
+}
+
+#[derive(Clone)]
+pub(super) enum Program {
+    Rust { executable: PathBuf },
+    Python { scenario: Scenario, synod: PathBuf },
 }
 
 impl Test {
-    /// Returns whether the name has one of the words, and none that follows a `--skip`.
+    /// Returns whether the package, the target or the name has one of the words, and none that follows a `--skip`.
     pub fn matches(&self, filters: &[&str]) -> bool {
+        let name = self.to_string();
         let mut wanted = Vec::new();
         let mut filters = filters.iter();
         while let Some(filter) = filters.next() {
             match *filter {
-                "--skip" if filters.next().is_some_and(|word| self.name.contains(word)) => {
+                "--skip" if filters.next().is_some_and(|word| name.contains(word)) => {
                     return false;
                 }
                 "--skip" => {}
                 word => wanted.push(word),
             }
         }
-        wanted.is_empty() || wanted.iter().any(|word| self.name.contains(word))
+        wanted.is_empty() || wanted.iter().any(|word| name.contains(word))
     }
 
-    /// Returns the path of a binary that Cargo built together with this test.
-    pub fn binary(&self, name: &str) -> PathBuf {
-        self.executable.with_file_name("..").join(name)
+    /// Returns the path of the binary `synod` that belongs to this test.
+    pub fn synod(&self) -> PathBuf {
+        match &self.program {
+            Program::Rust { executable } => executable.with_file_name("..").join("synod"),
+            Program::Python { synod, .. } => synod.clone(),
+        }
+    }
+
+    pub fn scenario(&self) -> Option<&Scenario> {
+        match &self.program {
+            Program::Rust { .. } => None,
+            Program::Python { scenario, .. } => Some(scenario),
+        }
+    }
+
+    /// Returns the same test, with another consensus protocol.
+    pub fn on_protocol(&self, protocol: &'static str) -> Test {
+        Test { protocol: Some(protocol), ..self.clone() }
+    }
+
+    pub(super) fn starts_clusters(&self) -> bool {
+        self.target == "cluster" || self.scenario().is_some()
     }
 
     pub(super) fn is_cpu_bound(&self) -> bool {
@@ -73,6 +100,10 @@ impl Test {
     }
 
     pub(super) fn is_exclusive(&self) -> bool {
+        if let Some(scenario) = self.scenario() {
+            return scenario.is_exclusive;
+        }
+
         let is_listed = EXCLUSIVE.iter().any(|prefix| self.name.starts_with(prefix));
         // A virtual machine takes a whole core, and several GiB.
         self.target == "debian" || self.target == "cluster" && is_listed
@@ -83,7 +114,7 @@ impl Test {
         let minutes = match &*self.target {
             _ if self.is_long() => 210,
             _ if self.is_exclusive() => 120,
-            "cluster" | "packages" | "peers" => 45,
+            "cells" | "cluster" | "packages" | "peers" | "scenarios" | "seeds" => 45,
             _ => 20,
         };
         Duration::from_secs(60 * minutes)
@@ -96,13 +127,15 @@ impl Test {
     #[cfg(test)]
     pub fn example(package: &str, target: &str, name: &str) -> Test {
         let [package, target, name] = [package, target, name].map(str::to_owned);
-        Test { package, target, name, package_dir: PathBuf::new(), executable: PathBuf::new() }
+        let program = Program::Rust { executable: PathBuf::new() };
+        Test { package, target, name, protocol: None, package_dir: PathBuf::new(), program }
     }
 }
 
 impl fmt::Display for Test {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.package, self.target, self.name)
+        write!(f, "{} {} {}", self.package, self.target, self.name)?;
+        self.protocol.map_or(Ok(()), |protocol| write!(f, " ({protocol})"))
     }
 }
 
@@ -114,22 +147,34 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
     clear_cargo_env(&mut cargo);
     cargo.args(args.concat()).arg("--message-format=json-render-diagnostics").current_dir(root);
     let mut tests = Vec::new();
-    for executable in stdout_of(&mut cargo)?.lines().filter_map(parse_artifact) {
-        let list = stdout_of(Command::new(&executable.executable).arg("--list"))?;
+    for (executable, unnamed) in stdout_of(&mut cargo)?.lines().filter_map(parse_artifact) {
+        let list = stdout_of(Command::new(executable).arg("--list"))?;
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
-        tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
+        tests.extend(names.map(|name| Test { name: name.to_owned(), ..unnamed.clone() }));
     }
-    tests.sort_by_cached_key(|test| (!test.is_long(), test.to_string()));
+    tests.sort_by_cached_key(Test::to_string);
     Ok(tests)
 }
 
-/// Returns the names of the workspace's integration test targets.
-pub fn test_targets(root: &Path) -> Result<BTreeSet<String>, String> {
+/// Returns what Cargo knows of the workspace's packages.
+fn packages(root: &Path) -> Result<Vec<serde_json::Value>, String> {
     let args = ["metadata", "--format-version", "1", "--no-deps", "--locked"];
     let text = stdout_of(Command::new("cargo").args(args).current_dir(root))?;
     let metadata: serde_json::Value =
         serde_json::from_str(&text).map_err(|error| format!("cargo metadata: {error}"))?;
-    let packages = metadata["packages"].as_array().ok_or("cargo metadata lists no packages")?;
+    Ok(metadata["packages"].as_array().ok_or("cargo metadata lists no packages")?.clone())
+}
+
+/// Returns the names of the workspace's packages that have this feature.
+pub fn packages_with_feature(root: &Path, feature: &str) -> Result<Vec<String>, String> {
+    let packages = packages(root)?;
+    let found = packages.iter().filter(|package| package["features"].get(feature).is_some());
+    Ok(found.filter_map(|package| package["name"].as_str().map(str::to_owned)).collect())
+}
+
+/// Returns the names of the workspace's integration test targets.
+pub fn test_targets(root: &Path) -> Result<BTreeSet<String>, String> {
+    let packages = packages(root)?;
     let targets = packages.iter().filter_map(|package| package["targets"].as_array()).flatten();
     let tests = targets.filter(|target| target["kind"][0] == "test");
     Ok(tests.filter_map(|target| target["name"].as_str().map(str::to_owned)).collect())
@@ -157,9 +202,9 @@ fn stdout_of(command: &mut Command) -> Result<String, String> {
     }
 }
 
-/// Parses one of Cargo's JSON messages. Returns a test without a name if it announces a test
-/// executable.
-fn parse_artifact(line: &str) -> Option<Test> {
+/// Parses one of Cargo's JSON messages. If it announces a test executable, returns that, and a test
+/// of it without a name.
+fn parse_artifact(line: &str) -> Option<(PathBuf, Test)> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
     let executable = PathBuf::from(message["executable"].as_str()?);
     if message["profile"]["test"] != true {
@@ -175,7 +220,9 @@ fn parse_artifact(line: &str) -> Option<Test> {
         "test" => message["target"]["name"].as_str()?.to_owned(),
         kind => kind.to_owned(),
     };
-    Some(Test { package, target, name: String::new(), package_dir, executable })
+    let program = Program::Rust { executable: executable.clone() };
+    let test = Test { package, target, name: String::new(), protocol: None, package_dir, program };
+    Some((executable, test))
 }
 
 #[cfg(test)]
@@ -190,7 +237,7 @@ mod tests {
                 "manifest_path": "/w/crates/x/Cargo.toml", "profile": {"test": test},
                 "target": {"kind": [kind], "name": "it"},
             });
-            parse_artifact(&message.to_string()).map(|test| test.to_string())
+            parse_artifact(&message.to_string()).map(|(_, test)| test.to_string())
         };
         assert_eq!(parse("#synod-x@0.1.0", "test", true).as_deref(), Some("synod-x it "));
         assert_eq!(parse("#0.1.0", "lib", true).as_deref(), Some("x lib "));
@@ -210,7 +257,7 @@ mod tests {
     fn filters_select_and_exclude() {
         let test = Test::example("synod", "cluster", "locks::shared");
         assert!(test.matches(&[]) && test.matches(&["jobs", "locks"]));
-        assert!(test.matches(&["--skip", "jobs"]));
+        assert!(test.matches(&["cluster"]) && test.matches(&["--skip", "jobs"]));
         assert!(!test.matches(&["jobs"]) && !test.matches(&["locks", "--skip", "shared"]));
     }
 }

@@ -9,14 +9,19 @@ mod cpu_meter;
 mod discover;
 mod family;
 mod outcome;
+pub mod scenarios;
 
-pub use discover::{ALL_TARGETS, OPTIMIZED, Test, check_schedule, discover, test_targets};
+pub use discover::{
+    ALL_TARGETS, OPTIMIZED, Test, check_schedule, discover, packages_with_feature, test_targets,
+};
 
 use costs::{Cost, Costs};
 use cpu_meter::CpuMeter;
+use discover::Program;
 use family::{ProcessFamily, ProcessStat};
 use outcome::Outcome;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
+use std::ffi::OsString;
 use std::io::{Read, Seek};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -39,6 +44,8 @@ pub struct Runner<'a> {
     pub strict: bool,
     /// Prints the output of passed tests too.
     pub show_output: bool,
+    /// Starts a test with a cluster only while the CPU has time to spare.
+    pub waits_for_cpu: bool,
 }
 
 struct Finished<'a> {
@@ -56,7 +63,15 @@ impl Runner<'_> {
         let started = Instant::now();
         let jobs = jobs()?;
         println!("running {} tests", tests.len());
-        let (exclusive, shared): (Vec<_>, Vec<_>) = tests.iter().partition(|t| t.is_exclusive());
+
+        let recorded = Costs::read(&crate::root()).unwrap_or_else(|error| {
+            eprintln!("the tests are not ordered by their costs: {error}");
+            Costs::default()
+        });
+        let tests = longest_first(tests, &recorded);
+
+        let (exclusive, shared): (Vec<&Test>, Vec<&Test>) =
+            tests.iter().partition(|t| t.is_exclusive());
         let (computing, waiting): (Vec<_>, Vec<_>) = shared.iter().partition(|t| t.is_cpu_bound());
         let mut finished = std::thread::scope(|scope| {
             let background = scope.spawn(|| self.run_pool(&computing, cores()));
@@ -77,12 +92,10 @@ impl Runner<'_> {
     fn run_pool<'t>(&self, tests: &[&'t Test], workers: usize) -> Vec<Finished<'t>> {
         let queue = Mutex::new(tests.iter().copied());
         let running = AtomicUsize::new(0);
-        // The quick level is exempt: its tests of the pure crates keep every core busy.
-        let is_cluster_level = tests.iter().all(|test| test.target == "cluster");
         let next = || {
             let mut queue = queue.lock().expect("the runner does not panic");
             let test = queue.next()?;
-            if is_cluster_level {
+            if self.waits_for_cpu && test.starts_clusters() {
                 admission::wait_for_spare_cpu(|| running.load(Ordering::Relaxed) == 0);
             }
             running.fetch_add(1, Ordering::Relaxed);
@@ -125,16 +138,30 @@ impl Runner<'_> {
         limit: Duration,
         meter: &mut CpuMeter,
     ) -> std::io::Result<(Outcome, String)> {
+        let peers = crate::peers::dir(&crate::root());
+        let variables = |name: &str| self.variable(name);
+        if let Some(reason) = test.scenario().and_then(|s| s.skip_reason(&peers, &variables)) {
+            return Ok((Outcome::Skipped(reason), String::new()));
+        }
+
+        let mut command = Command::new("nice");
+        command.args(["-n", if test.is_cpu_bound() { "19" } else { "0" }]);
+        match &test.program {
+            Program::Rust { executable } => {
+                command.arg(executable).args(["--exact", &test.name, "--nocapture"])
+            }
+            Program::Python { scenario, synod } => command
+                .args(scenario.command(synod, &peers, &variables))
+                .env("PYTHONPATH", test.package_dir.join("tests")),
+        };
+
         // A pipe would stay open for as long as any process that the test has left behind.
         let mut log = tempfile::tempfile()?;
-        let mut command = Command::new("nice");
         let family = ProcessFamily::of(&mut command);
         let mut child = command
-            .args(["-n", if test.is_cpu_bound() { "19" } else { "0" }])
-            .arg(&test.executable)
-            .args(["--exact", &test.name, "--nocapture"])
             .env_remove("MALLOC_CONF")
             .envs(self.env.iter().copied())
+            .envs(test.protocol.map(|protocol| ("SYNOD_PROTOCOL", protocol)))
             .env("CARGO_MANIFEST_DIR", &test.package_dir)
             .current_dir(&test.package_dir)
             .stdin(Stdio::null())
@@ -154,7 +181,18 @@ impl Runner<'_> {
         if !status.success() {
             output += &format!("the test ended with {status}\n");
         }
-        Ok((Outcome::from_output(status.success(), &output), output))
+
+        let outcome = match test.program {
+            Program::Rust { .. } => Outcome::from_output(status.success(), &output),
+            Program::Python { .. } => Outcome::of_script(status.success(), &output),
+        };
+        Ok((outcome, output))
+    }
+
+    /// Returns a variable of the tests' environment.
+    fn variable(&self, name: &str) -> Option<OsString> {
+        let extra = self.env.iter().find(|(known, _)| *known == name);
+        extra.map(|(_, value)| value.into()).or_else(|| std::env::var_os(name))
     }
 
     fn summarize(&self, finished: Vec<Finished>, elapsed: Duration) -> Result<(), String> {
@@ -180,6 +218,17 @@ impl Runner<'_> {
         println!("\n{passed} passed, {} failed, {} skipped", failed.len(), skipped.len());
         if failed.is_empty() { Ok(()) } else { Err(format!("failed:\n  {}", failed.join("\n  "))) }
     }
+}
+
+/// Orders tests so that a run does not end with one long test. A test without a recorded cost may
+/// take as long as its limit.
+fn longest_first<'t>(tests: &'t [Test], recorded: &Costs) -> Vec<&'t Test> {
+    let mut tests = Vec::from_iter(tests);
+    tests.sort_by_cached_key(|test| {
+        let cost = recorded.0.get(&test.to_string());
+        std::cmp::Reverse(cost.map_or_else(|| test.time_limit(), |cost| cost.wall))
+    });
+    tests
 }
 
 fn costs_of<'a>(finished: impl Iterator<Item = &'a Finished<'a>>) -> Costs {
@@ -277,8 +326,8 @@ mod tests {
         crate::run(dir.path(), "sh", &["-c", create, script]).unwrap();
 
         let package_dir = dir.path().to_owned();
-        let executable = dir.path().join("test");
-        let test = Test { package_dir, executable, ..Test::example("synod", "cluster", "a::b") };
+        let program = Program::Rust { executable: dir.path().join("test") };
+        let test = Test { package_dir, program, ..Test::example("synod", "cluster", "a::b") };
         let mut meter = CpuMeter::default();
         let (outcome, output) = Runner::default().execute(&test, limit, &mut meter).unwrap();
         (outcome, output, meter.total())
@@ -297,6 +346,16 @@ mod tests {
         let script = "sh -c 'ulimit -t 1; while :; do :; done'; :";
         let (_, _, cpu) = run_script(script, Duration::MAX);
         assert!((0.8..1.8).contains(&cpu.as_secs_f64()), "{cpu:?}");
+    }
+
+    #[test]
+    fn longest_and_unmeasured_tests_start_first() {
+        let tests = ["short", "long", "new"].map(|name| Test::example("p", "t", name));
+        let cost = |seconds| Cost { wall: Duration::from_secs(seconds), ..Cost::default() };
+        let recorded = Costs([("p t short".into(), cost(1)), ("p t long".into(), cost(9))].into());
+
+        let ordered = longest_first(&tests, &recorded);
+        assert_eq!(Vec::from_iter(ordered.iter().map(|test| &test.name)), ["new", "long", "short"]);
     }
 
     #[test]

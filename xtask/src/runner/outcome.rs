@@ -22,9 +22,8 @@ impl Outcome {
         if !success && !only_skips {
             return Outcome::Failed;
         }
-        let reasons: Vec<&str> = lines.iter().filter_map(|l| l.strip_prefix(SKIP_MARKER)).collect();
-        if !reasons.is_empty() {
-            return Outcome::Skipped(reasons.join("; "));
+        if let Some(skipped) = Outcome::skipped(output) {
+            return skipped;
         }
         if output.contains("test result: ok. 1 passed") {
             return Outcome::Passed;
@@ -37,6 +36,17 @@ impl Outcome {
             // The process ended before the test did.
             None => Outcome::Failed,
         }
+    }
+
+    /// Classifies a scenario, which has only its status.
+    pub fn of_script(success: bool, output: &str) -> Outcome {
+        if success { Outcome::skipped(output).unwrap_or(Outcome::Passed) } else { Outcome::Failed }
+    }
+
+    fn skipped(output: &str) -> Option<Outcome> {
+        let reasons: Vec<&str> =
+            output.lines().filter_map(|l| l.strip_prefix(SKIP_MARKER)).collect();
+        (!reasons.is_empty()).then(|| Outcome::Skipped(reasons.join("; ")))
     }
 
     pub fn label(&self) -> &'static str {
@@ -65,6 +75,13 @@ mod tests {
         let ignored = "test a ... ignored, interactive\n\ntest result: ok. 0 passed; 0 failed\n";
         assert_eq!(Outcome::from_output(true, ignored), Outcome::Ignored("interactive".into()));
         assert_eq!(Outcome::from_output(true, "running 1 test\n"), Outcome::Failed);
+    }
+
+    #[test]
+    fn script_passes_only_if_it_succeeds_whole() {
+        assert_eq!(Outcome::of_script(true, ""), Outcome::Passed);
+        assert_eq!(Outcome::of_script(true, "SKIPPED: a part"), Outcome::Skipped("a part".into()));
+        assert_eq!(Outcome::of_script(false, "SKIPPED: a part"), Outcome::Failed);
     }
 
     #[test]

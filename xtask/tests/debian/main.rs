@@ -1,4 +1,4 @@
-//! Tests of the Debian package on Debian 13 in QEMU: `cargo xtask test --debian`. Each test runs
+//! Tests of the Debian package on Debian 13 in QEMU: `cargo xtask qualify debian`. Each test runs
 //! one script of `scenarios`.
 
 use std::path::Path;

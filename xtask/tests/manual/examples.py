@@ -32,7 +32,7 @@ DIRECTIVES = {
     "source": "the block is a part of this file of the checkout, which another test runs",
     "needs": "it is skipped, with its hooks, if the lines below print what is missing",
     "long": "it computes for minutes, so it runs only with TEST_LONG=1",
-    "elsewhere": "this part of `cargo xtask test --all` does the same work, so it is not repeated",
+    "elsewhere": "this level of tests, or part of `cargo xtask qualify`, does the same work, so it is not repeated",
 }
 
 

@@ -308,7 +308,7 @@ def main(release: str, words: list[str]) -> None:
         verdict = {0: "ok", SKIPPED: "skipped"}.get(done.returncode, "FAILED")
         seconds, output = time.monotonic() - started, (done.stdout + done.stderr).strip()
         print(f"{verdict} {page.relative_to(ROOT)} ({seconds:.0f} s): {output}", flush=True)
-        # The test runner reports such lines, and `cargo xtask test --all` fails on them.
+        # The test runner reports such lines, and `cargo xtask qualify` fails on them.
         reasons = re.findall(r"\d+ skipped \(.*?\)", done.stdout)
         for reason in [done.stdout.strip()] if done.returncode == SKIPPED else reasons:
             print(f"SKIPPED: {page.relative_to(ROOT)}: {reason}", flush=True)

@@ -1,4 +1,4 @@
-//! Tests of the release packages: `cargo xtask test --packages` builds them and runs these tests.
+//! Tests of the release packages: `cargo xtask qualify packages` builds them and runs these tests.
 
 mod container;
 mod deb;

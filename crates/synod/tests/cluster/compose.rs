@@ -1,8 +1,6 @@
 //! A Compose file with a web service, PostgreSQL and Redis runs on `synod up --jobs`.
 
 mod images;
-mod mounts;
-pub mod scripts;
 
 use crate::common::SYNOD;
 use crate::common::http::try_http;

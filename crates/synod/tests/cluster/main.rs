@@ -1,4 +1,4 @@
-//! Clusters of real processes, real clients and faults: `cargo xtask test --cluster`.
+//! Clusters of real processes, real clients and faults: `cargo xtask test --all cluster`.
 
 mod alerts;
 mod applications;
@@ -66,7 +66,6 @@ mod secure;
 mod secure_bootstrap;
 mod service_series;
 mod services;
-mod setup;
 mod shop;
 mod slow_requests;
 mod snapshots;

@@ -4,7 +4,6 @@ mod versions;
 
 use crate::common;
 use crate::common::SYNOD;
-use crate::compose::scripts;
 use crate::deploy::{SetOnDrop, WEB, load};
 
 use common::http::try_http;
@@ -16,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
-use synod_testkit::{Process, require_program, skip, wait_until};
+use synod_testkit::{Process, skip, wait_until};
 
 const CURRENT: &str = SYNOD;
 /// The variables with the binaries of the previous version, and of the one before it.
@@ -110,52 +109,9 @@ fn install(binary: &Path, installed: &Path) {
 /// Returns the path of an earlier release's binary.
 fn release(variable: &str) -> String {
     let Ok(path) = std::env::var(variable) else {
-        skip(format!("needs a release in {variable} (cargo xtask test --cluster builds it)"));
+        skip(format!("needs a release in {variable} (cargo xtask builds it)"));
     };
     path
-}
-
-fn run_with_containers(scenario: &str, needs: &[&str], args: &[String]) {
-    require_program("nft", "apt-get install nftables");
-    scripts::run(scenario, &[&["deb/runc", "deb/busybox-static"], needs].concat(), args);
-}
-
-#[test]
-fn compose_application_keeps_serving_in_an_upgrade_from_the_previous_version() {
-    run_with_containers("machines.upgrade", &[], &[release(PREVIOUS)]);
-}
-
-#[test]
-fn stored_operations_survive_an_upgrade_from_the_previous_version() {
-    scripts::run("data.records", &[], &["new_binary".into(), release(PREVIOUS)]);
-}
-
-#[test]
-fn variables_are_sealed_in_an_upgrade_from_the_previous_version() {
-    run_with_containers("teams.sealed_upgrade", &[], &[release(PREVIOUS)]);
-}
-
-#[test]
-fn nginx_loses_no_request_in_an_upgrade_from_the_previous_version() {
-    run_with_containers("containers.nginx", &["deb/nginx"], &[release(PREVIOUS)]);
-}
-
-#[test]
-fn releases_incidents_standbys_and_archives_outlive_synod_upgrade_from_the_previous_version() {
-    require_program("systemd-nspawn", "apt-get install systemd-container");
-    require_program("mmdebstrap", "apt-get install mmdebstrap");
-    require_program("ssh", "apt-get install openssh-client");
-    require_program("zstd", "apt-get install zstd");
-    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/tini"];
-    run_with_containers("machines.upgrade_history", &needs, &[release(PREVIOUS)]);
-}
-
-#[test]
-fn recovery_file_and_wal_archive_from_an_older_version_restore() {
-    require_program("systemd-nspawn", "apt-get install systemd-container");
-    require_program("ssh", "apt-get install openssh-client");
-    let needs = ["deb/openssh-server", "deb/libwrap0"];
-    run_with_containers("machines.older_backups", &needs, &[release(OLDER)]);
 }
 
 /// Voters, worker, balancer and service all start on the previous version.

@@ -4,6 +4,9 @@ The page comes from a name that resolves to loopback. It calls each port under t
 rebinding, and from its own origin, with fetch, forms and WebSockets.
 """
 
+## needs: chromium curl
+## test: foreign_page_in_a_real_browser_reads_and_changes_nothing
+
 import json
 import os
 import threading

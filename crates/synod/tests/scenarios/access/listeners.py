@@ -1,6 +1,15 @@
 """scenarios.access.listeners SYNOD PEERS CLUSTER: each listener of a cluster gives strangers exactly what
 the table "What strangers get" in docs/reference/http.md says, and the table has no other listener."""
 
+## needs: curl nft openssl systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini peers/patroni/bin/python
+## test: every_listener_gives_strangers_only_what_the_manual_says_up up
+## test: every_listener_gives_strangers_only_what_the_manual_says_demo demo
+## test: every_listener_gives_strangers_only_what_the_manual_says_server server
+## test: every_listener_gives_strangers_only_what_the_manual_says_init init
+## test: every_listener_gives_strangers_only_what_the_manual_says_package package
+## test: every_listener_gives_strangers_only_what_the_manual_says_compose compose
+## test: every_listener_gives_strangers_only_what_the_manual_says_kubernetes kubernetes
+
 import os
 import re
 import sys

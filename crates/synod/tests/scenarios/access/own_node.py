@@ -1,5 +1,7 @@
 """scenarios.access.own_node SYNOD PEERS: a node that is set up by hand keeps its data and keys from strangers and jobs."""
 
+## test: node_set_up_by_hand_protects_its_data_and_keys
+
 import os
 import signal
 from collections.abc import Iterator

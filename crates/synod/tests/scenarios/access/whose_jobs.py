@@ -1,5 +1,7 @@
 """scenarios.access.whose_jobs SYNOD PEERS: no machine runs a stranger's job, unless a setting says so."""
 
+## test: no_machine_runs_a_strangers_job_by_default
+
 import json
 import os
 import shutil

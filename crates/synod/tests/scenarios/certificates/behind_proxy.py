@@ -4,6 +4,9 @@ its visitors' addresses. Its route's options hold.
 The stand-in follows Cloudflare's documents on request headers, encryption modes and "Always Use HTTPS".
 """
 
+## needs: curl openssl peers/deb/busybox-static peers/deb/pebble peers/deb/runc
+## test: site_behind_cloudflare_has_its_certificate_its_visitors_and_its_options
+
 import http.client
 import json
 import socket

@@ -1,6 +1,9 @@
 """Let's Encrypt's test server issues a certificate and renews it, although the balancer that is
 renewing it is killed, together with a node. A host that it cannot validate is reported."""
 
+## needs: curl openssl peers/deb/pebble
+## test: certificate_is_issued_and_renewed_although_the_renewing_balancer_dies
+
 import http.client
 import os
 import socket

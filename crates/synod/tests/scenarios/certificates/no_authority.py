@@ -1,6 +1,9 @@
 """scenarios.certificates.no_authority SYNOD PEERS: while the authority is unreachable, a host that asks
 for a certificate is not served, and the command fails. The same command then succeeds."""
 
+## needs: curl nft openssl peers/deb/busybox-static peers/deb/pebble peers/deb/runc
+## test: site_without_its_certificate_is_not_served_and_the_command_fails
+
 import json
 from pathlib import Path
 

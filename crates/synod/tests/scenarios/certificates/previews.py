@@ -2,6 +2,9 @@
 certificate of their wildcard, in a free zone of a stand-in for Cloudflare's API. Its rate limit pauses all calls.
 """
 
+## needs: curl openssl peers/deb/pebble
+## test: previews_share_their_wildcard_and_the_dns_providers_limits_are_kept
+
 import json
 import os
 import secrets

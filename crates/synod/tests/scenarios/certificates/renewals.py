@@ -1,6 +1,9 @@
 """Two balancers move from a staging CA to production, follow its renewal information, and wait out
 its rate limits. To skip hours, the test edits the times in a certificate's record."""
 
+## needs: openssl
+## test: certificates_follow_the_directory_its_advice_and_its_rate_limits
+
 import email.utils
 import json
 import socket

@@ -4,6 +4,30 @@ The arguments are cases, and optionally `--megabytes=N` for the size of `./uploa
 moments of the kills. `wordpress` and `rabbitmq` run only if they are named, because their images need the network once.
 """
 
+## needs: iptables nft peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: directories_of_any_size_become_volumes_with_standbys directories
+##   needs: peers/deb/openssh-server
+## test: adoption_from_docker_survives_kills_and_questions killed asked
+##   needs: peers/deb/openssh-server
+## test: unhealthy_adoption_returns_to_docker unhealthy side_door
+##   needs: peers/deb/openssh-server
+## test: adoption_reports_a_broken_route_and_a_second_deployment wrong_route colleague
+##   needs: peers/deb/openssh-server
+## test: silent_adoption_returns_to_docker_only_before_its_services_start silent
+##   needs: peers/deb/openssh-server
+## test: adoption_with_too_few_rights_or_a_lost_machine_leaves_the_site_on_docker few_rights lost_machine
+##   needs: peers/deb/openssh-server
+## test: adoption_over_ssh_moves_out_again over_ssh_and_out
+##   needs: ssh peers/deb/openssh-server
+## test: adopted_rabbitmq_finds_its_data rabbitmq
+##   needs: mmdebstrap zstd peers/deb/openssh-server
+## test: wordpress_moves_in_from_docker_under_traffic_and_out_again wordpress
+##   needs: mmdebstrap zstd peers/deb/openssh-server
+## test: adoption_moves_single_files_host_names_and_containerds_images single_files containerd_store
+##   needs: sqlite3 peers/deb/busybox-static peers/deb/docker-registry
+## test: adoption_does_not_leave_a_copy_that_calls_outside tunnel
+##   needs: sqlite3 peers/deb/busybox-static peers/deb/docker-registry
+
 import argparse
 import functools
 import hashlib

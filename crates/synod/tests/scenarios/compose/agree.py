@@ -4,6 +4,9 @@ that of `docker compose config`, and counts the files that `--dry-run` accepts.
 Files that a project refers to but lacks get placeholders, in a copy. The default is `projects`.
 """
 
+## needs: peers/compose-env/bin/docker-compose
+## test: files_are_read_as_docker_compose_reads_them $COMPOSE_SAMPLES
+
 import json
 import re
 import shutil

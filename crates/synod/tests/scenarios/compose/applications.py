@@ -4,6 +4,9 @@ then survive an update and the loss of a machine.
 Their images are in a real registry that needs a login, from which Synod pulls them.
 """
 
+## needs: /usr/lib/postgresql iptables nft peers/compose-env/bin/docker-compose peers/deb/docker-registry peers/deb/docker.io peers/deb/pebble peers/deb/redis-tools
+## test: applications_answer_as_under_docker_and_survive_faults
+
 import json
 import os
 import shutil

@@ -1,6 +1,9 @@
 """balance.py SYNOD PEERS: default replicas spread out after machines join and return, while no request fails, and
 `synod doctor` predicts what the loss of a machine does."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: replicas_spread_out_by_themselves_and_doctor_predicts_a_loss
+
 import json
 import threading
 import time

@@ -1,5 +1,12 @@
 """builds.py SYNOD PEERS [CASE...]: builds follow their inputs, images are removed safely, and files mean what they do in Compose."""
 
+## needs: nft peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: builds_follow_their_inputs_and_only_unused_images_are_removed inputs old_build bases template secrets images
+## test: dry_run_foresees_what_a_build_changes dry_run
+## test: podman_builds_if_docker_has_no_daemon_and_keeps_the_health_check podman
+##   needs: podman
+## test: new_routes_are_probed_and_services_without_instances_can_run routes settings one_off
+
 import json
 import os
 import shutil

@@ -3,6 +3,12 @@
 The case `failover` runs the shop's `failover.yaml`, and loses the machine of its primary.
 """
 
+## needs: iptables mmdebstrap nft zstd peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io peers/deb/runc
+## test: example_counter_keeps_its_data_as_under_docker counter
+## test: example_wordpress_keeps_its_data_as_under_docker wordpress
+## test: example_shop_keeps_its_data_as_under_docker shop
+## test: example_shop_survives_the_machine_of_its_primary failover
+
 import json
 import sys
 from collections.abc import Callable, Iterator

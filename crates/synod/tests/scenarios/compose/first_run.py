@@ -1,5 +1,15 @@
 """first_run.py SYNOD PEERS [CASE...]: a newcomer's first containers on `synod up`, and the usual mistakes."""
 
+## needs: nft peers/deb/runc
+## test: example_of_the_readme_serves_with_its_commands readme
+##   needs: curl iptables mmdebstrap zstd peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io
+## test: local_cluster_explains_what_needs_root_and_what_root_has_left without_root after_root
+##   needs: peers/deb/busybox-static
+## test: container_sees_its_visitors_and_has_no_unpublished_port visitors unpublished
+##   needs: curl peers/deb/busybox-static
+## test: port_of_synod_serves_a_container_or_is_refused_in_the_plan ports_of_up balancer_by_hand
+##   needs: peers/deb/busybox-static
+
 import contextlib
 import json
 import os

@@ -3,6 +3,11 @@
 A scenario is a generator, which yields what a user would see. Synod has three machines.
 """
 
+## needs: iptables nft peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io peers/deb/runc
+## test: services_start_and_restart_as_under_docker upstream start_period restarts migration failing_check
+## test: services_are_updated_as_under_docker port alone moving_tag
+## test: services_use_their_machine_as_under_docker live_directories loopback devices overlap
+
 import json
 import os
 import stat

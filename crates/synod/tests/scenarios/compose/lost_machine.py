@@ -1,5 +1,8 @@
 """lost_machine.py SYNOD PEERS: deployments and a rollback succeed while a machine is down with a replica of an unchanged database."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: release_goes_on_without_the_first_replica_of_a_database
+
 import json
 import os
 from pathlib import Path

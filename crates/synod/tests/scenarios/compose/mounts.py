@@ -1,5 +1,8 @@
 """mounts.py SYNOD PEERS [CASE...]: containers see the same files in their mounts under Docker and under Synod."""
 
+## needs: iptables nft sqlite3 peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io peers/deb/runc
+## test: each_kind_of_mount_shows_what_it_shows_under_docker service job database dockers_data
+
 import json
 from collections.abc import Callable, Iterator
 from functools import partial, wraps

@@ -1,5 +1,8 @@
 """plans.py SYNOD PEERS [CASE...]: a plan says what then happens, and the advice after a failure works."""
 
+## needs: peers/deb/busybox-static peers/deb/docker-registry
+## test: plans_and_their_advice_come_true
+
 import json
 import os
 import re

@@ -1,5 +1,8 @@
 """probes.py SYNOD PEERS: compares what containers see under Docker and under Synod."""
 
+## needs: curl iptables jlink nft peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker.io peers/deb/runc peers/deb/tini
+## test: containers_see_what_they_see_under_docker
+
 import os
 import subprocess
 import sys

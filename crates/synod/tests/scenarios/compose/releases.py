@@ -1,5 +1,14 @@
 """releases.py SYNOD PEERS CASE...: a team's releases are killed, overtaken, mistyped and undone, on three machines."""
 
+## needs: nft peers/deb/busybox-static peers/deb/pebble peers/deb/runc
+## test: release_outlives_its_client_and_its_leader killed interrupted_rollback hotfix undeclared_dependency
+## test: rollback_returns_code_and_data_together with_data during_migration lost_machines
+## test: deployment_succeeds_only_with_a_page_and_with_migrated_data without_tables restored
+## test: commands_succeed_only_if_their_pages_answer pages private_balancer
+## test: early_interrupt_stops_a_job interrupted_job
+## test: failed_release_is_reported_and_undone failed secrets plan
+## test: team_manages_releases_and_previews_without_root colleague preview
+
 import contextlib
 import json
 import os

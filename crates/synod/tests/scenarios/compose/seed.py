@@ -1,5 +1,8 @@
 """scenarios.compose.seed SYNOD PEERS: a service without `restart` that exits with 0 runs once, as under Docker."""
 
+## needs: peers/deb/busybox-static
+## test: seed_without_a_restart_policy_runs_once
+
 import time
 
 from scenarios.data.volumes import cluster, deploy, shell

@@ -3,6 +3,9 @@
 Docker Compose must choose the same files and names, and build in the same order. JUDGE names another copy of it.
 """
 
+## needs: nft peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: deployment_uses_the_intended_files_name_and_images_and_keeps_its_secrets
+
 import itertools
 import json
 import os

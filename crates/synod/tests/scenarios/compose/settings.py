@@ -1,5 +1,8 @@
 """settings.py SYNOD PEERS [CASE...]: hooks, subpaths, logging, name resolution and restarts work as under Docker Compose."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: hooks_subpaths_logging_and_restarts_work_as_under_docker_compose
+
 import json
 import socket
 import sys

@@ -1,5 +1,10 @@
 """shop.py SYNOD PEERS NAME: plays the scenario NAME under Docker and under Synod."""
 
+## needs: iptables nft peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: reference_application_ships_an_order_as_under_docker order
+## test: reference_application_keeps_an_upload_as_under_docker upload
+## test: reference_application_sees_its_limits_and_names_as_under_docker limits
+
 import sys
 from collections.abc import Iterator
 

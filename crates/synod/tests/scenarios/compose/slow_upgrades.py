@@ -3,6 +3,9 @@
 MIGRATION_SECONDS=360 SEEDER_SECONDS=70 outlasts every deadline of a rollout. The defaults outlast the health check's.
 """
 
+## needs: nft peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: slow_upgrades_end_as_under_docker_compose
+
 import json
 import os
 from pathlib import Path

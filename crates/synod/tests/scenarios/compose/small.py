@@ -1,5 +1,8 @@
 """small.py SYNOD PEERS: files that Docker runs on a small machine run here too."""
 
+## needs: nft peers/deb/busybox-static peers/deb/docker-registry peers/deb/runc
+## test: files_that_docker_runs_on_a_small_machine_run
+
 import json
 import os
 from pathlib import Path

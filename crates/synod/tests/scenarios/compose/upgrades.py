@@ -1,5 +1,8 @@
 """upgrades.py SYNOD PEERS [CASE...]: releases that migrate data, or whose dependency lacks a replica."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: upgrade_ends_on_the_code_that_fits_the_data
+
 import json
 import os
 import re

@@ -3,6 +3,9 @@
 The applications run side by side, because a verdict takes four minutes.
 """
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: bad_releases_are_called_worse_once_and_a_scanned_one_is_not
+
 import http.client
 import itertools
 import json

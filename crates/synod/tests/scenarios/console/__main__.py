@@ -1,5 +1,10 @@
 """scenarios.console SYNOD PEERS [PHASE...]: the phases are taps, screens, matrix and traffic, and on request hold."""
 
+## needs: chromium curl nft openssl systemd-nspawn peers/axe peers/deb/busybox-static peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: console_rolls_back_in_five_taps_and_fits_every_screen taps screens
+## test: public_console_refuses_each_action_to_all_but_its_owner matrix
+## test: console_shows_a_sites_traffic_only_to_its_team traffic
+
 import sys
 from functools import partial, update_wrapper
 

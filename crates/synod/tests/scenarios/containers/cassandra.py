@@ -3,6 +3,10 @@
 A client writes with the consistency QUORUM while a machine is lost and returns, and during a release. No write may fail or be lost.
 """
 
+## needs: mmdebstrap nft zstd peers/cassandra/lib peers/deb/runc
+## test: cassandra_keeps_its_quorum_writes_through_a_lost_machine_and_a_release
+##   level: jvm
+
 import itertools
 import json
 import struct

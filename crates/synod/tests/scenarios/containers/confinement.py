@@ -1,5 +1,8 @@
 """confinement.py SYNOD PEERS: a container without a network of its own is confined too, and runs 32-bit programs."""
 
+## needs: peers/deb/busybox-static peers/deb/runc
+## test: container_is_confined_and_runs_32_bit_programs
+
 import platform
 from pathlib import Path
 

@@ -1,5 +1,8 @@
 """The registry passes the conformance suite of the OCI distribution specification."""
 
+## needs: peers/go/conformance
+## test: registry_passes_the_oci_conformance_suite
+
 import os
 import subprocess
 

@@ -1,5 +1,8 @@
 """A node with crun instead of runc runs containers, and holds them to their memory limit."""
 
+## needs: peers/deb/crun peers/deb/docker.io peers/deb/libyajl2
+## test: containers_run_under_crun_within_their_limits
+
 import json
 import os
 import shutil

@@ -1,5 +1,8 @@
 """endings.py SYNOD PEERS: a keeper is the parent of its container, and sees to its streams and its end."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: keeper_sees_to_the_streams_and_the_end_of_its_container
+
 import json
 import os
 import signal

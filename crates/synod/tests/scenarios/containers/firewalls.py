@@ -3,6 +3,9 @@
 The firewalls start after the containers, and admit only the ports that the manual lists.
 """
 
+## needs: curl firewalld ufw peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: containers_work_beside_ufw_firewalld_and_docker
+
 import json
 import shutil
 from pathlib import Path

@@ -3,6 +3,10 @@
 The leading job manager's machine is lost, and with it one of Synod's nodes. The job must go on from its last checkpoint.
 """
 
+## needs: curl javac mmdebstrap nft zstd peers/deb/runc peers/flink/lib
+## test: flink_fails_over_with_synod_as_its_zookeeper_and_its_s3
+##   level: jvm
+
 import http.client
 import json
 from pathlib import Path

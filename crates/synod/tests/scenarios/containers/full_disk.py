@@ -1,5 +1,8 @@
 """scenarios.containers.full_disk SYNOD PEERS [CASE...]: containers and their health checks outlast a full disk."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: health_checks_outlast_a_full_disk
+
 import contextlib
 import json
 import shutil

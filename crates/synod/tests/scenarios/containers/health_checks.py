@@ -1,5 +1,8 @@
 """health_checks.py SYNOD PEERS: a health check is confined as its container is, although runc does not start it."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: health_check_is_confined_like_its_container
+
 import ctypes
 import json
 import os

@@ -1,5 +1,8 @@
 """layers.py SYNOD PEERS: images share their layers on a node, and `synod deploy --image` pulls."""
 
+## needs: nft peers/deb/busybox-static peers/deb/docker-registry peers/deb/runc
+## test: images_share_layers_and_are_pulled_by_deploy
+
 import io
 import json
 import os

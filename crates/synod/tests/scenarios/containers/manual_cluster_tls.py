@@ -1,5 +1,8 @@
 """A cluster that was set up by hand encrypts calls too, and its relays refuse clear text from other machines."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: relays_of_a_manual_cluster_accept_no_clear_text
+
 import hmac
 import json
 import re

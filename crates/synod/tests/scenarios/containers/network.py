@@ -3,6 +3,13 @@
 The application `shop` has `web` on n1, `cache` on n1 and `db` on n2. `blog` has `near` on n1 and `far` on n2.
 """
 
+## needs: curl iptables nft peers/deb/busybox-static peers/deb/runc
+## test: containers_have_addresses_and_reach_only_what_they_may addresses round_robin isolation outbound firewalls
+## test: address_that_a_caller_keeps_follows_its_name cached_addresses vacant_name late_peer reused_address
+## test: machine_keeps_its_guests_and_faults_of_its_network_are_named guests large_packets blocked_output
+## test: silent_peers_still_get_their_answers long_silences
+## test: containers_network_survives_faults_and_leaves_nothing_behind blocked_port restarts demotion leftovers new_range lost_machine
+
 import json
 import os
 import random

@@ -3,6 +3,11 @@
 With OLD, the cluster begins with that binary, and is upgraded under the same traffic.
 """
 
+## needs: nft peers/deb/busybox-static peers/deb/nginx peers/deb/runc
+## test: nginx_loses_no_request_while_its_replicas_change
+## test: nginx_loses_no_request_in_an_upgrade_from_the_previous_version $SYNOD_PREVIOUS
+##   needs: $SYNOD_PREVIOUS
+
 import contextlib
 import http.client
 import json

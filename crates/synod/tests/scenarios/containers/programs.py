@@ -4,6 +4,14 @@ A case is a generator, which yields what a user would see. It must yield the sam
 Synod on one machine, and under Synod across three.
 """
 
+## needs: iptables mmdebstrap nft zstd peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: closed_ports_callers_and_datagrams_appear_as_under_docker wait_for_it require_local statsd
+## test: redis_sentinel_fails_over_as_under_docker sentinel
+## test: rabbitmq_pair_is_whole_after_an_update_as_under_docker rabbitmq
+## test: kafka_is_reached_at_its_advertised_address_as_under_docker kafka
+##   needs: peers/kafka/lib
+##   level: jvm
+
 import json
 import re
 import sys

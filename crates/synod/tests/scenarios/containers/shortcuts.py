@@ -4,6 +4,9 @@
 The script is the containers' server. It listens in their namespaces.
 """
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: balancers_bypass_the_keeper_and_nobody_else_does
+
 import contextlib
 import ctypes
 import http.client

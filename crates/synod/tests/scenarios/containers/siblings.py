@@ -1,5 +1,8 @@
 """siblings.py SYNOD PEERS: three services that are the members of one cluster spread, and restart in turn."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: members_of_a_cluster_spread_and_restart_in_turn
+
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -3,6 +3,9 @@
 The script holds both ends of each connection. It creates their sockets in the containers' namespaces.
 """
 
+## needs: nft peers/deb/busybox-static
+## test: connections_of_containers_behave_as_tcp_does
+
 import contextlib
 import json
 import random

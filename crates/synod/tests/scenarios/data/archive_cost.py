@@ -3,6 +3,9 @@
 It runs in real time, for MINUTES (a multiple of 5). To measure another version, set TEMPLATE to its `postgres.yaml`.
 """
 
+## needs: peers/deb/runc
+## test: wal_archive_makes_few_requests
+
 import os
 import time
 from collections import Counter

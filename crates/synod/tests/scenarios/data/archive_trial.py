@@ -1,5 +1,8 @@
 """scenarios.data.archive_trial SYNOD PEERS [CASE...]: the open segment of a single replica is restored, and trials replay it."""
 
+## needs: peers/deb/runc
+## test: trials_and_restores_replay_the_open_segment
+
 import re
 import time
 from typing import Any

@@ -1,5 +1,8 @@
 """scenarios.data.attributes SYNOD PEERS [CASE...]: a file keeps its ACL and its user attribute in each copy of its volume."""
 
+## needs: peers/deb/busybox-static
+## test: acls_and_attributes_survive_a_move_a_restore_and_an_export
+
 import os
 import struct
 from pathlib import Path

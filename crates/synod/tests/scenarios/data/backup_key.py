@@ -1,5 +1,8 @@
 """scenarios.data.backup_key SYNOD PEERS: a node that cannot read the key of backups admits no member without it."""
 
+## needs: openssl
+## test: node_that_cannot_read_the_backup_key_admits_no_member
+
 import base64
 import http.client
 import json

@@ -1,5 +1,7 @@
 """clocks.py SYNOD PEERS [CASE...]: a clock that is far off, and then corrected, deletes nothing and stops nothing."""
 
+## test: wrong_clock_deletes_nothing_and_stops_no_schedule
+
 import json
 import os
 import struct

@@ -1,4 +1,7 @@
-"""scenarios.data.collation SYNOD PEERS POSTGRES_BIN: `deploy/postgres.yaml` refuses data that another glibc has sorted."""
+"""scenarios.data.collation SYNOD PEERS: `deploy/postgres.yaml` refuses data that another glibc has sorted."""
+
+## needs: /usr/lib/postgresql
+## test: database_refuses_data_that_another_glibc_has_sorted
 
 import os
 import platform
@@ -9,9 +12,9 @@ import sys
 import textwrap
 from pathlib import Path
 
-from scenarios.harness.base import ROOT, main, run
+from scenarios.harness.base import ROOT, main, postgres_programs, run
 
-PROGRAMS = Path(sys.argv[3]).resolve()
+PROGRAMS = postgres_programs()
 OWN = platform.libc_ver()[1]
 OTHER = "2.12"
 

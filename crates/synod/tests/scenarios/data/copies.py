@@ -2,6 +2,9 @@
 MOVED_MIB the size of the volume that moves.
 """
 
+## needs: /usr/lib/postgresql
+## test: files_of_running_programs_are_backed_up_and_moved_intact
+
 import json
 import mmap
 import os
@@ -14,9 +17,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from scenarios.harness.base import SYNOD, Machine, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.base import SYNOD, Machine, main, postgres_programs, run, start, start_cluster, synod, wait_for
 
-POSTGRES = Path(sys.argv[3])
+POSTGRES = postgres_programs()
 BACKUP = ["backups", "--key-file=backup.key"]
 SMALL = ["--cores=0.1", "--min-healthy-time=1s"]
 ACKNOWLEDGED = Path("acknowledged")

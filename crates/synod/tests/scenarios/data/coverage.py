@@ -1,5 +1,15 @@
 """scenarios.data.coverage SYNOD PEERS CASE: all data is in a backup, or the cluster says which is not."""
 
+## needs: peers/deb/busybox-static
+## test: data_without_a_backup_is_a_failure_unless_it_is_declined declines
+## test: doctor_knows_of_a_backup_at_once at_once
+## test: console_and_what_if_know_the_backups_of_each_volume views
+## test: mounts_beside_a_dump_command_survive_their_machine beside_dump
+## test: valkey_with_expiring_fields_gets_a_dump_that_restores valkey
+##   needs: peers/valkey-env
+## test: pruning_reports_no_space_that_a_versioned_bucket_keeps versions
+##   needs: peers/minio-env
+
 import json
 import os
 import sys

@@ -1,5 +1,8 @@
 """The automatic dumps of PostgreSQL, MariaDB and Redis, with the reference images under the official names."""
 
+## needs: peers/deb/busybox-static
+## test: official_databases_are_dumped_without_being_asked
+
 import io
 import json
 import tarfile

@@ -3,6 +3,10 @@
 The commands come from docs/operate/backup.md. Only `systemctl` is replaced.
 """
 
+## needs: curl nft peers/deb/runc
+## test: reference_application_is_restored_as_the_manual_says restore
+## test: reference_application_keeps_its_rows_through_mistakes mistakes
+
 import json
 import os
 import pty

@@ -1,5 +1,8 @@
 """scenarios.data.dumps SYNOD PEERS [CASE...]: databases that are set up in other ways than the plainest get dumps that load."""
 
+## needs: peers/deb/busybox-static
+## test: databases_in_other_setups_get_dumps_that_load
+
 import json
 import signal
 import sys

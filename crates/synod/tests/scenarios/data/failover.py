@@ -5,6 +5,9 @@ Three machines are set up with `synod init`. The data of a plain PostgreSQL move
 paused and cut off in turn. The times are printed, and only generous limits are enforced.
 """
 
+## needs: curl nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: replicated_postgres_loses_no_row_when_its_machine_fails
+
 import http.client
 import itertools
 import json

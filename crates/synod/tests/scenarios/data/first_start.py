@@ -6,6 +6,9 @@ DEPLOYMENTS is the number of applications for each database, of which AT_ONCE ar
 may name a directory with the official images' `docker-entrypoint.sh`, as `postgres.sh` and `mysql.sh`.
 """
 
+## needs: peers/deb/busybox-static peers/deb/runc peers/mysql-env peers/postgres18-env
+## test: migration_waits_for_the_init_scripts_of_postgres_and_mysql
+
 import gzip
 import hashlib
 import io

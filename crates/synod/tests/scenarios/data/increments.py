@@ -3,6 +3,8 @@
 With OLDER, a binary that makes no incremental copies, the node begins as that release.
 """
 
+## test: backups_read_only_changes_and_outlive_pruned_or_damaged_ones
+
 import json
 import os
 import re

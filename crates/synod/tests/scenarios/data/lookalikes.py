@@ -5,6 +5,10 @@ Each has the services, volumes and dependencies of a well-known Compose file. A 
 for each program.
 """
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: lookalike_of_mastodon_keeps_its_data mastodon
+## test: lookalike_of_airflow_keeps_its_data airflow
+
 import json
 import sys
 from collections.abc import Callable

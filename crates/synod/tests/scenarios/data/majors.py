@@ -1,5 +1,11 @@
 """scenarios.data.majors SYNOD PEERS [CASE...]: PostgreSQL changes its major version under a writer, and goes back."""
 
+## needs: peers/deb/runc
+## test: postgres_changes_its_major_version_with_every_row single migrated interrupted
+##   needs: peers/postgres18-env
+## test: replicated_postgres_archives_its_wal_after_a_major_upgrade replicated
+##   needs: peers/postgres14-env
+
 import json
 import os
 import re

@@ -4,6 +4,11 @@ The cluster has TLS and users. Its backups go to a store that is no part of it. 
 and `all` selects each. The case `torn` needs a cluster of its own.
 """
 
+## needs: peers/deb/runc
+## test: database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover alert,temporary,shutdown,replay,failover
+## test: gap_in_a_wal_archive_is_healed_and_a_lost_database_rolls_forward loss,gap,check,rights
+## test: wal_archive_has_no_gap_if_a_primary_is_lost_while_it_ends_a_segment torn
+
 import json
 import os
 import re

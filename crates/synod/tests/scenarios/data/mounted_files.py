@@ -1,5 +1,14 @@
 """mounted_files.py SYNOD PEERS [CASE...]: the user and the containers both change a project's mounted files."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: edits_reach_mounted_files_and_spare_what_containers_have_written directory single_file replicas imported
+## test: writes_of_jobs_and_to_an_images_volume_are_kept one_off image_volume
+## test: migration_does_not_meet_the_server_that_initialises_its_database first_check
+## test: log_of_a_mounted_database_survives_updates_moves_and_restores database
+##   needs: iptables sqlite3 peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io
+## test: edits_are_refused_in_large_directories_and_decided_for_a_run large_directory run_with_preferences
+##   needs: iptables sqlite3 peers/compose-env/bin/docker-compose peers/deb/containerd peers/deb/docker-registry peers/deb/docker.io
+
 import json
 import os
 import tarfile

@@ -1,5 +1,8 @@
 """scenarios.data.move_to_replicas SYNOD PEERS: the manual's steps take a site's PostgreSQL to `deploy/postgres.yaml`."""
 
+## needs: peers/deb/busybox-static peers/deb/runc
+## test: move_to_replicated_postgres_keeps_routes_and_sort_order
+
 import json
 import os
 import re

@@ -1,5 +1,8 @@
 """scenarios.data.object_lock SYNOD PEERS [CASE...]: one node backs up to MinIO with Object Lock, and to a second MinIO."""
 
+## needs: peers/minio-env/bin/minio
+## test: locked_bucket_is_extended_copied_and_repaired
+
 import json
 import os
 import re

@@ -3,6 +3,9 @@
 They outlive their command and their node, and never replace what was written after their first attempt.
 """
 
+## needs: peers/deb/busybox-static
+## test: stored_operations_confine_teams_and_outlive_commands_and_nodes
+
 import base64
 import contextlib
 import http.client

@@ -1,5 +1,8 @@
 """scenarios.data.protected_archive SYNOD PEERS [CASE...]: pgBackRest's archive in a bucket that loses files, or is locked."""
 
+## needs: peers/deb/runc
+## test: wal_archive_survives_a_protected_bucket_and_an_emptied_one
+
 import json
 import os
 import re

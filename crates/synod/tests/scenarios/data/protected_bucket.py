@@ -1,5 +1,7 @@
 """scenarios.data.protected_bucket SYNOD PEERS [PHASE...]: scheduled backups in a bucket that is locked, or emptied."""
 
+## test: backups_survive_a_protected_bucket_and_an_emptied_one
+
 import json
 import os
 import subprocess

@@ -3,6 +3,10 @@
 The case `new_binary OLDER` runs alone, on a node that begins with the binary OLDER.
 """
 
+## test: operations_say_why_they_wait_and_end_with_their_claim_or_user
+## test: stored_operations_survive_an_upgrade_from_the_previous_version new_binary $SYNOD_PREVIOUS
+##   needs: $SYNOD_PREVIOUS
+
 import contextlib
 import functools
 import json

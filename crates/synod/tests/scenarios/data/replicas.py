@@ -1,5 +1,13 @@
 """scenarios.data.replicas SYNOD PEERS CASE,...: the PostgreSQL of `deploy/postgres.yaml` is backed up and restored as a whole."""
 
+## needs: peers/deb/busybox-static peers/deb/runc
+## test: database_is_restored_whole_with_any_standby_stalled stalled
+## test: database_is_restored_in_a_new_cluster_and_without_a_machine rebuild
+## test: backup_without_a_primary_restores_its_newest_replica unmarked
+## test: database_backup_outlasts_a_failover_and_its_restore_a_kill interrupted
+## test: replicated_database_returns_to_its_restore_point migrated
+## test: lagging_standby_is_reported_and_copied_anew behind
+
 import json
 import re
 import shlex

@@ -1,5 +1,8 @@
 """The dumps of common set-ups load: PostgreSQL with pg_cron and a sidecar, and MariaDB with a hashed root password."""
 
+## needs: peers/deb/busybox-static
+## test: dumps_of_common_setups_load
+
 from typing import Any
 
 from reference.push import Registry

@@ -1,5 +1,8 @@
 """Services that share volumes, on three machines: updated, renamed, moved, lost and restored."""
 
+## needs: nft peers/deb/runc
+## test: shared_volumes_survive_updates_moves_and_a_lost_machine
+
 import json
 import sys
 from pathlib import Path

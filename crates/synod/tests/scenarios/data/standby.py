@@ -3,6 +3,12 @@
 With `secure`, the cluster has TLS, and the volumes are on workers that have joined with a token.
 """
 
+## needs: sqlite3 peers/deb/busybox-static
+## test: standby_takes_over_from_a_lost_machine loss cut drain emptied removal
+## test: damaged_standby_is_repaired_and_never_chosen damage
+## test: planned_switch_to_a_standby_loses_no_write advice move evacuation broken_move mixed
+## test: workers_keep_standbys_in_a_secure_cluster secure cut removal
+
 import contextlib
 import itertools
 import json

@@ -3,6 +3,11 @@
 Clients write to the published port of every machine, so no balancer hides an instance that should be silent.
 """
 
+## needs: sqlite3 peers/deb/busybox-static
+## test: volume_fails_over_and_never_has_two_writers kill freeze cut agent
+## test: restored_volume_fails_over_during_a_rollout rollout
+## test: volume_stays_after_a_restart_a_lost_quorum_or_an_old_copy restart quorum stale
+
 import contextlib
 import http.client
 import json

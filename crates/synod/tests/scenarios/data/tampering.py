@@ -1,5 +1,8 @@
 """scenarios.data.tampering SYNOD PEERS [CASE...]: single files of a WAL archive in MinIO are forged, deleted or replayed."""
 
+## needs: peers/deb/runc peers/minio-env/bin/minio
+## test: tampering_with_a_wal_archive_is_noticed_and_undone
+
 import json
 import os
 import re

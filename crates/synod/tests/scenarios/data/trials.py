@@ -1,5 +1,13 @@
 """scenarios.data.trials SYNOD PEERS CASE: trials find the copies that do not work, raise no false alarm, and leave nothing."""
 
+## needs: peers/deb/busybox-static
+## test: trials_raise_no_false_alarm_give_way_and_leave_nothing neighbours
+## test: trials_find_corrupt_sqlite_and_an_empty_dump_behind_init_scripts hidden
+## test: trials_see_through_logs_and_destroyed_headers disguised
+## test: trials_find_damage_in_mariadb_and_redis databases
+## test: empty_dump_and_corrupt_database_raise_alerts alerts
+## test: trial_starts_the_copy_of_a_replicated_database_alone replicated
+
 import json
 import sqlite3
 import sys

@@ -1,5 +1,8 @@
 """unfinished.py SYNOD PEERS [CASE...]: a command that has done only a part of its work fails, and says what is left."""
 
+## needs: peers/deb/busybox-static
+## test: unfinished_restores_copies_and_recoveries_say_what_is_left
+
 import json
 import re
 import shutil

@@ -1,5 +1,8 @@
 """scenarios.data.unreadable SYNOD PEERS [CASE...]: a task's manifest or a backup that cannot be read is not absent."""
 
+## needs: setpriv peers/deb/busybox-static
+## test: unreadable_manifests_and_backups_are_not_taken_for_absent
+
 import json
 from pathlib import Path
 

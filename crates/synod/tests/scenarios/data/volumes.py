@@ -1,5 +1,10 @@
 """volumes.py SYNOD PEERS CASE: an application's volumes are imported, limited, drained, lost and recovered."""
 
+## needs: peers/deb/busybox-static
+## test: services_of_a_lost_machine_come_back_with_the_advised_command loss
+## test: volumes_are_imported_exported_restored_drained_and_limited transfer
+## test: move_loses_nothing_whenever_either_machine_dies kills
+
 import json
 import os
 import re

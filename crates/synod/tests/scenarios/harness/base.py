@@ -31,6 +31,11 @@ def packaged(package: str, path: str) -> Path:
     return PEERS / "deb" / package / path
 
 
+def postgres_programs() -> Path:
+    """Returns the directory of the newest installed PostgreSQL's programs."""
+    return max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
+
+
 def run(*command: str | Path, check: bool = True, **options: Any) -> str:
     """Returns a command's output. If it need not succeed, that includes its errors."""
     done = subprocess.run(command, capture_output=True, text=True, check=False, **options)

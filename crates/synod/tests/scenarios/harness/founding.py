@@ -9,9 +9,9 @@ from reference.push import Registry
 from scenarios.harness.booted import DOWNLOAD, Booted
 
 
-def found(first: Booted, *others: Booted) -> Registry:
+def found(first: Booted, *others: Booted, init: str = f"{DOWNLOAD} init --yes") -> Registry:
     """Runs `synod init` and `synod join`, and returns the cluster's registry."""
-    tokens = re.findall(r"^ +synod join (\S+)$", first.run(f"{DOWNLOAD} init --yes"), re.MULTILINE)
+    tokens = re.findall(r"^ +synod join (\S+)$", first.run(init), re.MULTILINE)
     for machine in others:
         machine.run(f"{DOWNLOAD} join --yes {tokens[0]}")
     pair = json.loads(first.run("synod object key --output json"))

@@ -1,5 +1,8 @@
 """scenarios.incidents.assistant SYNOD PEERS [CASE...]: the official MCP client finds an exception, and no secret or other team."""
 
+## needs: peers/mcp
+## test: assistant_finds_an_exception_and_nothing_of_another_team
+
 import functools
 import json
 import os

@@ -1,5 +1,8 @@
 """scenarios.incidents.balancer SYNOD PEERS [refusal,log,teams]: a balancer refuses when it cannot serve, and logs what it serves."""
 
+## needs: curl
+## test: balancer_logs_requests_and_refuses_when_it_cannot_serve
+
 import json
 import signal
 import socket

@@ -3,6 +3,9 @@
 One burns its CPU while its provider is healthy, one has a slow provider, and one raises a chained exception.
 Each is an application of its own."""
 
+## needs: nft
+## test: verdict_separates_own_time_from_waiting_and_quotes_the_deepest_cause
+
 import contextlib
 import http.client
 import json

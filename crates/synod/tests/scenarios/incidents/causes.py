@@ -1,6 +1,9 @@
 """causes.py SYNOD PEERS: breaks the reference application's databases and its provider after a
 release, and reads what `synod explain` says."""
 
+## needs: nft peers/deb/runc
+## test: verdict_names_the_database_and_quotes_the_exception_and_the_release
+
 import contextlib
 import http.client
 import json

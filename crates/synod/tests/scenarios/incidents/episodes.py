@@ -1,5 +1,7 @@
 """scenarios.incidents.episodes SYNOD PEERS [CASE...]: a lost machine is one story in the chat, and a restart is no cause."""
 
+## test: lost_machine_is_one_story_in_the_chat
+
 import json
 import sys
 from collections import Counter

@@ -10,6 +10,9 @@ Each site is an application of its own, has one worker, and gets a request every
 - files: a new file in the volume closes the site, while another file changes all the time.
 - calm: nothing happens."""
 
+## needs: nft
+## test: verdict_names_the_causes_that_no_log_does
+
 import contextlib
 import http.client
 import itertools

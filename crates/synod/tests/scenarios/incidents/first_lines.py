@@ -1,5 +1,8 @@
 """first_lines.py SYNOD PEERS: a starved queue and a missing standby, whose causes must be the first lines of a chat and of `synod explain`."""
 
+## needs: nft peers/deb/runc
+## test: chat_and_explain_begin_with_the_cause
+
 import contextlib
 import http.client
 import json

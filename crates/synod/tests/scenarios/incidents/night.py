@@ -1,5 +1,7 @@
 """scenarios.incidents.night SYNOD PEERS: faults and errors that hardly any request shows. They run side by side, because each takes minutes."""
 
+## test: failing_orders_a_hung_worker_a_full_disk_and_a_new_exception_are_reported_at_night
+
 import contextlib
 import json
 import threading

@@ -1,6 +1,8 @@
 """notifications.py SYNOD PEERS: three nodes tell chats and pagers about a crash loop, once, although
 the sender is killed. The mocks refuse what the services' documentation says that they refuse."""
 
+## test: crash_loop_is_notified_once_although_the_sender_dies
+
 import json
 import os
 import re

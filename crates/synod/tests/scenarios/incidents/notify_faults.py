@@ -1,5 +1,9 @@
 """notify_faults.py SYNOD PEERS CASE: what a webhook is told while nodes are killed or cut off."""
 
+## test: twenty_incidents_are_notified_and_resolved_through_five_kills kills
+## test: lost_quorum_is_notified_once_and_resolved quorum
+## test: cut_off_node_repeats_no_notification_of_the_majority partition
+
 import json
 import os
 import signal

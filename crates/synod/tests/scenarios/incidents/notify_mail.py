@@ -1,6 +1,9 @@
 """notify_mail.py SYNOD PEERS: one node sends mail to aiosmtpd, about the problems that need no
 configuration, and obeys silences. Python's parser reads the messages."""
 
+## needs: openssl peers/smtp
+## test: default_alerts_arrive_by_mail_and_obey_silences
+
 import email
 import email.policy
 import json

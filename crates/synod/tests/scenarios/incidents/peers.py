@@ -1,6 +1,9 @@
 """peers.py SYNOD PEERS: slows down dependencies whose calls only the sockets reveal, and reads which
 of them `synod explain` names."""
 
+## needs: nft peers/deb/busybox-static peers/deb/redis-tools peers/deb/runc
+## test: verdict_names_a_slow_dependency_that_only_sockets_reveal
+
 import contextlib
 import http.client
 import json

@@ -1,5 +1,8 @@
 """scenarios.incidents.probes SYNOD PEERS: at night, a release redirects a site to itself, and all balancers stop."""
 
+## needs: openssl
+## test: site_that_fails_without_visitors_reaches_the_chat
+
 import json
 import subprocess
 import time

@@ -1,5 +1,7 @@
 """scenarios.incidents.receivers SYNOD PEERS [CASE...]: a receiver gets no secret, no false resolution, and all that is meant for it."""
 
+## test: receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it
+
 import json
 import time
 from pathlib import Path

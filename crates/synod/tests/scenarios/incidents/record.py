@@ -1,5 +1,7 @@
 """Cuts incidents out of a node's trace, and saves them as a test of the diagnosis. It needs no cluster."""
 
+## by hand: it writes a test
+
 import argparse
 import gzip
 import json

@@ -1,6 +1,8 @@
 """scenarios.incidents.records SYNOD PEERS: two harms overlap while a web server logs 404s and the leader dies. Each
 makes one message, one resolution after its end, and one record."""
 
+## test: each_harm_is_notified_once_and_recorded_through_a_change_of_leader
+
 import contextlib
 import http.client
 import json

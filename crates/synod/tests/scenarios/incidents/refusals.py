@@ -1,5 +1,8 @@
 """scenarios.incidents.refusals SYNOD PEERS [CASE...]: a route's settings hold for every spelling, and are named when they refuse."""
 
+## needs: peers/deb/nginx
+## test: settings_of_routes_hold_for_every_spelling_and_are_named
+
 import http.client
 import itertools
 import json

@@ -3,6 +3,9 @@
 The applications run side by side, because a leak takes ten minutes.
 """
 
+## needs: nft peers/deb/runc
+## test: leaks_are_announced_and_remedied_and_workers_follow_their_queue
+
 import http.client
 import json
 import sys

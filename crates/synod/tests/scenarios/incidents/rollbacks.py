@@ -3,6 +3,9 @@
 The verdicts take four minutes. Meanwhile, the advice of forecasts and of `doctor --what-if` is followed.
 """
 
+## needs: nft peers/deb/runc
+## test: worse_release_is_rolled_back_once_unless_it_has_migrated
+
 import http.client
 import json
 import re

@@ -1,6 +1,9 @@
 """statements.py SYNOD PEERS: a service sends planted values to PostgreSQL, MariaDB and Redis. Synod must count and quote the
 statements, and keep the values out of its series, verdicts and logs."""
 
+## needs: nft peers/deb/runc
+## test: statements_are_listed_and_quoted_without_their_values
+
 import json
 import re
 import sys

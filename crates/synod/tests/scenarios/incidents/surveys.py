@@ -1,5 +1,8 @@
 """surveys.py SYNOD PEERS: breaks sites through their databases, in ways that neither a log nor the wire explains."""
 
+## needs: nft peers/deb/runc
+## test: verdicts_quote_what_databases_know
+
 import contextlib
 import http.client
 import json

@@ -2,6 +2,9 @@
 
 Each site is an application of its own, gets a request every ten seconds, and logs nothing."""
 
+## needs: nft peers/deb/runc
+## test: verdicts_name_failed_lookups_and_connections_and_the_holders_of_locks
+
 import contextlib
 import http.client
 import json

@@ -3,6 +3,10 @@
 The argument is the client. If it is for arm64 and the machines are not, it runs under QEMU.
 """
 
+## needs: curl nft openssl ssh systemd-nspawn peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini $TEST_CLIENT
+## test: client_sets_up_machines_from_a_release_and_deploys $TEST_CLIENT
+##   level: binaries
+
 import shutil
 import sys
 from pathlib import Path

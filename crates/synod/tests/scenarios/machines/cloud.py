@@ -5,6 +5,13 @@ ipv6: they have only IPv6, the same host name in two domains, and an apt that is
 small: they have 1 GiB of memory, and run Docker.
 """
 
+## needs: curl nft openssl ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: every_command_works_through_nat_and_firewalls nat
+##   needs: firewalld ufw
+## test: two_commands_serve_https_beside_docker_in_one_gibibyte small
+##   needs: iptables
+## test: two_commands_serve_an_application_with_only_ipv6 ipv6
+
 import io
 import json
 import re

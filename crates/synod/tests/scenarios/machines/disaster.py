@@ -3,6 +3,9 @@
 One command, which is killed at five random points, brings them back with HTTPS. PostgreSQL lacks at most 90 s.
 """
 
+## needs: curl mmdebstrap nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: shop_wordpress_and_gitea_return_after_the_loss_of_all_machines
+
 import http.client
 import random
 import re

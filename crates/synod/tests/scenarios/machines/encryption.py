@@ -5,6 +5,9 @@ The client and the commands are on the machine a, the service web is on b, and d
 one of them learns from another has therefore crossed the link.
 """
 
+## needs: curl nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: capture_between_machines_shows_no_data_and_tasks_read_no_key
+
 import json
 import re
 import socket

@@ -1,5 +1,7 @@
 """scenarios.machines.full_disk SYNOD PEERS [CASE...]: a lone node outlives a full disk, and keeps every acknowledged write."""
 
+## test: lone_node_outlives_a_full_disk
+
 import contextlib
 import secrets
 import shutil

@@ -1,5 +1,8 @@
 """`install.sh` installs the right file of a release, or changes nothing."""
 
+## needs: curl openssl
+## test: install_script_installs_the_right_file_or_nothing
+
 import os
 import subprocess
 from pathlib import Path

@@ -3,6 +3,9 @@
 Machines join with the request of `synod join`, and a stand-in for `ssh` records where a command would log in.
 """
 
+## needs: openssl
+## test: work_on_machines_depends_on_no_single_laptop
+
 import base64
 import functools
 import http.client

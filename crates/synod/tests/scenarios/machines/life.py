@@ -5,6 +5,11 @@ losses: the machine of a database's primary is replaced. Then two machines are l
 small: the only machine changes its address, gets a learner, and is lost.
 """
 
+## needs: curl nft openssl ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: machines_return_with_expired_certificates_or_new_addresses_and_take_a_free_vote returns
+## test: database_outlives_a_replacement_and_the_loss_of_two_machines losses
+## test: only_machine_changes_its_address_and_a_learner_succeeds_it small
+
 import http.client
 import itertools
 import json

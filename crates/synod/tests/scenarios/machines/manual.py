@@ -1,5 +1,8 @@
 """Follows docs/operate/application.md with the page's own users and rights, but without systemd."""
 
+## needs: curl nft peers/deb/docker.io peers/deb/pebble
+## test: three_machines_serve_an_application_as_the_manual_says
+
 import os
 import re
 import shlex

@@ -1,5 +1,9 @@
 """older_backups.py SYNOD PEERS OLDER: version 0.4 writes a recovery file, a backup and a WAL archive, and this one restores them."""
 
+## needs: nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc $SYNOD_OLDER
+## test: recovery_file_and_wal_archive_from_an_older_version_restore $SYNOD_OLDER
+##   level: binaries
+
 import shutil
 import sys
 import time

@@ -6,6 +6,11 @@ changes: under traffic, the cluster is upgraded, replaces a dead machine, and re
 growth: one machine with objects gets two more, and is lost as soon as the third has joined.
 """
 
+## needs: curl nft openssl ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: two_commands_serve_the_reference_application_over_https https
+## test: grown_cluster_survives_the_loss_of_its_first_machine_at_once growth
+## test: no_request_fails_in_an_upgrade_a_replacement_or_a_removal changes
+
 import json
 import re
 import shutil

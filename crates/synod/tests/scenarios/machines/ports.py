@@ -2,6 +2,9 @@
 a planned restart fails no request, and a route's options hold.
 """
 
+## needs: curl nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: published_ports_become_routes_and_planned_restarts_fail_no_request
+
 import os
 import socket
 import ssl

@@ -3,6 +3,9 @@
 The phases are foreign, wildcard, cloudflare, reboot, follower and leader.
 """
 
+## needs: chromium curl nft systemd-nspawn peers/deb/busybox-static peers/deb/knot peers/deb/libwrap0 peers/deb/openssh-server peers/deb/pebble peers/deb/runc peers/deb/tini peers/deb/unbound
+## test: public_dns_follows_the_machines
+
 import json
 import subprocess
 import sys

@@ -4,6 +4,9 @@ Each machine has a replica of PostgreSQL, and a Redis that needs 15 s to save. W
 sets the machines up and deploys, and `synod upgrade` comes before the reboots.
 """
 
+## needs: curl nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: reboots_under_traffic_lose_nothing
+
 import http.client
 import itertools
 import json

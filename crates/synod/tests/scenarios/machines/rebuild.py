@@ -3,6 +3,9 @@
 The recovery file goes through a mail program first. At the end, the rebuilt cluster gets a new key.
 """
 
+## needs: curl nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: rebuild_has_the_newest_release_and_supersedes_its_original
+
 import json
 import textwrap
 from typing import Any

@@ -1,5 +1,8 @@
 """rehearsal.py SYNOD PEERS: a rehearsal of a restore runs beside its original, and nothing outside notices it."""
 
+## needs: curl nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: rehearsal_runs_beside_its_original_and_calls_nothing
+
 import json
 import time
 

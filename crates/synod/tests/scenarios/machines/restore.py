@@ -4,6 +4,9 @@ The command is killed five times. One new machine has the name of an old one. Th
 and the same file restores its newer backup on two machines.
 """
 
+## needs: curl nft openssl ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: one_command_restores_a_lost_cluster_although_it_is_killed_five_times
+
 import time
 
 from scenarios.harness.base import main, wait_for

@@ -4,6 +4,9 @@ The arguments are a directory with one project in each subdirectory, and optiona
 directory `machine` has what its installer would create outside the project. TEST_FAILURES projects may fail.
 """
 
+## needs: curl nft systemd-nspawn peers/compose-env/bin/docker-compose peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: compose_files_run_unchanged_with_stand_in_images $COMPOSE_SAMPLES
+
 import json
 import os
 import shutil

@@ -1,6 +1,9 @@
 """`synod init` and `synod join` turn empty machines into a cluster that serves a Compose file over
 HTTPS, although they are killed again and again. The cluster then replaces its first machine."""
 
+## needs: curl nft openssl systemd-nspawn peers/deb/busybox-static peers/deb/pebble peers/deb/runc peers/deb/tini
+## test: killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machine
+
 import base64
 import json
 import re

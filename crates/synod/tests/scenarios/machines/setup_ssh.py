@@ -1,6 +1,9 @@
 """`synod init` on a laptop sets up three machines that have only systemd and sshd, as a user of sudo
 and on a second network. It is killed at five random points, and finishes when it runs again."""
 
+## needs: curl nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/sudo peers/deb/tini
+## test: init_over_ssh_finishes_although_it_is_killed_five_times
+
 import json
 import random
 import shutil

@@ -3,6 +3,9 @@
 A volume with a standby has moved only once.
 """
 
+## needs: curl nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: instances_spread_out_after_a_rolling_reboot
+
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

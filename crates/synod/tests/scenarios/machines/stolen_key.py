@@ -4,6 +4,9 @@ The chat knows. Then the replacement is destroyed too, with the only machine, an
 with the rows that were archived after the attack. Its successor is lost during a release, and returns from the second target.
 """
 
+## needs: curl nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini peers/minio-env/bin/minio
+## test: application_returns_after_a_stolen_key_and_the_loss_of_all_machines
+
 import json
 import shlex
 import time

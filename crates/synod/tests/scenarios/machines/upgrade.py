@@ -1,6 +1,9 @@
 """upgrade.py SYNOD PEERS OLDER: three nodes of an older version are upgraded by hand, under a Compose
 application whose services call each other across machines. The older version's backup is then restored."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc $SYNOD_PREVIOUS
+## test: compose_application_keeps_serving_in_an_upgrade_from_the_previous_version $SYNOD_PREVIOUS
+
 import itertools
 import json
 import shutil

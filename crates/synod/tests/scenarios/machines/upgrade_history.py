@@ -4,6 +4,9 @@ It has releases, an open incident, standbys and a WAL archive. The new version t
 fails over and restores a moment, each with what the older one has stored.
 """
 
+## needs: mmdebstrap nft ssh systemd-nspawn zstd peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini $SYNOD_PREVIOUS
+## test: releases_incidents_standbys_and_archives_outlive_synod_upgrade_from_the_previous_version $SYNOD_PREVIOUS
+
 import json
 import sys
 import time

@@ -1,5 +1,8 @@
 """Twenty deployments of a WordPress with one replica fail no request. An argument sets another number."""
 
+## needs: curl mmdebstrap nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
+## test: twenty_deployments_of_wordpress_fail_no_request
+
 import http.client
 import json
 import shutil

@@ -1,5 +1,8 @@
 """scenarios.teams.advice SYNOD PEERS [CASE...]: advice that was printed for a copy of an application does not change production."""
 
+## needs: peers/deb/busybox-static
+## test: advice_for_a_copy_does_not_change_production
+
 import json
 from pathlib import Path
 

@@ -3,6 +3,10 @@
 Both run on the cluster's only member, which has a small disk and little memory.
 """
 
+## needs: mkfs.ext4 nft peers/deb/runc
+## test: reference_application_is_unharmed_by_a_careless_team
+##   alone
+
 import json
 import os
 import subprocess

@@ -3,6 +3,9 @@
 A viewer and another team send each request first. They are refused, and change nothing.
 """
 
+## needs: peers/deb/busybox-static peers/deb/runc
+## test: only_the_owning_team_takes_each_action_of_the_console
+
 import base64
 import http.client
 import json

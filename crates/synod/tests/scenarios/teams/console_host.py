@@ -1,5 +1,8 @@
 """scenarios.teams.console_host SYNOD PEERS [CASE...]: the console's host name, its links and its sessions."""
 
+## needs: curl openssl peers/deb/pebble
+## test: console_host_serves_only_sessions_that_a_link_has_begun
+
 import base64
 import json
 import os

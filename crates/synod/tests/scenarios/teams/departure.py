@@ -3,6 +3,9 @@
 Each copy must have ended with the person, or end once the advised commands have run.
 """
 
+## needs: openssl peers/aws peers/deb/pebble
+## test: copies_end_with_their_person_or_with_the_advised_commands
+
 import base64
 import json
 import os

@@ -1,6 +1,9 @@
 """everyday.py SYNOD PEERS: a team that is limited to one application lives with it for two days,
 using the commands that it knows from Docker Compose. Another application runs beside it."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: team_uses_the_everyday_commands_for_two_days
+
 import gzip
 import hashlib
 import io

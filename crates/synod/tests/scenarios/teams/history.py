@@ -1,5 +1,8 @@
 """scenarios.teams.history SYNOD PEERS [CASE...]: two users change an application, and each change has its author."""
 
+## needs: peers/deb/busybox-static peers/deb/runc
+## test: each_change_of_an_application_has_its_author
+
 import json
 import os
 from pathlib import Path

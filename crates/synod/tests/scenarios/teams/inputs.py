@@ -1,5 +1,7 @@
 """scenarios.teams.inputs SYNOD PEERS [CASE...]: input that is empty, ambiguous or far too large is refused, and not misread."""
 
+## test: empty_ambiguous_and_huge_inputs_are_refused
+
 import json
 import os
 import subprocess

@@ -1,5 +1,7 @@
 """scenarios.teams.lent_keys SYNOD PEERS [CASE...]: the S3 key pair of a MapReduce job's tasks."""
 
+## test: mapreduce_tasks_get_a_key_pair_that_ends_with_their_job
+
 import json
 import os
 import subprocess

@@ -1,5 +1,8 @@
 """scenarios.teams.limits SYNOD PEERS [CASE...]: a team gets no more logs, images or space than it was given."""
 
+## needs: peers/deb/busybox-static
+## test: team_gets_no_more_logs_images_or_space_than_it_was_given
+
 import json
 from pathlib import Path
 

@@ -1,5 +1,7 @@
 """Credentials, contexts and the console's relay, with a cluster that was set up by hand."""
 
+## test: credentials_serve_people_ci_and_the_console_until_they_are_revoked
+
 import http.client
 import json
 import os

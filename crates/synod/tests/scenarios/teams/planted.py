@@ -1,6 +1,9 @@
 """planted.py SYNOD PEERS [CASE...]: secrets in `.env`, a secret, an upload's ignored file and a MapReduce job
 are in no snapshot, no other worker's data and no viewer's output."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc
+## test: planted_secrets_reach_no_snapshot_other_worker_or_viewer
+
 import base64
 import functools
 import json

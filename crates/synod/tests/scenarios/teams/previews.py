@@ -1,5 +1,8 @@
 """previews.py SYNOD PEERS: CI builds and deploys an application and its preview copies, without root."""
 
+## needs: nft peers/deb/busybox-static peers/deb/containerd peers/deb/docker.io peers/deb/runc
+## test: ci_builds_and_deploys_previews_without_root
+
 import json
 import os
 import subprocess

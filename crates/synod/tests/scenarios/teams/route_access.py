@@ -1,5 +1,8 @@
 """scenarios.teams.route_access SYNOD PEERS: only a deployed file lets a removed user back in, and it says so first."""
 
+## needs: curl peers/deb/busybox-static peers/deb/runc
+## test: only_a_deployed_file_lets_a_removed_user_back_in
+
 import json
 from pathlib import Path
 

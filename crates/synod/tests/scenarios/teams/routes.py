@@ -3,6 +3,9 @@
 A late response, a pausing stream and an idle WebSocket stay open while the other cases run.
 """
 
+## needs: /usr/lib/python3/dist-packages/websockets curl openssl peers/deb/busybox-static peers/deb/runc
+## test: slow_response_events_and_websocket_pass_with_every_option_of_a_route
+
 import json
 import os
 import select

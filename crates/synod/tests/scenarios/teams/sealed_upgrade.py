@@ -1,6 +1,9 @@
 """sealed_upgrade.py SYNOD PEERS PREVIOUS: an upgrade seals the variables that the previous version has stored,
 and restarts nothing."""
 
+## needs: nft peers/deb/busybox-static peers/deb/runc $SYNOD_PREVIOUS
+## test: variables_are_sealed_in_an_upgrade_from_the_previous_version $SYNOD_PREVIOUS
+
 import json
 import sys
 from pathlib import Path

@@ -1,5 +1,7 @@
 """scenarios.teams.unreadable SYNOD PEERS [CASE...]: a damaged record keeps its place until root discards it."""
 
+## test: unreadable_records_keep_their_place_until_root_discards_them
+
 import json
 
 from scenarios.harness.base import main, start_cluster, synod, wait_for

@@ -1,5 +1,8 @@
 """A znode with an ACL is open only through ZooKeeper's API, without users and with them."""
 
+## needs: peers/deb/etcd-client peers/kazoo
+## test: znode_with_an_acl_has_no_second_door
+
 import base64
 import json
 import subprocess

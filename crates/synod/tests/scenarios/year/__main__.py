@@ -1,5 +1,7 @@
 """Operates real applications on three machines through random events, and checks what a user would believe."""
 
+## by hand: `cargo xtask year` runs it
+
 import argparse
 import os
 import shlex

@@ -1,2 +1,2 @@
-## elsewhere debian: cargo xtask test --debian
+## elsewhere debian: cargo xtask qualify debian
 ## elsewhere debian: xtask/tests/debian/run.py

@@ -1,2 +1,2 @@
 ## source crates/synod/tests/scenarios/compose/shop.py: yield site.request
-## elsewhere cluster-N: scenarios.compose.shop target/debug/synod
+## elsewhere scenarios: scenarios.compose.shop target/debug/synod

@@ -3,6 +3,8 @@
 The faults of a set have the numbers 1 to 12. The scenario fails only if one could not be produced: a reader grades the verdicts.
 """
 
+## by hand: it measures the diagnosis, and asserts only that each fault did harm
+
 import json
 import os
 import random

@@ -7,6 +7,10 @@ A round's line has the seconds from the fault to the first write (`served`) and 
 An interrupt of the process group prints the summary. With TEST_HOLD set, an unexpected error leaves the machines up.
 """
 
+## needs: curl mkfs.xfs mmdebstrap nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: volumes_of_wordpress_and_gitea_fail_over_thirty_times
+##   alone
+
 import argparse
 import os
 import random
