@@ -334,6 +334,25 @@ mod tests {
     }
 
     #[test]
+    fn scenario_runs_with_its_arguments_unless_it_lacks_something() {
+        synod_testkit::require_root("run a scenario");
+
+        let root = tempfile::tempdir().unwrap();
+        let package = root.path().join("crates/synod/tests/scenarios");
+        let module = "## test: good 0\n## test: bad 1\n## test: needy 0\n##   needs: /absent\n\
+                      import sys\nsys.exit(int(sys.argv[3]))\n";
+        std::fs::create_dir_all(&package).unwrap();
+        std::fs::write(package.join("example.py"), module).unwrap();
+
+        let tests = scenarios::list(root.path(), "synod".as_ref()).unwrap();
+        let outcome = |test| {
+            let ended = Runner::default().execute(test, Duration::MAX, &mut CpuMeter::default());
+            ended.unwrap().0.label()
+        };
+        assert_eq!(Vec::from_iter(tests.iter().map(outcome)), ["ok", "FAILED", "skipped"]);
+    }
+
+    #[test]
     fn endless_test_fails_at_its_limit() {
         let (outcome, output, _) = run_script("exec sleep infinity", Duration::ZERO);
         assert_eq!(outcome, Outcome::Failed);

@@ -117,12 +117,11 @@ def add_note(machine: Booted, note: str) -> list[str]:
 
 def check_site(cluster: list[Booted], notes: Ledger) -> None:
     """Checks that each machine's balancer serves the first version, with every note."""
-    for machine in cluster:
-        wait_for(f"the site on {machine.host_name}", lambda: get(machine.address, "/", HOST).strip() == "1", 120)  # noqa: B023
+    wait_for("the site", lambda: all(get(machine.address, "/", HOST).strip() == "1" for machine in cluster), 120)
     notes.audit(wait_for("the notes", lambda: add_note(cluster[0], "audit"), 120))
 
 
-def advised_recovery(machine: Booted, lost: Booted) -> str | None:
+def advised_recovery(machine: Booted, lost: Booted) -> str:
     time.sleep(1)
     said = " ".join(machine.run("synod explain; true").split())
     commands: list[str] = re.findall(rf"`(synod volume recover {lost.host_name} [^`]*)`", said)
@@ -150,7 +149,6 @@ def test() -> None:
         phase("a release fails, and is rolled back")
         with notes.writing():
             first.refuses("VERSION=broken synod deploy", "this version cannot start")
-            first.run("synod rollback notes")
         check_site(cluster, notes)
 
         # A volume is on one machine, so only the writes before its backup can outlive that machine.
