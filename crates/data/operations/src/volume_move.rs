@@ -7,9 +7,9 @@ use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::{Context, OpResult, volume_transfer, with_timeout};
 use serde_json::json;
 use std::time::{Duration, Instant};
+use synod_formats::format_bytes;
 use synod_jobs_client::exec::{FrameKind, VolumeOperation};
 use synod_jobs_client::{JobClient, now_ms};
-use synod_jobs_placement::format_bytes;
 use synod_jobs_records::volumes::operations::{OldData, VolumeMove};
 use synod_jobs_records::volumes::sequence::{
     Effect, Health, Outcome, Sequence, SequenceState, Source,
@@ -189,7 +189,7 @@ pub async fn run(context: &Context, jobs: &JobClient, request: &VolumeMove) -> O
     let view = with_timeout(context, jobs.scoped(synod_jobs_records::Scope::All).view()).await?;
     let key = select(&view, &request.volume)?;
 
-    // An attempt on an older node stores no sequence.
+    // An earlier attempt's sequence may not be stored.
     if context.journal.is_repeated() && view.volumes[&key].record.node == request.node {
         let record = &view.volumes[&key].record;
         let failed_ms = record.last_failover.as_ref().map(|past| past.orphan_ms);

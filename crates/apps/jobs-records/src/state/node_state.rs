@@ -74,7 +74,7 @@ impl NodeOffer {
         }
     }
 
-    /// Reports a state. It is an attribute, which older schedulers can decode.
+    /// Reports a state, as an attribute that constraints can match.
     pub fn set_state(&mut self, state: NodeState) {
         for (marked, (name, value)) in
             [(NodeState::Full, DISK_FULL_ATTRIBUTE), (NodeState::Recovering, RECOVERING_ATTRIBUTE)]
@@ -100,6 +100,7 @@ pub struct NodeRecord {
     /// The machine of its last offer.
     pub machine: String,
     /// The attributes of its last offer.
+    #[serde(with = "crate::previous::attributes")]
     pub attributes: BTreeMap<String, String>,
     /// Its part of the containers' network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,6 +125,11 @@ impl NodeRecord {
         })
     }
 
+    /// Returns whether the node is replacing its binary, and is not late yet.
+    pub fn is_reloading(&self, now_ms: u64) -> bool {
+        self.absent_state(now_ms).0 == NodeState::Reloading
+    }
+
     /// Returns the state and its start, given that the node has no offer.
     fn absent_state(&self, now_ms: u64) -> (NodeState, Option<u64>) {
         match self.state {
@@ -142,8 +148,7 @@ pub struct NodeStatus {
     /// Its name.
     pub node: String,
     pub state: NodeState,
-    /// The start of that state, Unix time, ms. Unknown for a node of an older version, and for a loss
-    /// that the leader has not recorded yet.
+    /// The start of that state, Unix time, ms. Unknown while the node's record lags behind.
     pub since_ms: Option<u64>,
 }
 
@@ -213,8 +218,8 @@ impl JobSnapshot {
             let (state, since_ms) = record.absent_state(now_ms);
             let change = match self.offers.get(node) {
                 Some(offer) if offer.session == record.session => continue,
-                // An older version does not record a clean stop, so it would look like a loss.
-                Some(_) => RecordChange::Forget("the node runs an older version"),
+                // The record is of another session, so a clean stop would look like a loss.
+                Some(_) => RecordChange::Forget("the node has returned without its record"),
                 None if state != record.state => {
                     let since_ms = since_ms.unwrap_or(now_ms);
                     RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())

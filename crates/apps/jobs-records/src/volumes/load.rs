@@ -13,7 +13,8 @@ use crate::state::transaction::request_stop;
 use crate::volumes::orphans::{check_volume_readable, orphaned_volumes};
 use crate::volumes::placement::{grants_with, lacks_volume_data, volume_user};
 use crate::{
-    Job, JobSnapshot, JobWrite, StopReason, Stored, TaskRecord, TaskState, VolumeKey, VolumeRecord,
+    Job, JobSnapshot, JobWrite, Preemptor, StopReason, Stored, TaskRecord, TaskState, VolumeKey,
+    VolumeRecord,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -24,8 +25,6 @@ use synod_client::{Change, Condition};
 pub const DUMP_VARIABLE: &str = "SYNOD_BACKUP_DUMP";
 /// The variable that holds its restore command.
 pub const RESTORE_VARIABLE: &str = "SYNOD_BACKUP_RESTORE";
-/// The preemptor of an instance that restarts because its volume is loaded or replaced.
-pub(crate) const VOLUME_PREEMPTOR: &str = "a change of its volume";
 
 /// The mark of a volume whose dump has not been loaded. It outlives the volume's record.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -143,7 +142,7 @@ impl JobWrite {
         let grant = view.grants.iter().find(|((_, name, n), _)| name == job && *n == instance);
         if let Some((key, grant)) = grant {
             if grant.record.stop_reason.is_none() {
-                let reason = StopReason::Preempted { preemptor: VOLUME_PREEMPTOR.into() };
+                let reason = StopReason::Preempted { preemptor: Preemptor::VolumeChange };
                 let stop = request_stop(key, grant, reason);
                 self.conditions.extend(stop.conditions);
                 self.changes.extend(stop.changes);
@@ -285,10 +284,8 @@ pub fn next_load_step(
     let Some(marked_at) = marked_at.filter(|_| lost.is_empty()) else {
         return LoadStep::Begin(Box::new(begin_load(view, request, &lost, now_ms)));
     };
-    // An older version ignores the mark, and reports the instance as healthy.
-    let is_ready = |task: &TaskRecord| task.accepts_load || task.healthy_ms.is_some();
     match running {
-        Some((task, token)) if token > marked_at && is_ready(task) => LoadStep::Load,
+        Some((task, token)) if token > marked_at && task.accepts_load => LoadStep::Load,
         _ => LoadStep::Wait,
     }
 }

@@ -381,7 +381,7 @@ impl DeployArgs {
             job.image = Some(PinnedImage { name: name.clone(), digest: None });
         }
         if !self.command.is_empty() {
-            let has_own_files = job.image.is_some() || self.upload || job.upload().is_some();
+            let has_own_files = job.image.is_some() || self.upload || job.upload.is_some();
             job.command =
                 if has_own_files { self.command.clone() } else { absolute_command(&self.command)? };
         }
@@ -449,7 +449,7 @@ pub(super) async fn revert(
     };
     let version = with_timeout(connect, jobs.change(change)).await?;
 
-    // Only the result tells, because an older node keeps no port closed.
+    // The result tells which ports have stayed closed.
     let after = with_timeout(connect, own.view()).await?;
     if let Some((before, after)) = before.jobs.get(name).zip(after.jobs.get(name)) {
         let goal = target_version.or(before.record.rollout.previous_version());

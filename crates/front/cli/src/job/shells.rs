@@ -4,7 +4,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use http_body_util::{BodyExt, Limited};
 use serde_json::json;
-use std::time::Duration;
+use synod_formats::format_age;
 use synod_jobs_client::exec::{Shell, ShellsRequest};
 use synod_jobs_client::now_ms;
 use synod_jobs_records::{JobSnapshot, NodeState};
@@ -42,9 +42,7 @@ pub(super) async fn run(
     for (node, found) in view.offers.keys().zip(futures_util::future::join_all(calls).await) {
         match found.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
             Ok(found) => shells.extend(found),
-            Err(reason) => {
-                failures.push(format!("cannot ask {node}, which may be down or too old: {reason}"))
-            }
+            Err(reason) => failures.push(format!("cannot ask {node}, which may be down: {reason}")),
         }
     }
     let lost =
@@ -67,10 +65,9 @@ pub(super) async fn run(
 fn print(connect: &ConnectArgs, shells: &[Shell]) {
     let row = |shell: &Shell| {
         let Shell { id, job, task, user, address, command, since_ms } = shell.clone();
-        let age = Duration::from_secs(now_ms().saturating_sub(since_ms) / 1_000);
-        let age = humantime::format_duration(age);
+        let age = format_age(now_ms().saturating_sub(since_ms));
         let command = format!("{:?}", command.join(" "));
-        [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age.to_string(), command]
+        [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age, command]
     };
     let headings = ["ID", "TASK", "USER", "FROM", "AGE", "COMMAND"];
     connect.print_list(shells, |shell| json!(shell), headings, row);

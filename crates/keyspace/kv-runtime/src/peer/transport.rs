@@ -8,7 +8,7 @@ use crate::metrics::{MemberMetrics, PeerMetrics};
 use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
 use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
 use crate::peer::state_check::WireDurableState;
-use crate::wire::{Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, write_json};
+use crate::wire::{Handshake, HandshakeResponse, MAGIC, put_frame, read_json, write_json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +17,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::NodeId;
 use synod_facts::previous::SUPERSEDED;
+use synod_formats::Address;
 use synod_kv_coordination::{HeartbeatMonitor, LivenessChange, PhiOptions, Suspicion};
 use synod_kv_replica::{CellEvent, PeerMessage};
 use synod_tls::{Stream, Tls};
@@ -73,8 +74,6 @@ struct SendQueue {
     dial_failure: Cell<Option<DialFailure>>,
     /// The first and last time of the peer's consecutive reports that this member was removed.
     removal_reported: Cell<Option<(Instant, Instant)>>,
-    /// Whether the peer supports relayed messages.
-    supports_relay: Cell<bool>,
     route: Cell<RouteState>,
     /// The peer's report that this member has lost promises.
     lost_promises: RefCell<Option<String>>,
@@ -200,7 +199,6 @@ impl PeerLinks {
                 connected: Cell::new(false),
                 dial_failure: Cell::new(None),
                 removal_reported: Cell::new(None),
-                supports_relay: Cell::new(false),
                 route: Cell::default(),
                 lost_promises: RefCell::default(),
                 notify: Notify::new(),
@@ -274,7 +272,7 @@ impl PeerLinks {
         self.links.values().find_map(|link| link.queue.lost_promises.borrow().clone())
     }
 
-    /// Returns whether all `peers` are directly reachable and support quiescence.
+    /// Returns whether all `peers` are directly reachable.
     pub fn all_reachable(&self, peers: &BTreeSet<NodeId>) -> bool {
         let now = self.echoes.now_ms();
         peers.iter().all(|id| self.links.get(id).is_some_and(|link| link.queue.can_relay(now)))
@@ -282,7 +280,7 @@ impl PeerLinks {
 
     /// Sends a quiescence signal.
     pub fn send_signal(&self, to: NodeId, signal: &QuiesceSignal) {
-        if let Some(link) = self.links.get(&to).filter(|link| link.queue.supports_relay.get()) {
+        if let Some(link) = self.links.get(&to) {
             link.queue.put(QUIESCE_CELL, |out| signal.encode(out));
         }
     }
@@ -393,9 +391,9 @@ impl SendQueue {
         true
     }
 
-    /// Returns whether the peer is directly reachable and supports relaying.
+    /// Returns whether the peer is directly reachable.
     fn can_relay(&self, now: u64) -> bool {
-        self.supports_relay.get() && !self.route.get().is_link_down(now, self.connected.get())
+        !self.route.get().is_link_down(now, self.connected.get())
     }
 
     fn update_route<T>(&self, change: impl FnOnce(&mut RouteState) -> T) -> T {
@@ -429,9 +427,8 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
             _ => None,
         });
         match dialled {
-            Ok(DialOutcome::Open(stream, passes)) => {
+            Ok(DialOutcome::Open(stream)) => {
                 backoff = DIAL_BACKOFF_MIN;
-                queue.supports_relay.set(passes);
                 queue.update_route(RouteState::on_connect);
                 queue.removal_reported.set(None);
                 queue.bytes.borrow_mut().clear();
@@ -474,8 +471,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
 
 /// The result of dialling a peer whose machine is reachable.
 enum DialOutcome {
-    /// Connected. The flag is set if the peer supports relaying.
-    Open(Stream, bool),
+    Open(Stream),
     Removed,
     LostPromises(String),
     /// A different member listens at this address.
@@ -484,20 +480,23 @@ enum DialOutcome {
     Silent,
 }
 
+fn address(url: &str) -> io::Result<Address> {
+    Address::parse(url).ok_or_else(|| io::Error::other(format!("{url:?} is not a valid URL")))
+}
+
 /// Connects to a peer URL and performs the handshake.
 async fn dial(url: &str, handshake: &Handshake, tls: Option<&Tls>) -> io::Result<DialOutcome> {
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
-    let stream =
-        timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(timed_out)??;
+    let stream = timeout(DIAL_TIMEOUT, TcpStream::connect(address(url)?.to_string()))
+        .await
+        .map_err(timed_out)??;
     let Ok(result) = timeout(DIAL_TIMEOUT, send_handshake(stream, url, handshake, tls)).await
     else {
         return Ok(DialOutcome::Silent);
     };
     let (stream, response) = result?;
     match response {
-        HandshakeResponse::Welcome { supports_relay: passes } => {
-            Ok(DialOutcome::Open(stream, passes))
-        }
+        HandshakeResponse::Welcome { .. } => Ok(DialOutcome::Open(stream)),
         HandshakeResponse::Removed => Ok(DialOutcome::Removed),
         HandshakeResponse::Forgotten { reason: problem } => Ok(DialOutcome::LostPromises(problem)),
         HandshakeResponse::Refused { reason } => Ok(DialOutcome::WrongMember(reason)),
@@ -519,10 +518,7 @@ async fn send_handshake(
     configure_socket(&stream)?;
     let mut stream = match (url.starts_with("https://"), tls) {
         (false, _) => Stream::Plain(stream),
-        (true, Some(tls)) => {
-            let host = address(url).rsplit_once(':').map_or(url, |(host, _)| host);
-            tls.connect(host, stream).await?
-        }
+        (true, Some(tls)) => tls.connect(address(url)?.host(), stream).await?,
         (true, None) => {
             return Err(io::Error::other(
                 "the peer requires TLS, which this member has not configured",
@@ -543,7 +539,8 @@ pub(crate) async fn query_peer(
     tls: Option<&Tls>,
 ) -> io::Result<HandshakeResponse> {
     let result = async {
-        send_handshake(TcpStream::connect(address(url)).await?, url, handshake, tls).await
+        send_handshake(TcpStream::connect(address(url)?.to_string()).await?, url, handshake, tls)
+            .await
     };
     let result = timeout(time_limit, result).await;
     Ok(result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??.1)
