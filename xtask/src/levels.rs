@@ -277,7 +277,7 @@ mod tests {
             !select(&tests, &[module], |level| level == wanted).unwrap().is_empty()
         };
 
-        assert!(has("machines.journey::", Level::All));
+        assert!(has("machines.journey::", Level::Gate));
         assert!(has("machines.failover::", Level::All));
         assert!(has("containers.flink::", Level::Version(Part::Jvm)));
     }

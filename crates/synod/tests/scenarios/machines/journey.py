@@ -6,6 +6,7 @@ The gate runs this, so it has one small application, and waits only for conditio
 ## needs: curl nft systemd-nspawn peers/deb/busybox-static peers/deb/runc peers/deb/tini
 ## test: no_acknowledged_write_is_lost_on_a_users_whole_way
 ##   alone
+##   level: gate
 
 import http.client
 import itertools
