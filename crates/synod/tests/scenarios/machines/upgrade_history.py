@@ -4,6 +4,9 @@ It has releases, a history, restore points, an open incident, a standby, a WAL a
 new version reads the same of them. Then it ends the incident, rolls back with data, fails over and restores a moment, each with what the older one has stored.
 """
 
+## needs: mmdebstrap nft ssh systemd-nspawn zstd peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini $SYNOD_PREVIOUS
+## test: releases_incidents_standbys_and_archives_outlive_synod_upgrade_from_the_previous_version $SYNOD_PREVIOUS
+
 import json
 import sys
 import time
