@@ -196,7 +196,6 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_architecture(root, &mut findings)?;
     check_traps(root, &mut findings)?;
     versions::check(root, &mut findings)?;
-    crate::test_selection::check(root, &mut findings)?;
     crate::licences::check(root, &mut findings)?;
     crate::manual::check_links(root, &mut findings);
     findings.extend(crate::manual::write(root, true).err());

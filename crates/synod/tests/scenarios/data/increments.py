@@ -1,5 +1,7 @@
 """increments.py SYNOD PEERS: backups of a volume read only what has changed, and each stands alone."""
 
+## test: backups_read_only_changes_and_outlive_pruned_or_damaged_ones
+
 import json
 import os
 import re
