@@ -1,5 +1,5 @@
 //! Compatibility tests against Prometheus, promtool and Alertmanager. Run with `cargo xtask test
-//! --peers`.
+//! --all peers`.
 
 mod alertmanager;
 mod blocks;

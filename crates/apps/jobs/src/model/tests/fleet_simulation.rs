@@ -347,7 +347,7 @@ fn sixty_workers_lose_no_healthy_instance() {
 }
 
 #[test]
-#[ignore = "takes minutes; `cargo xtask test --all` runs it"]
+#[ignore = "takes minutes; `cargo xtask qualify planted` runs it"]
 fn thousand_workers_lose_no_healthy_instance() {
     assert_eq!(simulate(1_000, 1, None), Ok(()));
 }

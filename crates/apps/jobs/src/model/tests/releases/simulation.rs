@@ -192,7 +192,7 @@ fn release_ends_whole_or_reported() {
 }
 
 #[test]
-#[ignore = "takes minutes; `cargo xtask test --all planted-services` runs it"]
+#[ignore = "takes minutes; `cargo xtask qualify planted` runs it"]
 fn release_ends_whole_or_reported_with_1000_seeds() {
     simulate_seeds(1_000);
 }

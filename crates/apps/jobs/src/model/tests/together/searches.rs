@@ -44,7 +44,7 @@ fn longer_stories() {
 }
 
 #[test]
-#[ignore = "takes minutes; `cargo xtask test --all planted-services` runs it"]
+#[ignore = "takes minutes; `cargo xtask qualify planted` runs it"]
 fn longer_stories_with_many_seeds() {
     random_stories(400);
 }
