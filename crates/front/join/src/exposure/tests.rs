@@ -110,7 +110,7 @@ fn passwords_in_urls_and_arguments_and_deployed_files_are_named() {
     let web = &mut cluster.jobs[0];
     web.env = [("DATABASE_URL".to_owned(), "postgres://shop:sesame@db/shop".to_owned())].into();
     web.command = ["serve", "--password", "sesame"].map(str::to_owned).into();
-    web.set_upload(&Default::default());
+    web.upload = Some(Default::default());
 
     let all = leftovers(&Person { users: &users(), user: "tom", credential: None }, &cluster);
     let kinds = Vec::from_iter(all.iter().map(|one| one.kind));

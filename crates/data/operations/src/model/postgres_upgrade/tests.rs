@@ -1,4 +1,5 @@
 use super::*;
+use std::collections::BTreeSet;
 use synod_jobs_records::volumes::postgres_major::{
     check_postgres_archive, check_postgres_copy, check_postgres_major, check_postgres_orphan,
     major_changes,

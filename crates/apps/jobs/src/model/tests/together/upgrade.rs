@@ -8,7 +8,7 @@ use crate::model::volumes::operations::Command;
 use crate::model::volumes::postgres_major::DatabaseUpgrade;
 use crate::model::volumes::switch::plan_switch;
 use crate::{Job, JobWrite, PinnedImage, VolumeId, VolumeRecord};
-use synod_operations::model::postgres_upgrade::{Cutover, NextWrite};
+use synod_operations::model::postgres_upgrade::{Cutover, NextWrite, is_settled};
 
 /// The progress of one attempt.
 #[derive(Clone, Default)]
@@ -67,7 +67,7 @@ impl Upgrading {
             if view.jobs[WEB].record.job.image.as_ref() == Some(&request.image) {
                 return Ok(None);
             }
-            if request.is_settled(view) {
+            if is_settled(request, view) {
                 self.planned = Some(world.plan_cutover(request)?);
             }
             return Ok(Some(JobWrite::default()));
