@@ -35,8 +35,8 @@ ARCHIVED_MS = "synod get --print-value-only synod/backup/archives/shop-db"
 SLACK = 3
 #: Commands whose output an upgrade must keep.
 READS = ("release list -p notes", "history notes", "rollback notes --with-data --dry-run", "releases default/clock", "volume list")
-#: The fields that change by themselves, and those in which an upgrade hides the values of variables.
-IGNORED = {"age_ms", "bytes", "copied_ms", "last_backup_ms", "settings", "size", "standby"}
+#: The fields that change by themselves, those in which an upgrade hides the values of variables, and a plan's sentences.
+IGNORED = {"age_ms", "bytes", "copied_ms", "last_backup_ms", "size", "standby", "details", "settings", "effects"}
 
 
 def launch(world: World, application: Application) -> None:
