@@ -165,6 +165,7 @@ def play(world: World) -> None:
     roll_back_with_data(world, notes, first_release)
     cluster.must("synod rollback default/clock")
     assert cluster.laptop.run("synod exec -T default/clock sh -c 'echo $COLOUR'").strip() == "red"
+    cluster.must("synod stop default/clock")
 
     phase("a failover")
     await_copies(notes, time.time())
