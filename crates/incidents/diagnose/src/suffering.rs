@@ -439,7 +439,7 @@ mod tests {
         let failing = ["db", "web"].map(|name| FailingInstance {
             service: name.into(),
             instance: "0".into(),
-            requests: 152,
+            requests: 164,
             failed: 164,
         });
         nodes[0].signals.as_mut().expect("the node has signals").jobs.failing = failing.into();

@@ -9,8 +9,8 @@ use crate::model::volumes::replicas;
 use crate::model::volumes::sequence_state::{Health, Phase, Source};
 use crate::model::volumes::switch::{plan_move, plan_replacement};
 use crate::{
-    Attempt, Isolation, Job, LoadRequest, PendingLoad, Reseed, RunEnd, SeedSource, VolumeKey,
-    VolumeMount, VolumeRecord, VolumeSwitch,
+    Attempt, Isolation, Job, LoadRequest, PendingLoad, Reseed, RunEnd, SeedSource, TaskRecord,
+    VolumeKey, VolumeMount, VolumeRecord, VolumeSwitch,
 };
 use synod_operations::model::sequence::{Aftermath, Effect, Outcome, Sequence, Step};
 
@@ -33,6 +33,17 @@ fn plan_reseed(world: &World, seed: u32, source: SeedSource) -> VolumeSwitch {
     let reseed =
         Reseed { job, seed, source, live_keys: Default::default(), saved_keys: Default::default() };
     replicas::plan_reseed(&world.keys.snapshot(), &reseed, world.now).unwrap()
+}
+
+/// Reports, as an agent does, that the instance of a marked volume is ready for its dump.
+fn await_load(world: &mut World) {
+    let view = world.keys.snapshot();
+    let Some(task) = view.task("web", 0).filter(|_| !view.pending_loads.is_empty()) else { return };
+
+    if task.healthy_ms.is_some() && !task.accepts_load {
+        let task = TaskRecord { accepts_load: true, ..task.clone() };
+        world.keys.put(keys::task("web", 0), encode(&task), 0);
+    }
 }
 
 /// A caller whose effects all succeed.
@@ -124,6 +135,7 @@ impl Caller {
             }
             Step::Wait { .. } => {
                 world.step();
+                await_load(world);
                 None
             }
             end => return Some(end),
@@ -160,6 +172,7 @@ fn sequence_resumes_after_any_step_from_its_first_or_its_last_state() {
     let starts: [fn() -> Caller; 2] = [Caller::moving, Caller::loading];
     for (start, is_stale) in starts.into_iter().flat_map(|start| [(start, false), (start, true)]) {
         for steps in 0.. {
+            assert!(steps < 200, "the sequence does not end");
             let mut caller = start();
             let first = caller.sequence.state().clone();
             if let Some(end) = (0..steps).find_map(|_| caller.step()) {

@@ -152,11 +152,11 @@ fn rollback_and_unchanged_deployment_report_a_page_that_stays_broken() {
 fn deployment_without_a_balancer_succeeds_and_reports_its_routes_each_time() {
     let mut world = deployed(&[file(1)]);
     assert_eq!(states(&world), [Succeeded]);
-    assert_eq!(failing(&world.target().release), ["shop.test"]);
+    assert_eq!(failing(&world.target().release), ["shop.test", "v1.test"]);
 
     world.deploy(&file(1));
     world.settle();
-    assert_eq!(failing(&world.target().operation), ["shop.test"]);
+    assert_eq!(failing(&world.target().operation), ["shop.test", "v1.test"]);
 }
 
 #[test]
