@@ -24,7 +24,50 @@ pub fn add_synonyms(command: Command) -> Command {
 /// Normalizes the command line before parsing.
 pub fn normalize_args(args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
     let args = move_leading_flags(rewrite_compose(args), build_command);
-    rewrite_double_dash(nouns::strip(rewrite_secrets(args)), build_command)
+    let args = rewrite_env(nouns::strip(rewrite_secrets(args)), build_command);
+    rewrite_double_dash(args, build_command)
+}
+
+/// Treats `--env NAME` as `--environment NAME`, except where it sets a variable or is a program's argument.
+fn rewrite_env(mut args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
+    let runs_program = args.get(1).is_some_and(|command| command == "exec" || command == "run");
+
+    for index in 2..args.len() {
+        let Some(word) = args[index].to_str() else { continue };
+        let (value, rewritten) = match word.strip_prefix("--env=") {
+            Some(value) => (Some(value), format!("--environment={value}")),
+            None if word == "--env" => {
+                (args.get(index + 1).and_then(|next| next.to_str()), "--environment".into())
+            }
+            None if word == "--" || word == "--command" => break,
+            None => continue,
+        };
+
+        // As in Docker, `exec --env NAME` passes on a variable of this process.
+        let is_variable =
+            |value: &str| value.contains('=') || runs_program && std::env::var_os(value).is_some();
+        if value.is_none_or(is_variable) {
+            continue;
+        }
+
+        let original = std::mem::replace(&mut args[index], rewritten.into());
+        if !selects_environment(&args[..args.len().min(index + 2)], build_command()) {
+            args[index] = original;
+        }
+    }
+    args
+}
+
+/// Returns whether the parser takes the last `--environment` of the beginning of a command line for its own flag.
+fn selects_environment(args: &[OsString], root: Command) -> bool {
+    let Ok(matches) = root.ignore_errors(true).try_get_matches_from(args) else { return false };
+    let innermost =
+        std::iter::successors(Some(&matches), |outer| Some(outer.subcommand()?.1)).last();
+
+    // A command line can select only once, so an earlier flag leaves this one to the program.
+    let is_flag = |arg: &&OsString| arg.as_encoded_bytes().starts_with(b"--environment");
+    let is_parsed = innermost.is_some_and(|given| given.ids().any(|id| id == "environment"));
+    is_parsed && args.iter().filter(is_flag).count() == 1
 }
 
 /// Accepts the beginning of `docker compose -f FILE COMMAND`.

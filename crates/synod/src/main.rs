@@ -176,6 +176,12 @@ fn run_command() -> ExitCode {
         Command::Job(command) if command.holds_resource() => {}
         _ => exit_on_broken_pipe(),
     }
+    match &command {
+        // A node's console gets its confirmations with each request.
+        #[cfg(feature = "server")]
+        Command::Servers(_) => {}
+        _ => job::ask_for_confirmations(),
+    }
     let result = match command {
         Command::Init(args) => args.run().map_err(|e| e.to_string()),
         Command::Join(args) => args.run().map_err(|e| e.to_string()),

@@ -138,6 +138,7 @@ fn status(
         owners: roles_of(users, name, false),
         viewers: roles_of(users, name, true),
         usage,
+        environment: view.targets.get(name).and_then(|stored| stored.record.environment.clone()),
     }
 }
 

@@ -24,6 +24,7 @@ mod access_log;
 mod applications;
 mod balancers;
 mod command_history;
+mod confirmations;
 mod digests;
 mod exec;
 mod history;
@@ -112,6 +113,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Keys)?.1)
     });
     keyspace.jobs().add(releases::Releaser(keyspace.clone()));
+    keyspace.jobs().add(releases::Expiries(keyspace.clone()));
     keyspace.jobs().add(rebalancer::Rebalancer(keyspace.clone()));
     keyspace.jobs().add(host_grants::Publisher(keyspace.clone()));
     keyspace.jobs().add(operations::Revoker(keyspace.clone()));

@@ -66,6 +66,8 @@ fn report(
             let sees_routes =
                 reads_routes || permissions.has_application(&it.name, KeyPermission::Read);
             let mut value = with_routes(&it, if sees_routes { &routes } else { &[] });
+            let target = view.targets.get(&it.name);
+            value["environment"] = json!(target.and_then(|one| one.record.environment.as_ref()));
             let parts = value["parts"].as_array_mut().into_iter().flatten();
             parts.for_each(|part| part["is_stale"] = is_stale.into());
             value

@@ -2,6 +2,7 @@
 
 use crate::Config;
 use crate::access::{self, Permissions};
+use crate::confirmations::Confirmations;
 use crate::masking::Masking;
 use crate::replica::{Replica, unavailable};
 use crate::spec::{complete_spec, read_request};
@@ -15,7 +16,7 @@ use synod_changes::routes::{SetCertificate, SetRoutes};
 use synod_facts::{ErrorKind, KeyspaceError};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::api::methods::*;
-use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
+use synod_jobs::api::{Empty, ErrorResponse, JOB_API_PATH, PingResponse};
 use synod_jobs::{JobChange, JobError};
 use synod_jobs_secrets::SecretCache;
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
@@ -72,6 +73,26 @@ pub(super) fn error_response(error: &JobError) -> Response<Body> {
 
 fn permission(_: &Request) -> RequiredAccess {
     RequiredAccess::User
+}
+
+/// The parameters in a request's URL.
+#[derive(Default)]
+struct Query {
+    batch: u64,
+    confirmations: Confirmations,
+}
+
+impl Query {
+    fn parse(text: &str) -> Query {
+        let mut query = Query::default();
+        for (name, value) in text.split('&').filter_map(|pair| pair.split_once('=')) {
+            match name {
+                "batch" => query.batch = value.parse().unwrap_or(0),
+                _ => query.confirmations.add(name, value),
+            }
+        }
+        query
+    }
 }
 
 /// Matches a method's name. Each arm gets the method's request, and must yield its response.
@@ -145,8 +166,8 @@ impl JobApi {
         let name = name.unwrap_or_default().to_owned();
         let started = Instant::now();
         let waits = request["wait_ms"].as_u64() > Some(0);
-        let batch = head.uri.query().and_then(|query| query.strip_prefix("batch=")?.parse().ok());
-        let mut response = match self.dispatch(method, request, batch.unwrap_or(0), &caller).await {
+        let query = Query::parse(head.uri.query().unwrap_or_default());
+        let mut response = match self.dispatch(method, request, query, &caller).await {
             Ok(json) => respond(StatusCode::OK, "application/json", json.to_string()),
             Err(error) => {
                 if matches!(error, JobError::Denied(_)) {
@@ -165,7 +186,7 @@ impl JobApi {
         &self,
         method: &str,
         mut request: Value,
-        batch: u64,
+        Query { batch, confirmations }: Query,
         caller: &Caller,
     ) -> Result<Value, JobError> {
         let masking = Masking::take_from(&mut request, method)?;
@@ -179,6 +200,7 @@ impl JobApi {
 
         self.keyspace.barrier().await.map_err(job_error)?;
         let request = self.restore_hidden(request, caller).await?;
+        self.check_confirmed((method, &request), confirmations, caller).await?;
 
         if CHANGES.contains(&method) {
             let change: JobChange = parse(json!({ method: request }))?;
@@ -208,6 +230,7 @@ impl JobApi {
             History(query) => self.history(query, caller).await?,
             DiscardRecord(request) => self.discard_record(request, caller).await?,
 
+            Confirm(_) => Empty {},
             Release(request) => self.release(request, caller).await?,
             Releases(request) => self.releases(request, caller).await?,
             ForgetReleases(request) => self.forget_releases(request, caller).await?,

@@ -12,7 +12,7 @@ use synod_api_records::routes::{
 use synod_client::{Change, Client, Condition, Entry};
 use synod_facts::{Error, ErrorKind};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::api::{Empty, LagRequest, methods};
+use synod_jobs_records::api::{Empty, LagRequest, Subjects, methods};
 use synod_jobs_records::{JobError, job_methods};
 
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
@@ -92,11 +92,20 @@ pub async fn wait_for_balancers(
     }
 }
 
+/// Returns the routes that change, and the services that get them.
+pub fn subjects_of(changes: &RouteChanges) -> Subjects {
+    let jobs = changes.targets.values().flatten().map(|target| target.service.clone());
+    Subjects { routes: changes.targets.keys().cloned().collect(), ..Subjects::jobs(jobs.collect()) }
+}
+
 /// Stores the changes. For a team, the job API does that.
 pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
     if is_confined(client).await {
         return store_through_api(client, changes).await;
     }
+
+    // The job API does not see a write of the keys.
+    JobClient::new(client.clone()).confirm(&subjects_of(changes)).await?;
 
     for _ in 0..CHANGE_ATTEMPTS_MAX {
         if try_store(client, changes).await? {

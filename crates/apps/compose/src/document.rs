@@ -31,13 +31,11 @@ pub(crate) struct Document {
     pub unset: BTreeSet<String>,
 }
 
-/// Loads and merges the project's files. Returns `None`, with a refusal in `findings`, on an error
-/// that prevents further processing. Sets `known_name` as soon as the project's name is known.
-pub(crate) fn load(
+/// Parses the project's files and variables. Also returns the variables that are used but not set.
+fn parse(
     input: &Input<'_>,
     findings: &mut Findings,
-    known_name: &mut String,
-) -> Option<Document> {
+) -> Option<(Vec<Layer>, Variables, BTreeSet<String>)> {
     let mut layers = Vec::new();
     for (name, text) in input.files {
         layers.push(findings.check(name, yaml::parse(text))?);
@@ -48,10 +46,29 @@ pub(crate) fn load(
         findings.check(path, dotenv::parse(text, input.environment, &mut variables, &mut unset))?;
     }
     variables.extend(input.environment.clone());
+    Some((layers, variables, unset))
+}
+
+/// Returns the project's name, which is empty if it is invalid, and each file's content as it is written.
+pub(crate) fn skim(input: &Input<'_>) -> Option<(String, Vec<Value>)> {
+    let (layers, variables, mut unset) = parse(input, &mut Findings::default())?;
+    let mut scope = Scope { sets: &[&variables], unset: &mut unset };
+    let name = project_name(input, &layers, &mut scope).unwrap_or_default();
+    Some((name, layers.into_iter().map(|layer| layer.root).collect()))
+}
+
+/// Loads and merges the project's files. Returns `None`, with a refusal in `findings`, on an error
+/// that prevents further processing. After any other refusal, a value may lack its variables. Sets
+/// `known_name` as soon as the project's name is known.
+pub(crate) fn load(
+    input: &Input<'_>,
+    findings: &mut Findings,
+    known_name: &mut String,
+) -> Option<Document> {
+    let (layers, mut variables, mut unset) = parse(input, findings)?;
 
     let mut scope = Scope { sets: &[&variables], unset: &mut unset };
-    let in_file = layers.iter().rev().find_map(|layer| layer.root.get("name"));
-    let name = findings.check("name", project_name(input, in_file, &mut scope))?;
+    let name = findings.check("name", project_name(input, &layers, &mut scope))?;
     variables.insert(PROJECT_NAME.into(), name.clone());
     known_name.clone_from(&name);
 
@@ -64,8 +81,9 @@ pub(crate) fn load(
             "the total size of the values in the project's Compose files exceeds {TOTAL_BYTES_MAX} bytes"
         );
         findings.refuse(input.files.first().map_or("", |(name, _)| name.as_str()), message);
+        return None;
     }
-    findings.refused.is_empty().then_some(Document { name, root, variables, unset })
+    Some(Document { name, root, variables, unset })
 }
 
 fn parent(path: &str) -> &str {
@@ -243,7 +261,7 @@ impl Loader<'_, '_> {
 
 fn project_name(
     input: &Input<'_>,
-    in_file: Option<&Value>,
+    layers: &[Layer],
     scope: &mut Scope<'_>,
 ) -> Result<String, String> {
     if let Some(name) = input.project_name {
@@ -254,6 +272,7 @@ fn project_name(
         return exact_name(PROJECT_NAME, &name);
     }
 
+    let in_file = layers.iter().rev().find_map(|layer| layer.root.get("name"));
     let in_file = in_file.map(scalar).transpose()?.unwrap_or_default();
     let in_file = scope.interpolate(&in_file).map_err(|error| error.to_string())?;
     let chosen = match in_file.as_str() {

@@ -2,6 +2,7 @@
 //! one node, which `machine.rs` chooses.
 
 use crate::canonical::{Origin, clean};
+use crate::environments::{Declarations, read_declarations};
 use crate::findings::Section;
 use crate::syntax::scalar;
 use crate::{Findings, Project, Service};
@@ -27,6 +28,7 @@ pub(crate) struct Settings {
     /// Whether a release that fails is rolled back as a whole.
     pub undoes_failure: bool,
     pub skips_restore_points: bool,
+    pub declarations: Declarations,
 }
 
 impl Settings {
@@ -53,8 +55,10 @@ impl Settings {
                 _ => Err("expected `rollback` or `pause`".into()),
             });
         let restore_point = section.parse("restore_point", findings, crate::syntax::boolean);
+        let declarations = read_declarations(&mut section, findings);
         section.finish(&[], findings);
         Settings {
+            declarations,
             skips_restore_points: restore_point == Some(false),
             node,
             paths: paths.unwrap_or_default(),

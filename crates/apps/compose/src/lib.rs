@@ -14,6 +14,7 @@
 //!   `volumes.rs`. `extension.rs` reads its `x-synod`.
 //! - `bind_mounts.rs`, `writable_files.rs`, `directories.rs`: turn writable bind mounts into volumes.
 //!   `edits.rs` decides which of the project's changed files those get, and `bind_volumes.rs` adds them.
+//! - `environments.rs`: reads a project as one of its environments, apart from production.
 //! - `sharing.rs`: groups the services that share volumes.
 //! - `routing.rs`: turns published ports into routes.
 //! - `release.rs`, `plan.rs`: complete the jobs, and build the request for a release.
@@ -33,6 +34,7 @@ mod dockerfile;
 mod document;
 mod dotenv;
 mod edits;
+mod environments;
 mod extension;
 mod files;
 mod findings;
@@ -70,6 +72,9 @@ pub use dockerfile::Dockerfile;
 pub use document::FILE_BYTES_MAX;
 pub use dotenv::{read_env_file, read_secrets, uses_unset_variable};
 pub use edits::{Answer, Edits};
+pub use environments::{
+    Choice, ENVIRONMENT_VARIABLE, Outline, Selected, Selection, outline, read_environment,
+};
 pub use findings::{Finding, Findings};
 pub use from_docker::DockerData;
 pub use interpolate::Variables;
@@ -81,5 +86,6 @@ pub use service::{Condition, Dependency, ImageSource, Service, rust_architecture
 pub use sharing::{Group, check_replicas};
 pub use siblings::Siblings;
 pub use single_points::SinglePoint;
+pub use synod_jobs_records::releases::{PRODUCTION, environment_application};
 pub use syntax::split_words;
 pub use volumes::{add_image_volumes, image_volumes_of};

@@ -70,8 +70,11 @@ pub fn conflicts(project: &Project, view: &JobSnapshot) -> Vec<Finding> {
 impl Project {
     /// Returns the request for a release, without the values of secrets. `view` has the application.
     pub fn deployment(&self, view: &JobSnapshot) -> Deployment {
-        let mut deployment =
-            Deployment { undoes_failure: self.undoes_failure, ..Deployment::default() };
+        let mut deployment = Deployment {
+            undoes_failure: self.undoes_failure,
+            environment: self.environment.clone(),
+            ..Deployment::default()
+        };
         for service in &self.services {
             let dependency = |on: &crate::Dependency| {
                 let job =

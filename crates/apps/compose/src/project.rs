@@ -2,6 +2,7 @@
 
 use crate::canonical::Origin;
 use crate::document::{self, Document};
+use crate::environments::Declarations;
 use crate::findings::Section;
 use crate::service::{self, Context};
 use crate::syntax::scalar;
@@ -10,6 +11,7 @@ use crate::{
     volumes,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs_records::releases::Environment;
 
 /// Maximum number of services in a file.
 pub(crate) const SERVICES_MAX: usize = 200;
@@ -50,6 +52,11 @@ pub struct Input<'a> {
 pub struct Project {
     /// The application's name. Empty if loading failed before the name was determined.
     pub name: String,
+    /// The environment that the application is, if the file declares environments.
+    pub environment: Option<Environment>,
+    pub(crate) declarations: Declarations,
+    /// The variables that the file uses, and that are not set.
+    pub(crate) unset: BTreeSet<String>,
     /// The enabled services, each after its dependencies.
     pub services: Vec<Service>,
     /// The enabled services with `replicas: 0`, which a deployment stops.
@@ -86,9 +93,19 @@ pub struct Project {
 
 /// Reads a Compose file. The result may be deployed only if `findings.refused` is empty.
 pub fn read(input: &Input<'_>) -> Project {
+    read_with(input, false)
+}
+
+/// Like [`read`], but goes on where a variable or an included file is missing.
+pub(crate) fn read_leniently(input: &Input<'_>) -> Project {
+    read_with(input, true)
+}
+
+fn read_with(input: &Input<'_>, is_lenient: bool) -> Project {
     let mut findings = Findings::default();
     let mut name = String::new();
     let document = document::load(input, &mut findings, &mut name);
+    let document = document.filter(|_| is_lenient || findings.refused.is_empty());
     let project = document.map(|document| translate(input, document, &mut findings));
     let directory = input.directory.to_owned();
     let source = input.files.to_vec();
@@ -151,9 +168,9 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
     context.host.refuse_unused(&mount_sources, findings);
-    let (secrets, host::Settings { node, undoes_failure, skips_restore_points, .. }) =
+    let (secrets, host::Settings { node, undoes_failure, skips_restore_points, declarations, .. }) =
         (context.secrets, context.host);
-    let volumes = context.volumes;
+    let (volumes, unset) = (context.volumes, context.unset);
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
@@ -181,6 +198,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         undoes_failure,
         skips_restore_points,
         volumes,
+        declarations,
+        unset,
         ..Project::default()
     }
 }

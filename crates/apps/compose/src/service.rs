@@ -71,6 +71,8 @@ pub struct Service {
     pub dependencies: Vec<Dependency>,
     /// Whether this deployment leaves the service alone. It still shapes the jobs of its group.
     pub is_skipped: bool,
+    /// The paths under its `env_file`.
+    pub(crate) env_files: Vec<String>,
     /// Its bind mounts.
     pub(crate) binds: Vec<crate::bind_mounts::Bind>,
     /// The aliases that its `links` define, as (service, alias).
@@ -156,13 +158,14 @@ pub(crate) fn translate(
     findings: &mut Findings,
 ) -> Service {
     section.drop_empty(&EMPTY_IS_UNSET);
+    let mut env_files = Vec::new();
     let job = Job {
         command: words(&mut section, "command", findings).unwrap_or_default(),
-        env: environment(&mut section, context, findings),
+        env: environment(&mut section, &mut env_files, context, findings),
         user: section.parse("user", findings, scalar).filter(|user| !user.is_empty()),
         ..Job::service(&job_name(context.application, name))
     };
-    let mut service = Service { name: name.to_owned(), job, ..Service::default() };
+    let mut service = Service { name: name.to_owned(), job, env_files, ..Service::default() };
     apply_image(&mut service, &mut section, context, findings);
     service.job.stop.signal = section.parse("stop_signal", findings, scalar);
     service.job.stop.grace_ms =
@@ -300,9 +303,10 @@ fn scalars(values: &[Value]) -> Result<Vec<String>, String> {
     values.iter().map(scalar).collect()
 }
 
-/// Merges `env_file` and `environment`, which takes precedence.
+/// Merges `env_file` and `environment`, which takes precedence. Adds the files that exist to `files`.
 fn environment(
     section: &mut Section,
+    files: &mut Vec<String>,
     context: &mut Context<'_>,
     findings: &mut Findings,
 ) -> Variables {
@@ -318,7 +322,9 @@ fn environment(
             _ => Err("expected raw, or no format".into()),
         });
         entry.finish(&[], findings);
-        let result = (context.input.read_file)(&file).and_then(|text| match text {
+        let text = (context.input.read_file)(&file);
+        files.extend(matches!(text, Ok(Some(_))).then(|| file.clone()));
+        let result = text.and_then(|text| match text {
             Some(text) if is_raw == Some(true) => {
                 dotenv::parse_raw(&text, context.variables, &mut values)
             }

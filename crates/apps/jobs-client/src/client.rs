@@ -3,7 +3,7 @@
 //! It calls the nodes' job API. Only a snapshot of all jobs is read from the keys themselves.
 
 use crate::now_ms;
-use crate::{ZoneLookup, masking};
+use crate::{ZoneLookup, confirmation, masking};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
@@ -13,9 +13,9 @@ use synod_facts::{ErrorKind, KeyspaceError};
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_jobs_records::api::methods::{self, Method};
 use synod_jobs_records::api::{
-    ApplicationStatus, ApplicationsRequest, ChangeResponse, Empty, ErrorResponse, ImageRequest,
-    ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest, ReleaseStatus,
-    ReleasesRequest,
+    ATTENDED_PARAMETER, ApplicationStatus, ApplicationsRequest, CONFIRM_PARAMETER, ChangeResponse,
+    Empty, ErrorResponse, ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest,
+    ReadRequest, ReleaseStatus, ReleasesRequest, Subjects,
 };
 use synod_jobs_records::history;
 use synod_jobs_records::releases::{Intent, Plan, ReleaseRequest};
@@ -131,11 +131,42 @@ impl JobClient {
         request: &Value,
         timeout: Option<Duration>,
     ) -> Result<Reply, Error> {
-        let path = format!("{JOB_API_PATH}{target}");
+        let mut path = format!("{JOB_API_PATH}{target}");
+        if confirmation::is_attended() {
+            add_parameter(&mut path, ATTENDED_PARAMETER, "1");
+        }
+
         let json = request.to_string();
-        match timeout {
-            Some(timeout) => self.client.post_once(&path, &json, timeout).await,
-            None => self.client.post_with_retry(&path, &json).await,
+        let mut confirmed = Vec::new();
+        loop {
+            let reply = match timeout {
+                Some(timeout) => self.client.post_once(&path, &json, timeout).await?,
+                None => self.client.post_with_retry(&path, &json).await?,
+            };
+            if reply.status == 200 {
+                return Ok(reply);
+            }
+
+            match decode_reply::<Empty>(target, &reply) {
+                Err(JobError::Unconfirmed { application, environment })
+                    if !confirmed.contains(&application)
+                        && confirmation::obtain(&application, &environment) =>
+                {
+                    add_parameter(&mut path, CONFIRM_PARAMETER, &application);
+                    confirmed.push(application);
+                }
+                _ => return Ok(reply),
+            }
+        }
+    }
+
+    /// Fails unless each protected environment among the subjects is confirmed. Call it before work
+    /// that the job API does not see, or sees too late.
+    pub async fn confirm(&self, subjects: &Subjects) -> Result<(), JobError> {
+        match self.call::<methods::Confirm>(subjects).await {
+            // A node without the method has no environments.
+            Err(error) if error.kind() == ErrorKind::UnknownMethod => Ok(()),
+            done => done.map(drop),
         }
     }
 
@@ -414,6 +445,11 @@ impl JobClient {
     pub async fn image(&self, name: &str) -> Result<ImageResponse, JobError> {
         self.call::<methods::Image>(&ImageRequest { name: name.into() }).await
     }
+}
+
+fn add_parameter(path: &mut String, name: &str, value: &str) {
+    let separator = if path.contains('?') { '&' } else { '?' };
+    path.push_str(&format!("{separator}{name}={value}"));
 }
 
 fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, JobError> {

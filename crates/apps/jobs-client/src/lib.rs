@@ -4,6 +4,7 @@
 //!
 //! **Where to look**
 //! - `client.rs`: the calls. `watch.rs` follows the jobs of a scope.
+//! - `confirmation.rs`: confirms the changes of protected environments.
 //! - `exec.rs`: the messages of `synod job exec`.
 //! - `journal.rs`: stores the steps of an operation.
 //! - `masking.rs`: asks for responses without secrets.
@@ -12,6 +13,7 @@
 //! **Must not know**: the scheduler's rounds, how a release advances, how a task runs.
 
 mod client;
+pub mod confirmation;
 pub mod exec;
 mod journal;
 pub mod masking;

@@ -11,6 +11,10 @@ use synod_facts::{Entry, ErrorKind};
 
 /// The path of the API. The method's name follows.
 pub const JOB_API_PATH: &str = "/synod/v1/job/";
+/// The query parameter that names a protected application whose change the user has confirmed.
+pub const CONFIRM_PARAMETER: &str = "confirm";
+/// The query parameter by which a person asks not to be taken for CI.
+pub const ATTENDED_PARAMETER: &str = "attended";
 /// Path of the task output endpoint.
 pub const OUTPUT_PATH: &str = "/synod/job/output";
 /// Response header with the byte offset at which the returned output starts.
@@ -245,6 +249,31 @@ pub struct ApplicationStatus {
     pub viewers: BTreeMap<String, Vec<String>>,
     /// A resource is absent if this node cannot measure it.
     pub usage: crate::Amounts,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub environment: Option<crate::releases::Environment>,
+}
+
+/// What a change touches. Each name stands for the application that owns it.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct Subjects {
+    pub applications: Vec<String>,
+    pub jobs: Vec<String>,
+    pub volumes: Vec<String>,
+    /// Each as `HOST/PATH`.
+    pub routes: Vec<String>,
+    /// Whether it may touch any application.
+    pub is_everything: bool,
+}
+
+impl Subjects {
+    pub fn application(name: &str) -> Subjects {
+        Subjects { applications: vec![name.to_owned()], ..Subjects::default() }
+    }
+
+    pub fn jobs(jobs: Vec<String>) -> Subjects {
+        Subjects { jobs, ..Subjects::default() }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -385,6 +414,9 @@ impl ErrorResponse {
     pub fn new(error: &JobError) -> (u16, ErrorResponse) {
         let message = error.to_string();
         let (status, code, kind, detail) = match error {
+            JobError::Unconfirmed { application, environment } => {
+                (428, 9, "unconfirmed", &format!("{application}/{environment}"))
+            }
             JobError::StillActive(name) => (409, 6, "still_active", name),
             JobError::Stopping(name) => (409, 9, "stopping", name),
             JobError::Contended(name) => (409, 10, "contended", name),
@@ -410,6 +442,13 @@ impl From<ErrorResponse> for JobError {
             "contended" => JobError::Contended(detail),
             "not_found" => JobError::NotFound(detail),
             "denied" => JobError::Denied(detail),
+            "unconfirmed" => {
+                let (application, environment) = detail.split_once('/').unwrap_or((&detail, ""));
+                JobError::Unconfirmed {
+                    application: application.into(),
+                    environment: environment.into(),
+                }
+            }
             _ if matches!(cause, ErrorKind::Invalid | ErrorKind::Other) => {
                 JobError::Invalid(message)
             }

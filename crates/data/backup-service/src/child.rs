@@ -37,6 +37,7 @@ impl Launcher {
         // The program acts as etcd if it is called by that name.
         command.arg0("synod").args(["backup", name]).kill_on_drop(true);
         command.envs([synod_clock::child_variable()]);
+        command.env(synod_jobs_client::confirmation::NODE_VARIABLE, "1");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }

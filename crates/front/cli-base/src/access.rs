@@ -297,6 +297,10 @@ pub fn parse<C: FromArgMatches>(
         (root, matches) = parse_with(with_default(build_command(), "endpoints", endpoints));
     }
     let (command, innermost) = innermost(&root, &matches);
+    if has_argument(command, "confirm") {
+        let names = innermost.get_many::<String>("confirm").into_iter().flatten();
+        crate::protection::set_confirmed(names.cloned().collect());
+    }
     if has_argument(command, "cacert") && has_argument(command, "own_cert") {
         let mut args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
         match found {

@@ -1,6 +1,6 @@
 //! The options with which a command connects to the cluster, and chooses its output format.
 
-use crate::{CliResult, access, words};
+use crate::{CliResult, access, protection, words};
 use clap::{Args, ValueEnum};
 use std::fmt::Display;
 use std::time::Duration;
@@ -38,6 +38,15 @@ pub struct ConnectArgs {
     /// Timeout in seconds
     #[arg(long, global = true, default_value_t = 10, value_name = "SECONDS")]
     pub timeout: u64,
+    /// Change this protected environment without asking
+    #[arg(
+        id = "confirm",
+        long = "confirm",
+        global = true,
+        hide = true,
+        value_name = "ENVIRONMENT"
+    )]
+    _confirm: Vec<String>,
     #[command(flatten)]
     _access: access::AccessArgs,
 }
@@ -213,14 +222,14 @@ impl ConnectArgs {
         &self,
         work: impl Future<Output = Result<T, impl Display>>,
     ) -> CliResult<T> {
-        let done = tokio::time::timeout(self.time_limit(), work).await;
+        let done = protection::timeout(self.time_limit(), work).await;
         done.map_err(|_| no_answer(self.time_limit()))?.map_err(|e| e.to_string())
     }
 
     /// Applies the timeout to work that needs a quorum.
     pub async fn await_quorum<T>(&self, work: impl Future<Output = T>) -> CliResult<T> {
         let limit = self.time_limit();
-        tokio::time::timeout(limit, work).await.map_err(|_| no_quorum(limit))
+        protection::timeout(limit, work).await.map_err(|_| no_quorum(limit))
     }
 
     /// Applies the timeout to a call and converts its error to a message.

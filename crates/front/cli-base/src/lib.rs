@@ -2,7 +2,7 @@
 //!
 //! **Where to look**
 //! - `access.rs`, `connect.rs`: access to the cluster.
-//! - `input.rs`: questions, and the user's files.
+//! - `input.rs`: questions, and the user's files. `protection.rs` confirms a protected environment.
 //! - `output.rs`, `table.rs`, `progress.rs`: what a command prints.
 //!
 //! **Must not know**: any command, or the server.
@@ -14,6 +14,7 @@ mod output;
 pub mod password;
 pub mod print;
 pub mod progress;
+pub mod protection;
 pub mod scope;
 pub mod table;
 pub mod terminal_mode;

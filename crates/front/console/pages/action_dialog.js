@@ -1,7 +1,7 @@
 // @ts-check
 // The dialog of an action: what will happen, the same as a command, and then the progress.
 
-import { error_message, fetch_json, fetch_text, identity, refresh } from "./api.js";
+import { error_message, fetch_json, fetch_text, identity, refresh, Unconfirmed } from "./api.js";
 import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
 import { may } from "./rights.js";
 
@@ -166,6 +166,17 @@ export function ask_first(label, effect, act) {
   };
 }
 
+/**
+ * Adds the input that confirms a change of a protected environment.
+ * @param {string} label
+ * @param {Params} initial
+ */
+function ask_for_name(label, initial) {
+  const input = draw_input(["confirm", label, { required: "" }], initial);
+  element("inputs").append(input);
+  input.querySelector("input")?.focus();
+}
+
 /** @param {string[][]} commands */
 function show_commands(commands) {
   const lines = commands.map((words) => make("div", make("code", ["synod", ...words].map(shell_quote).join(" "))));
@@ -255,7 +266,10 @@ async function ask(action, spec, initial, signal) {
     event.preventDefault();
     const sent = { ...params(), request };
     const response = spec.send?.(sent, initial.name) ?? send(action, sent);
-    carry_out(response, spec, params(), signal).catch(complain(signal));
+    carry_out(response, spec, params(), signal).catch((error) => {
+      if (error instanceof Unconfirmed && !signal.aborted && !("confirm" in sent)) return ask_for_name(error.message, initial);
+      complain(signal)(error);
+    });
   };
   put("outcome", "Loading…");
   const inputs = (await spec.inputs?.(initial)) ?? [];

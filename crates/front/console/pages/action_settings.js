@@ -5,7 +5,7 @@ import { button, define, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
 import { error_message } from "./api.js";
 
-const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again.";
+const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again, unless the application is an environment.";
 
 /** @type {(key: string | undefined, pattern: string, title: string) => import("./action_dialog.js").Input[]} */
 const name_input = (key, pattern, title) => (key ? [] : [["key", "Name", { required: "", pattern, title }]]);

@@ -76,6 +76,9 @@ export async function log_in() {
   await new Promise(() => {});
 }
 
+/** The refusal to change a protected environment without a confirmation. */
+export class Unconfirmed extends Error {}
+
 /**
  * Returns the response body, or throws with the node's error message.
  * @param {string} path
@@ -95,6 +98,7 @@ export async function fetch_text(path, how = {}) {
   } catch {
     // The body is plain text.
   }
+  if (response.status === 428) throw new Unconfirmed(why);
   throw new Error(`${why} (HTTP status ${response.status})`);
 }
 

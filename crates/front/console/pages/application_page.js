@@ -92,11 +92,20 @@ function maintenance_section(scope) {
 }
 
 /** @param {Scope} scope */
+function environment_marker({ application: { environment } }) {
+  if (!environment) return "";
+  const { project, name, is_protected, expires_after_ms, deployed_ms } = environment;
+  const expiry = expires_after_ms ? `, expires ${new Date(deployed_ms + expires_after_ms).toLocaleString()}` : "";
+  const text = `Environment ${name} of ${project}`;
+  return is_protected ? warn(`${text}, protected`) : make("span", text + expiry);
+}
+
+/** @param {Scope} scope */
 function page_title(scope) {
   const { application, part } = scope;
   const [first, ...others] = addresses_of(scope).sort((a, b) => Number(!a.url) - Number(!b.url));
   const where = first ? address_link(first) : scope.state?.addresses ? "No public address" : "";
-  const line = make("span.whereabouts", where, others.length ? link_to_tab(scope, "settings", `${others.length} more`) : "", part ? make("span", "Part of ", link_to("applications", application.name)) : "");
+  const line = make("span.whereabouts", environment_marker(scope), where, others.length ? link_to_tab(scope, "settings", `${others.length} more`) : "", part ? make("span", "Part of ", link_to("applications", application.name)) : "");
   const buttons = [start_button(application, part), rollback_button(application, part), part ? scale_button(application, part) : "", restart_button(application, part), stop_button(application, part)];
   return title(part?.job ?? application.name, line, ...buttons);
 }

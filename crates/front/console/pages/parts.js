@@ -16,7 +16,8 @@ import { requests_of, with_requests } from "./traffic.js";
  *   user: string | null, at_ms: number | null}} Release
  * @typedef {{name: string, node: string, is_node_up: boolean, jobs: string[], bytes: number | null, limit: number | null}} Volume
  * @typedef {{name: string, parts: Part[], rollback: [string, number][], rollback_release: number | null, releases: Release[],
- *   volumes: Volume[], routes: [string, string][], is_in_maintenance?: boolean}} Application
+ *   volumes: Volume[], routes: [string, string][], is_in_maintenance?: boolean, environment?: Environment | null}} Application
+ * @typedef {{project: string, name: string, is_protected: boolean, expires_after_ms: number | null, deployed_ms: number}} Environment
  */
 
 const REFRESH_MS = 2000;

@@ -31,11 +31,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
 use synod_http::{BodyError, Caller, InProcess, Request, Router, read_body, respond};
-use synod_jobs_client::JobClient;
+use synod_jobs_client::{JobClient, confirmation};
+use synod_jobs_records::JobError;
+use synod_jobs_records::api::Subjects;
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_services::Keyspace;
 use synod_kv_services::audit::log_rejected;
-use table::{ACTIONS, Action};
+use table::{ACTIONS, Action, HARMLESS, Subject};
 
 const PATH_PREFIX: &str = "/synod/action/";
 const CSRF_HEADER: &str = "synod-action";
@@ -86,6 +88,25 @@ fn value_in(body: Result<Bytes, BodyError>) -> Result<Option<String>, Refusal> {
         }
         Err(e) => Err(Refusal::invalid(e.to_string())),
     }
+}
+
+/// Refuses to change a protected environment, unless the parameter `confirm` names its application.
+async fn check_confirmed(action: &Action, call: &Call) -> Result<(), Refusal> {
+    let names = call.name.split(',').filter_map(|name| name.split(':').next()).map(str::to_owned);
+    let subjects = match action.subject {
+        _ if HARMLESS.contains(&action.name) => return Ok(()),
+        Subject::Cluster => return Ok(()),
+        Subject::Job => Subjects::jobs(names.collect()),
+        Subject::Application => Subjects { applications: names.collect(), ..Subjects::default() },
+    };
+
+    call.jobs.confirm(&subjects).await.map_err(|error| match error {
+        JobError::Unconfirmed { application, .. } => Refusal(
+            StatusCode::PRECONDITION_REQUIRED,
+            format!("This environment is protected. Type “{application}” to confirm"),
+        ),
+        other => other.into(),
+    })
 }
 
 /// Runs an action, and audits it if it succeeds.
@@ -175,9 +196,11 @@ impl ConsoleActions {
             _ => (ACTION_TIMEOUT, "the action may or may not have taken effect"),
         };
         let node = self.clone();
+        let confirmed = query.get("confirm").cloned().unwrap_or_default();
         let work = async move {
             let jobs = node.client_for(caller.clone()).await?;
             let call = Call { node, jobs, name, query, value };
+            check_confirmed(action, &call).await?;
             let once = Once::of(action.name, &call, &caller.identity)?;
 
             match once {
@@ -187,6 +210,7 @@ impl ConsoleActions {
         };
         // Run in a separate task: a batch job would stay stopped if its restart were cancelled with
         // the request.
+        let work = confirmation::confirmed(confirmed, work);
         let task = synod_task::spawn(tokio::time::timeout(limit, work));
         let Ok(Ok(Ok(outcome))) = tokio::time::timeout(ACTION_TIMEOUT, task).await else {
             let reason = format!("timed out waiting for the cluster: {timeout_hint}");

@@ -72,7 +72,11 @@ fn compute(replica: &Replica) -> Result<Round, JobError> {
 
 impl Releaser {
     /// Returns whether the transaction's conditions held. If not, the change starts another round.
-    async fn commit(&self, replica: &Replica, txn: Transaction) -> Result<bool, JobError> {
+    pub(super) async fn commit(
+        &self,
+        replica: &Replica,
+        txn: Transaction,
+    ) -> Result<bool, JobError> {
         let mut write = transaction(&txn.conditions, &txn.changes);
         if sets_route(&txn) {
             // The round's check holds only for the routes that it has seen.

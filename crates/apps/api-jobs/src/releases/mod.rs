@@ -4,12 +4,14 @@
 mod authority;
 pub(crate) mod certificates;
 mod chain;
+mod expiry;
 pub(crate) mod files;
 mod leader;
 mod own_certificate;
 mod probes;
 
 pub(crate) use authority::on_behalf_of;
+pub(crate) use expiry::Expiries;
 pub(crate) use leader::Releaser;
 
 use crate::access::Permissions;
@@ -89,7 +91,10 @@ impl JobApi {
         admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
         if matches!(
             request.intent,
-            Intent::Deploy(_) | Intent::Rollback { .. } | Intent::SetVariables { .. }
+            Intent::Deploy(_)
+                | Intent::Rollback { .. }
+                | Intent::SetVariables { .. }
+                | Intent::ResetVariables { .. }
         ) {
             self.await_upgrade().await?;
         }

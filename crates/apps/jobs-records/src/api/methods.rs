@@ -7,7 +7,7 @@ use super::{
     GetResponse, ImageRequest, ImageResponse, LagRequest, ListRequest, ListResponse, OutputRequest,
     OutputResponse, PauseRequest, PingResponse, PlanRequest, ReadRequest, ReadResponse,
     ReleaseStatus, ReleasesRequest, RemediesRequest, RemediesResponse, RemedySwitch,
-    RoutesResponse, SavedRecords,
+    RoutesResponse, SavedRecords, Subjects,
 };
 use crate::releases::{self, ProbeRequest, ProbeResults, ReleaseRequest};
 use crate::volumes::operations::{Operation, OperationQuery, OperationRequest};
@@ -52,6 +52,8 @@ job_methods! {
     /// Answers false unless the record was unreadable.
     DiscardRecord = "discard-record", DiscardRequest => bool;
 
+    /// Changes nothing, but needs the confirmations that a change of the subjects would.
+    Confirm = "confirm", Subjects => Empty;
     Release = "release", ReleaseRequest => releases::Plan;
     Releases = "releases", ReleasesRequest => Vec<ReleaseStatus>;
     /// Answers false if the releases have changed meanwhile.

@@ -4,6 +4,7 @@ pub mod access;
 pub mod archive;
 pub mod closed_ports;
 pub mod data_return;
+pub mod environment;
 pub mod migrations;
 pub mod passwords;
 pub mod points;
@@ -23,6 +24,7 @@ pub use archive::release_key;
 pub use archive::{Archive, forget_releases, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
+pub use environment::{Environment, PRODUCTION, environment_application};
 pub use migrations::awaited_seeder;
 pub use passwords::{ReplacedPasswords, keep_passwords, settings_with_passwords};
 pub use points::{

@@ -63,6 +63,10 @@ pub struct Content<Spec> {
     pub routes: BTreeMap<String, Route>,
     /// The version of each secret whose value came with the release, by file.
     pub secrets: BTreeMap<String, i64>,
+    /// By job: the variables that belong to the environment, and override the Compose file. Their values
+    /// are only in the specs, which are sealed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_variables: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A service, a schedule, or a job that runs to completion.
@@ -116,7 +120,12 @@ pub type RouteOptions = serde_json::Map<String, serde_json::Value>;
 
 impl<Spec> Default for Content<Spec> {
     fn default() -> Self {
-        Content { services: Vec::new(), routes: BTreeMap::new(), secrets: BTreeMap::new() }
+        Content {
+            services: Vec::new(),
+            routes: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            own_variables: BTreeMap::new(),
+        }
     }
 }
 
@@ -141,7 +150,13 @@ impl<Spec> Content<Spec> {
             });
         let routes = self.routes.clone();
         let secrets = self.secrets.clone();
-        Ok(Content { services: services.collect::<Result<_, E>>()?, routes, secrets })
+        let own_variables = self.own_variables.clone();
+        Ok(Content {
+            services: services.collect::<Result<_, E>>()?,
+            routes,
+            secrets,
+            own_variables,
+        })
     }
 }
 
@@ -183,6 +198,8 @@ pub struct Target {
     pub overrides: BTreeMap<String, BTreeMap<String, u64>>,
     #[serde(skip_serializing_if = "is_default")]
     pub points: super::RestorePoints,
+    #[serde(skip_serializing_if = "is_default")]
+    pub environment: Option<super::Environment>,
     /// Whether the containers refuse visitors. This ends once all steps of a release have succeeded.
     #[serde(skip_serializing_if = "is_default")]
     pub is_closed: bool,

@@ -42,6 +42,11 @@ pub enum Intent {
         job: String,
         variables: BTreeMap<String, Option<String>>,
     },
+    /// Lets the next deployment apply the Compose file's values of a job's variables again.
+    ResetVariables {
+        job: String,
+        names: Vec<String>,
+    },
     /// Takes no further step of the running release.
     Cancel,
     Start(Vec<String>),
@@ -75,6 +80,9 @@ pub struct Deployment {
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     pub commit: Option<String>,
+    /// The environment that the application is, if the file declares environments.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub environment: Option<super::Environment>,
     /// Whether a failure is followed by a rollback of the whole application.
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]

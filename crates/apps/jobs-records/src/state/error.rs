@@ -17,6 +17,12 @@ pub enum JobError {
     Contended(String),
     /// The caller's roles do not allow the request, for this reason.
     Denied(String),
+    /// The application is a protected environment, and nobody has confirmed the change. The
+    /// environment is empty if its record cannot be read.
+    Unconfirmed {
+        application: String,
+        environment: String,
+    },
     /// Any other refusal that has a kind.
     Refused(synod_facts::Error),
     /// The request to the cluster failed.
@@ -43,6 +49,14 @@ impl fmt::Display for JobError {
                 write!(f, "job {name:?} was changed concurrently; try again")
             }
             JobError::Denied(reason) => write!(f, "permission denied: {reason}"),
+            JobError::Unconfirmed { application, environment } if environment.is_empty() => write!(
+                f,
+                "{application} was not changed, because the record that may protect it cannot be read: confirm at a terminal, or pass --confirm {application}"
+            ),
+            JobError::Unconfirmed { application, environment } => write!(
+                f,
+                "{application} is the protected environment {environment}, and was not changed: confirm at a terminal, or pass --confirm {environment}"
+            ),
             JobError::Refused(e) => write!(f, "{e}"),
             JobError::Cluster(e) => write!(f, "{e}"),
         }
@@ -58,7 +72,7 @@ impl JobError {
 
     pub fn kind(&self) -> ErrorKind {
         match self {
-            JobError::Invalid(_) => ErrorKind::Invalid,
+            JobError::Invalid(_) | JobError::Unconfirmed { .. } => ErrorKind::Invalid,
             JobError::StillActive(_) | JobError::Stopping(_) | JobError::Contended(_) => {
                 ErrorKind::Conflict
             }

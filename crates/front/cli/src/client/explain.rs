@@ -54,6 +54,8 @@ pub struct ExplainArgs {
     #[arg(long, default_value = "127.0.0.1:8404", value_name = "HOST:PORT")]
     proxy: String,
     #[command(flatten)]
+    environment: crate::job::EnvironmentFlag,
+    #[command(flatten)]
     connect: ConnectArgs,
 }
 
@@ -176,7 +178,7 @@ impl ExplainArgs {
             }
             return match kind.as_str() {
                 "service" => {
-                    let service = crate::job::full_name(name("NAME")?);
+                    let service = crate::job::full_name(name("NAME")?, &self.environment)?;
                     match &self.note {
                         Some(note) => {
                             explain_service::add_note(connect, &service, self.at, note).await

@@ -25,6 +25,8 @@ pub struct StatusArgs {
     #[arg(long)]
     ready: bool,
     #[command(flatten)]
+    environment: crate::job::EnvironmentFlag,
+    #[command(flatten)]
     connect: ConnectArgs,
 }
 
@@ -45,8 +47,8 @@ impl StatusArgs {
             return super::ready::check(&self.connect).await;
         }
         if let Some(name) = &self.service {
-            return explain_service::explain(&self.connect, &crate::job::full_name(name), None)
-                .await;
+            let job = crate::job::full_name(name, &self.environment)?;
+            return explain_service::explain(&self.connect, &job, None).await;
         }
         let mut client = ClusterClient::new(self.connect.open().await?);
         // Not linearizable, so that it works without a quorum.

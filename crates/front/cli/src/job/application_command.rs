@@ -1,5 +1,6 @@
 //! `synod application`: shows and sets the quotas and privileges of applications.
 
+use super::compose::environment::{EnvironmentFlag, application_or_environment};
 use super::spec_args::parse_seconds;
 use super::{follow, with_timeout};
 use crate::CliResult;
@@ -35,7 +36,9 @@ enum ApplicationCommand {
     /// Show an application's owners, quotas, usage and privileges
     Show {
         /// Application name
-        name: String,
+        name: Option<String>,
+        #[command(flatten)]
+        environment: EnvironmentFlag,
     },
     /// List what is running out, such as memory or disk space, and when
     Forecasts {
@@ -61,7 +64,9 @@ enum ApplicationCommand {
     /// Stop an application, and delete its jobs, routes, certificates, releases and secrets
     Remove {
         /// Application name
-        name: String,
+        name: Option<String>,
+        #[command(flatten)]
+        environment: EnvironmentFlag,
         /// Also delete its volumes. Without this, an application with volumes keeps them, and its secrets
         #[arg(long)]
         volumes: bool,
@@ -224,7 +229,8 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 list(&connect, &with_timeout(&connect, jobs.applications(None)).await?);
                 return Ok(());
             }
-            ApplicationCommand::Show { name } => {
+            ApplicationCommand::Show { name, environment } => {
+                let name = application_or_environment(name.as_deref(), &environment)?;
                 return existing(&name).await.map(|status| show(&connect, &status));
             }
             ApplicationCommand::Forget { name } => {
@@ -238,7 +244,8 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 }
                 return Ok(());
             }
-            ApplicationCommand::Remove { name, volumes, dry_run, yes } => {
+            ApplicationCommand::Remove { name, environment, volumes, dry_run, yes } => {
+                let name = application_or_environment(name.as_deref(), &environment)?;
                 let application =
                     follow::Application { connect: &connect, jobs: &jobs, name: &name };
                 return remove(application, Intent::Remove { volumes }, (dry_run, yes)).await;
@@ -343,8 +350,17 @@ fn list(connect: &ConnectArgs, applications: &[ApplicationStatus]) {
             [QuotaKind::Memory, QuotaKind::Cpu, QuotaKind::Jobs].map(|kind| usage(status, kind));
         [status.name.clone(), memory, cpu, format!("jobs: {jobs}"), join(status.owners.keys())]
     };
-    let headings = ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"];
-    connect.print_list(applications, |status| json!(status), headings, row);
+    if applications.iter().all(|status| status.environment.is_none()) {
+        let headings = ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"];
+        return connect.print_list(applications, |status| json!(status), headings, row);
+    }
+
+    let with_environment = |status: &ApplicationStatus| {
+        let [name, memory, cpu, jobs, owners] = row(status);
+        [name, memory, cpu, jobs, owners, join(&status.environment)]
+    };
+    let headings = ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS", "ENVIRONMENT"];
+    connect.print_list(applications, |status| json!(status), headings, with_environment);
 }
 
 fn join(items: impl IntoIterator<Item = impl ToString>) -> String {
@@ -362,6 +378,7 @@ fn show(connect: &ConnectArgs, status: &ApplicationStatus) {
         ("owners".into(), roles(&status.owners)),
         ("viewers".into(), roles(&status.viewers)),
     ];
+    rows.extend(status.environment.iter().map(|one| ("environment".into(), one.to_string())));
     rows.extend(QuotaKind::ALL.map(|kind| {
         let quota = record.quota.get(&kind);
         let is_over = quota.is_some_and(|quota| status.usage.get(&kind) > Some(quota));

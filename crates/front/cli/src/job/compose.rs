@@ -10,6 +10,7 @@ pub(super) mod discover;
 mod docker_data;
 mod docker_signs;
 mod edits;
+pub(super) mod environment;
 mod https;
 mod images;
 mod inputs;
@@ -37,13 +38,14 @@ use synod_cli_base::{line, note, printable, scoped};
 use synod_compose::{Finding, Findings, Project, Service};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_jobs_records::JobSnapshot;
-use synod_jobs_records::releases::{Action, Deployment, Intent, Plan, PlannedStep};
+use synod_jobs_records::api::Subjects;
+use synod_jobs_records::releases::{Action, Deployment, Environment, Intent, Plan, PlannedStep};
 
 /// Deploys or stops an application.
 pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     let DeployArgs { compose: args, connect, .. } = deploy;
     let (mut project, outside_files) = load::load(file, args)?;
-    scope::enter(&project.name, Some(file), args);
+    scope::enter(&project, file, args);
     project.stops_orphans = args.remove_orphans;
     if !args.services.is_empty() && project.findings.refused.is_empty() {
         project.select(&args.services, !args.no_deps);
@@ -157,6 +159,7 @@ async fn prepare(
     if args.dry_run {
         return Ok(None);
     }
+    with_timeout(connect, jobs.confirm(&Subjects::application(name))).await?;
     upgrades.confirm(args.yes)?;
     uploads.store(application, project).await?;
     upgrades.run(application).await?;
@@ -194,6 +197,19 @@ async fn release(
         urls::print(application, project, &plan).await;
     }
     Ok(())
+}
+
+fn describe_environment(environment: &Environment) -> String {
+    let description =
+        format!("environment {}: application {}", environment.name, environment.application());
+    match environment.lifetime_ms() {
+        Some(ms) => format!(
+            "{description}, which is removed with its data after {} without a deployment",
+            synod_formats::format_age(ms)
+        ),
+        None if environment.is_protected => format!("{description}, which is protected"),
+        None => description,
+    }
 }
 
 pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {
@@ -297,7 +313,11 @@ fn format_findings(findings: &Findings) -> String {
 
 fn findings_json(project: &Project) -> Value {
     let Findings { refused, ignored } = &project.findings;
-    let findings = json!({ "application": project.name, "refused": refused, "ignored": ignored });
+    let mut findings =
+        json!({ "application": project.name, "refused": refused, "ignored": ignored });
+    if let Some(Environment { name, is_protected, expires_after_ms, .. }) = &project.environment {
+        findings["environment"] = json!({ "name": name, "is_protected": is_protected, "expires_after_ms": expires_after_ms });
+    }
     crate::client::scoped_json(findings, "message")
 }
 
@@ -365,6 +385,10 @@ fn print_plan(
         return;
     }
     print_widenings(plan);
+    project
+        .environment
+        .iter()
+        .for_each(|environment| line!("{}", describe_environment(environment)));
     for path in outside_files {
         line!("uses {path}, which is outside the project");
     }

@@ -43,6 +43,8 @@ pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
 pub(crate) use compose::discover::full_name;
 pub use compose::discover::has_compose_file;
+pub(crate) use compose::environment::EnvironmentFlag;
+pub use compose::environment::ask_for_confirmations;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use everyday::EverydayCommand;
 pub use image_command::ImageArgs;

@@ -29,6 +29,10 @@ const fn action(name: &'static str, subject: Subject, right: Right, handler: Han
     Action { name, subject, right, handler }
 }
 
+/// The actions that change nothing in an application, and so need no confirmation in a protected one.
+pub(super) const HARMLESS: [&str; 5] =
+    ["backup", "ignore-error", "list-backups", "plan-restore", "unignore-error"];
+
 pub(super) static ACTIONS: &[Action] = &[
     action("start", Job, Jobs, |call| Box::pin(services::start(call))),
     action("stop", Job, Jobs, |call| Box::pin(services::stop(call))),

@@ -118,8 +118,11 @@ impl Commit<'_> {
             }
             _ => kind.to_string(),
         });
+        // Synod removes an application by itself for no other reason.
+        let has_expired = self.author.is_synod && matches!(run.kind, RunKind::Removal { .. });
         Ok(Entry {
-            reason,
+            reason: reason
+                .or_else(|| has_expired.then(|| "the environment has expired".to_owned())),
             is_manual: sets_variables || run.number() == 0,
             run: Some(origin),
             ..run_entry(application, run, Verb::Requested)

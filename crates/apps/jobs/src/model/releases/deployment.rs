@@ -56,7 +56,7 @@ fn after_dependencies(mut services: Vec<Service<Job>>) -> Vec<Service<Job>> {
 
 impl Draft<'_> {
     /// Starts a release that changes the `selected` jobs, and carries on with the running release.
-    fn following(
+    pub(super) fn following(
         &self,
         kind: ReleaseKind,
         content: Content<Job>,
@@ -88,6 +88,7 @@ impl Draft<'_> {
     pub fn deployment(&mut self, deployment: &Deployment) -> Result<Wanted, JobError> {
         let application = self.archive.application;
         check_services(application, deployment)?;
+        self.enter_environment(deployment)?;
         self.target.points.settings = deployment.restore_points.clone();
         self.target
             .points
@@ -132,6 +133,7 @@ impl Draft<'_> {
             }
         }
         self.keep_stopped_services(deployment, &current, &mut content);
+        self.keep_own_variables(&mut content, &current, &selected);
 
         let kept = || content.services.iter().filter(|service| !selected.contains(&service.job));
         let is_mounted = |file: &String| {
@@ -252,8 +254,9 @@ impl Draft<'_> {
     ) -> Result<(), JobError> {
         let mut file = name.to_owned();
         let mut advice = synod_advice::file_set_secret(name);
+        let is_own = self.target.environment.as_ref().is_some_and(|one| one.has_own_secret(name));
         if !name.contains('/')
-            && matches!((self.versions.read)(name), Ok(None) | Err(JobError::Denied(_)))
+            && (is_own || matches!((self.versions.read)(name), Ok(None) | Err(JobError::Denied(_))))
         {
             (file, advice) =
                 (secret_file(self.archive.application, name), synod_advice::secret_set(name));
@@ -386,6 +389,14 @@ impl Draft<'_> {
             }
         }
         spec.validate().map_err(JobError::Invalid)?;
+
+        if self.target.environment.is_some() && !variables.is_empty() {
+            content
+                .own_variables
+                .entry(job.to_owned())
+                .or_default()
+                .extend(variables.keys().cloned());
+        }
         Ok(self.following(ReleaseKind::Variables(job.to_owned()), content, [job.to_owned()].into()))
     }
 }

@@ -21,6 +21,8 @@ mod advance;
 mod closure;
 mod deployment;
 mod destination;
+mod environments;
+mod expiry;
 mod finish;
 mod migrations;
 mod operations;
@@ -49,6 +51,7 @@ pub use archive::release_key;
 pub use archive::{Archive, forget_releases, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
+pub use expiry::{EXPIRY_STEP_MAX_MS, Expirer, Expiry, expiry};
 pub use finish::Chores;
 pub use migrations::awaited_seeder;
 pub use passwords::ReplacedPasswords;
@@ -73,7 +76,7 @@ pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
 pub use submit::submit;
-pub use synod_jobs_records::releases::{WayBack, way_back, way_back_from_failure};
+pub use synod_jobs_records::releases::{Environment, WayBack, way_back, way_back_from_failure};
 
 use crate::{JobSnapshot, ReadRange};
 

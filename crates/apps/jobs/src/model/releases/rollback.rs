@@ -1,5 +1,6 @@
 //! Builds the release that returns an application to an earlier one.
 
+use super::environments::inherit_own_variables;
 use super::passwords::ReplacedPasswords;
 use super::plan::runs_the_same;
 use super::points::has_point;
@@ -110,6 +111,8 @@ impl Draft<'_> {
         }
         self.keep_secrets((&mut content, &covered), number)?;
         self.keep_passwords((&mut content, &covered), number)?;
+        // Otherwise the next deployment would bring back the file's password, which was replaced.
+        inherit_own_variables(&mut content, &self.current_content()?);
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
             let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);

@@ -2,6 +2,7 @@
 
 use super::archive::{BYTES_MAX, CHANGES_MAX};
 use super::data_return::TRIAL_ID;
+use super::environments::inherit_own_variables;
 use super::probes::Verification;
 use super::progress::has_completed;
 use super::record::{fingerprint, guarded, put_target};
@@ -127,6 +128,7 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
+            Intent::ResetVariables { job, names } => Some(self.reset_variables(job, names)?),
             Intent::Rollback { to, widen_access, .. } => {
                 let wanted = self.rollback(*to, *widen_access)?;
                 if let Some(Wanted { kind: ReleaseKind::Rollback(goal), .. }) = &wanted {
@@ -208,6 +210,12 @@ impl<'a> Draft<'a> {
                 if content.service(&route.service).is_some() {
                     content.routes.entry(name).or_insert(route);
                 }
+            }
+
+            // The service of a failed release may have returned to the file's value.
+            content.own_variables = settled.own_variables;
+            if let Some(latest) = &self.latest {
+                inherit_own_variables(&mut content, &latest.content);
             }
         }
         Ok(content)

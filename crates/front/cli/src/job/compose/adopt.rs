@@ -80,7 +80,7 @@ pub(in crate::job) fn run(
 ) -> CliResult {
     let DeployArgs { compose: args, connect, .. } = deploy;
     let (project, outside_files) = load::load(file, args)?;
-    scope::enter(&project.name, Some(file), args);
+    scope::enter(&project, file, args);
     super::check_findings(connect, &project)?;
     if deploy.detach {
         return Err("--adopt waits for the services' health, so it cannot take --detach".into());

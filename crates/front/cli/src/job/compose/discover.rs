@@ -1,11 +1,12 @@
 //! Finds the Compose file of the current directory, as `docker compose` does.
 
 use super::ComposeArgs;
-use super::load::{load, read_text};
+use super::environment::{EnvironmentFlag, with_choice};
+use super::load::{load, outline, read_text};
 use crate::CliResult;
 use crate::job::variables::environment;
 use std::path::{Path, PathBuf};
-use synod_compose::{Project, Variables, read_env_file};
+use synod_compose::{Choice, PRODUCTION, Project, Selected, Variables, read_env_file};
 
 /// Docker Compose's file names, in its order of preference.
 const FILE_NAMES: [&str; 4] =
@@ -90,6 +91,7 @@ fn add_local_env_file(args: &mut ComposeArgs, file: &Path) {
     if beside != local && local.is_file() && named_env_files(args, &environment()).is_empty() {
         args.env_files.extend(Some(beside).filter(|path| path.is_file()));
         args.env_files.push(local.to_owned());
+        args.has_implied_env_files = true;
     }
 }
 
@@ -114,46 +116,137 @@ pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
     first
 }
 
-/// Reads `file`, or else the Compose file of the current directory, if there is one. A project with
-/// errors may have only a name.
-pub(in crate::job) fn read_project(
-    file: Option<&Path>,
-    env_files: &[PathBuf],
-) -> CliResult<Option<Project>> {
-    let mut args = ComposeArgs { env_files: env_files.to_vec(), ..ComposeArgs::default() };
-    let Some(file) = file.map(Path::to_owned).or_else(|| find_file(&mut args)) else {
-        return Ok(None);
-    };
+/// Returns `file`, or else the Compose file of the current directory, and adds its overrides to `args`.
+pub(super) fn locate(file: Option<&Path>, args: &mut ComposeArgs) -> Option<PathBuf> {
+    let file = file.map(Path::to_owned).or_else(|| find_file(args))?;
     // `load` announces an override file that it finds itself.
     args.overrides.extend(override_file(&file).filter(|_| !args.no_override));
-    let (project, _) = load(&file, &args)?;
-    match project.findings.refused.first().filter(|_| project.name.is_empty()) {
-        Some(finding) => Err(format!(
-            "cannot read the application's name from {}: {finding}; name the application with -p",
-            file.display()
-        )),
-        None => Ok(Some(project)),
+    Some(file)
+}
+
+/// The flags with which a command other than `deploy` finds its application.
+#[derive(Clone, Copy, Default)]
+pub(in crate::job) struct Search<'a> {
+    pub application: Option<&'a str>,
+    pub environment: Option<&'a str>,
+    pub file: Option<&'a Path>,
+    pub env_files: &'a [PathBuf],
+    /// Whether the command may take production for a missing environment, because it changes nothing.
+    pub is_reading: bool,
+}
+
+/// The application that a command's bare names refer to.
+#[derive(Default)]
+pub(in crate::job) struct Found {
+    pub application: Option<String>,
+    /// Its environment, if one is selected.
+    pub environment: Option<String>,
+    /// Its Compose file, if that is at hand. A project with errors may have only a name.
+    pub project: Option<Project>,
+    /// Set if there is no application, and the command must not look in all of them. It says what to do.
+    pub unselected: Option<String>,
+}
+
+impl Search<'_> {
+    /// Returns `None` if there is no Compose file, or it is another project's.
+    fn in_file(&self) -> CliResult<Option<Found>> {
+        let mut args = ComposeArgs { env_files: self.env_files.to_vec(), ..ComposeArgs::default() };
+        let Some(file) = locate(self.file, &mut args) else { return Ok(None) };
+        let is_optional = self.application.is_some() && self.file.is_none();
+
+        let outline = match outline(&file, &args, &environment()) {
+            Err(_) if is_optional => None,
+            outline => outline?,
+        };
+        let is_own = |name: &str| {
+            outline
+                .as_ref()
+                .is_some_and(|it| it.project == name || it.environment_of(name).is_some())
+        };
+        if is_optional && !self.application.is_some_and(is_own) {
+            return Ok(None);
+        }
+
+        args.project_name = self.application.map(str::to_owned);
+        args.environment = self.environment.map(str::to_owned);
+        if let Some(outline) = &outline
+            && let Selected::Missing(advice) =
+                with_choice(self.application, self.environment, |choice| outline.select(choice))?
+        {
+            match self.application {
+                Some(_) => return Ok(None),
+                None if self.is_reading => args.environment = Some(PRODUCTION.into()),
+                None => return Ok(Some(Found { unselected: Some(advice), ..Found::default() })),
+            }
+        }
+
+        let (project, _) = load(&file, &args)?;
+        match project.findings.refused.first().filter(|_| project.name.is_empty()) {
+            Some(_) if self.application.is_some() => Ok(None),
+            Some(finding) => Err(format!(
+                "cannot read the application's name from {}: {finding}; name the application with -p",
+                file.display()
+            )),
+            None => Ok(Some(Found {
+                application: Some(project.name.clone()),
+                environment: project.environment.as_ref().map(|one| one.name.clone()),
+                project: Some(project),
+                unselected: None,
+            })),
+        }
+    }
+
+    pub fn run(&self) -> CliResult<Found> {
+        // Compose takes an empty variable for an unset one.
+        let variable = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| !name.is_empty());
+        match self.in_file() {
+            Ok(Some(found)) => return Ok(found),
+            // The variable names the application of a file that cannot be read.
+            Err(_) if variable.is_some() && self.file.is_none() && !self.names_environment() => {}
+            Err(error) => return Err(error),
+            Ok(None) => {}
+        }
+
+        let environment = with_choice(self.application, self.environment, |choice| {
+            choice.name().map(|name| name.map(str::to_owned))
+        })?;
+        // That variable names the project, and so never contradicts the environment.
+        let given = self.application.or(variable.as_deref());
+        let choice = Choice { application: given, flag: environment.as_deref(), variable: None };
+        let application = choice.application_without_file()?;
+
+        let advice = "an environment is selected, but this directory has no Compose file: name the project with -p";
+        if application.is_none() && self.environment.is_some() {
+            return Err(advice.into());
+        }
+        let is_unselected = application.is_none() && environment.is_some() && !self.is_reading;
+        let unselected = is_unselected.then(|| advice.to_owned());
+        Ok(Found { application, environment, project: None, unselected })
+    }
+
+    fn names_environment(&self) -> bool {
+        with_choice(None, self.environment, |choice| choice.flag.or(choice.variable).is_some())
     }
 }
 
 /// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here or of
 /// `COMPOSE_PROJECT_NAME`. Any other name is a full one. It asks no node, so it works without a quorum.
-pub(crate) fn full_name(name: &str) -> String {
+pub(crate) fn full_name(name: &str, flag: &EnvironmentFlag) -> CliResult<String> {
     if let Some((application, service)) = name.split_once('/') {
-        return synod_jobs_records::qualified_name(application, service);
+        return Ok(synod_jobs_records::qualified_name(application, service));
     }
 
-    if let Ok(Some(project)) = read_project(None, &[]) {
-        let service = project.services.into_iter().find(|service| service.name == name);
-        return service.map_or(name.into(), |service| service.job.name);
-    }
-
-    match std::env::var("COMPOSE_PROJECT_NAME") {
-        Ok(application)
-            if !application.is_empty() && !name.starts_with(&format!("{application}-")) =>
-        {
+    let search =
+        Search { environment: flag.name.as_deref(), is_reading: true, ..Search::default() };
+    Ok(match search.run() {
+        Ok(Found { project: Some(project), .. }) => {
+            let service = project.services.into_iter().find(|service| service.name == name);
+            service.map_or(name.into(), |service| service.job.name)
+        }
+        Ok(Found { application: Some(application), .. }) => {
             synod_jobs_records::qualified_name(&application, name)
         }
+        Err(error) if search.names_environment() => return Err(error),
         _ => name.into(),
-    }
+    })
 }

@@ -2,13 +2,16 @@
 
 use super::ComposeArgs;
 use super::discover::{named_env_files, override_files};
+use super::environment::with_choice;
 use crate::CliResult;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use synod_cli_base::{input, note};
-use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
+use synod_compose::{
+    FILE_BYTES_MAX, Input, Outline, PathKind, Project, Selected, Source, Variables,
+};
 
 /// Reads a text file. Returns `None` if it does not exist.
 pub(super) fn read_text(path: &Path) -> CliResult<Option<String>> {
@@ -81,60 +84,117 @@ fn outside(directory: &Path, paths: impl IntoIterator<Item = PathBuf>) -> BTreeS
         .collect()
 }
 
-/// Returns the project, and the files from outside its directory that it uses. Its author may not be
-/// the user, who may read more. Files that the user has named are left out.
-pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTreeSet<String>)> {
-    load_in(file, args, &crate::job::variables::environment())
+/// A project's files, before any environment has added its own.
+struct Files {
+    directory: PathBuf,
+    compose: Vec<(String, String)>,
+    variables: Vec<(String, String)>,
+    /// The paths of those that the user has not named.
+    implied: Vec<PathBuf>,
 }
 
-/// Like [`load`], with these variables in the place of the process's.
-pub(super) fn load_in(
+impl Files {
+    fn read(file: &Path, args: &ComposeArgs, environment: &Variables) -> CliResult<Files> {
+        let mut paths = vec![file.to_owned()];
+        paths.extend(args.overrides.iter().cloned());
+        paths.extend(implied_overrides(file, args).into_iter().next());
+        let compose = read_all(&paths)?;
+
+        // The directory's name must not be `..`, and a link to the file must not change it.
+        let path_error = |e: std::io::Error| format!("{}: {e}", file.display());
+        let mut directory = std::path::absolute(file).map_err(path_error)?;
+        directory.pop();
+        if directory.iter().any(|part| part == "..") {
+            directory = directory.canonicalize().map_err(path_error)?;
+        }
+
+        let mut env_paths = named_env_files(args, environment);
+        if env_paths.is_empty() {
+            env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
+        }
+        let mut implied = paths.split_off(1 + args.overrides.len());
+        implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
+        implied.extend(args.implied_files.iter().cloned());
+
+        Ok(Files { directory, compose, variables: read_all(&env_paths)?, implied })
+    }
+
+    /// Calls `work` with these files as its input. Also returns the paths of the other files that it reads.
+    fn with_input<T>(
+        &self,
+        args: &ComposeArgs,
+        environment: &Variables,
+        work: impl FnOnce(Input<'_>) -> T,
+    ) -> (T, Vec<PathBuf>) {
+        let used = RefCell::new(Vec::new());
+        let result = work(Input {
+            files: &self.compose,
+            directory: &self.directory.to_string_lossy(),
+            project_name: args.project_name.as_deref(),
+            profiles: &args.profiles,
+            environment,
+            env_files: &self.variables,
+            read_file: &|path: &str| {
+                used.borrow_mut().push(path.into());
+                read_text(Path::new(path))
+            },
+            path_kind: &path_kind,
+        });
+        (result, used.into_inner())
+    }
+}
+
+/// Returns the override files that apply without being named. Only the first is read.
+fn implied_overrides(file: &Path, args: &ComposeArgs) -> Vec<PathBuf> {
+    if args.overrides.is_empty() && !args.no_override { override_files(file) } else { Vec::new() }
+}
+
+/// Returns the project's name and environments, unless its files cannot be parsed.
+pub(super) fn outline(
     file: &Path,
     args: &ComposeArgs,
     environment: &Variables,
-) -> CliResult<(Project, BTreeSet<String>)> {
-    let mut paths = vec![file.to_owned()];
-    paths.extend(args.overrides.iter().cloned());
-    if paths.len() == 1
-        && !args.no_override
-        && let [path, others @ ..] = override_files(file).as_slice()
-    {
+) -> CliResult<Option<Outline>> {
+    let files = Files::read(file, args, environment)?;
+    Ok(files.with_input(args, environment, |input| synod_compose::outline(&input)).0)
+}
+
+/// Returns the project in the selected environment, and the files from outside its directory that it
+/// uses. Its author may not be the user, who may read more. Files that the user has named are left out.
+pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTreeSet<String>)> {
+    if let [path, others @ ..] = implied_overrides(file, args).as_slice() {
         note(&format!("also reading {}; --no-override skips it", path.display()));
         for other in others {
             note(&format!("warning: skipping {}: only one override file is read", other.display()));
         }
-        paths.push(path.clone());
     }
-    let files = read_all(&paths)?;
-    // The directory's name must not be `..`, and a link to the file must not change it.
-    let path_error = |e: std::io::Error| format!("{}: {e}", file.display());
-    let mut directory = std::path::absolute(file).map_err(path_error)?;
-    directory.pop();
-    if directory.iter().any(|part| part == "..") {
-        directory = directory.canonicalize().map_err(path_error)?;
-    }
-    let mut env_paths = named_env_files(args, environment);
-    if env_paths.is_empty() {
-        env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
-    }
-    let mut implied = paths.split_off(1 + args.overrides.len());
-    implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
-    implied.extend(args.implied_files.iter().cloned());
-    let used = RefCell::new(implied);
-    let project = synod_compose::read(&Input {
-        files: &files,
-        directory: &directory.to_string_lossy(),
-        project_name: args.project_name.as_deref(),
-        profiles: &args.profiles,
-        environment,
-        env_files: &read_all(&env_paths)?,
-        read_file: &|path: &str| {
-            used.borrow_mut().push(path.into());
-            read_text(Path::new(path))
-        },
-        path_kind: &path_kind,
-    });
-    let used = used.into_inner().into_iter().chain(sources(&project).map(PathBuf::from));
-    let outside_files = outside(&directory, used);
+
+    let environment = &crate::job::variables::environment();
+    let files = Files::read(file, args, environment)?;
+    let has_named_env_files =
+        !args.has_implied_env_files && !named_env_files(args, environment).is_empty();
+
+    let read = |input: Input<'_>| {
+        let Some(outline) = synod_compose::outline(&input) else {
+            return Ok(synod_compose::read(&input));
+        };
+
+        let (application, flag) = (args.project_name.as_deref(), args.environment.as_deref());
+        match with_choice(application, flag, |choice| outline.select(choice))? {
+            Selected::Whole => Ok(synod_compose::read(&input)),
+            Selected::Missing(advice) => Err(advice),
+            Selected::One(selection) => {
+                let keeps_files =
+                    has_named_env_files || args.has_implied_env_files && selection.is_production();
+                let env_files = if keeps_files { input.env_files } else { &[] };
+                Ok(synod_compose::read_environment(&Input { env_files, ..input }, &selection))
+            }
+        }
+    };
+    let (project, used) = files.with_input(args, environment, read);
+    let project: Project = project?;
+
+    let used = files.implied.into_iter().chain(used).chain(sources(&project).map(PathBuf::from));
+    let outside_files = outside(&files.directory, used);
     Ok((project, outside_files))
 }

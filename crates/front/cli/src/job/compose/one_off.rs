@@ -14,8 +14,8 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use synod_cli_base::note;
 use synod_client::SessionOptions;
-use synod_jobs_client::JobClient;
-use synod_jobs_records::releases::secret_file;
+use synod_jobs_records::api::Subjects;
+use synod_jobs_records::releases::{Environment, secret_file};
 use synod_jobs_records::{Job, Scope};
 
 /// A service, and the options with which to read its file.
@@ -81,10 +81,11 @@ impl Undeployed {
         }
         docker_data::check(&mut project, &view, &deploy.compose).await;
         check_findings(connect, &project)?;
+        with_timeout(connect, jobs.confirm(&Subjects::application(&name))).await?;
         uploads.store(application, &project).await?;
 
         let mut job = project.selected().next().ok_or("the service has left the file")?.job.clone();
-        provide_secrets(connect, &jobs, &uploads, &mut job).await?;
+        provide_secrets(application, project.environment.as_ref(), &uploads, &mut job).await?;
         Ok(job)
     }
 }
@@ -107,8 +108,8 @@ async fn deploy_aside(file: &Path, deploy: &DeployArgs) -> CliResult {
 
 /// Creates the secrets that the cluster lacks. The others keep their values, which services may use.
 async fn provide_secrets(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
+    Application { connect, jobs, .. }: Application<'_>,
+    environment: Option<&Environment>,
     uploads: &Uploads,
     job: &mut Job,
 ) -> CliResult {
@@ -117,7 +118,8 @@ async fn provide_secrets(
         let stored = connect.in_time(client.read_uncached(file)).await;
         let Some(value) = value else {
             // As in a release, a bare name that is no readable file is a secret of the application.
-            if !file.contains('/') && !matches!(stored, Ok(Some(_))) {
+            let is_own = environment.is_some_and(|environment| environment.has_own_secret(file));
+            if !file.contains('/') && (is_own || !matches!(stored, Ok(Some(_)))) {
                 let own = secret_file(job.application_name(), file);
                 job.rebind_file(file, &own, 0);
             }

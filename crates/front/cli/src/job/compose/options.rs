@@ -66,6 +66,9 @@ pub(in crate::job) struct ComposeArgs {
     /// Application name [default: `name` in the file, or the name of its directory]
     #[arg(long, short, value_name = "NAME", help_heading = "Compose files")]
     pub project_name: Option<String>,
+    /// Environment of the project, such as staging; also --env NAME [env: SYNOD_ENV=]
+    #[arg(long, value_name = "NAME", help_heading = "Compose files")]
+    pub environment: Option<String>,
     /// Also run the services in this profile
     #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
     pub profiles: Vec<String>,
@@ -96,6 +99,9 @@ pub(in crate::job) struct ComposeArgs {
     // The files that the project's `.env` has selected, and not the user.
     #[arg(skip)]
     pub implied_files: Vec<PathBuf>,
+    // Whether `env_files` has the `.env` files that were found, and none that the user has named.
+    #[arg(skip)]
+    pub has_implied_env_files: bool,
 }
 
 impl ComposeArgs {

@@ -4,12 +4,12 @@ use super::ComposeArgs;
 use super::discover::{
     default_file, find_file, has_compose_file, listed_files, named_env_files, override_file,
 };
-use super::load::load_in;
+use super::load::outline;
 use crate::job::variables::environment;
 use std::path::{Path, PathBuf};
 use synod_advice::{quote, quote_path};
 use synod_cli_base::scope;
-use synod_compose::Variables;
+use synod_compose::{Project, Variables, environment_application};
 use synod_jobs_records::{DEFAULT_APPLICATION, Job};
 
 fn is_set(variable: &str) -> bool {
@@ -23,12 +23,16 @@ fn implied_file() -> Option<PathBuf> {
 
 /// Returns whether a bare command picks this application. The variables may have been set for this
 /// command alone, so it must do so both with and without them.
-fn is_implied(application: &str) -> bool {
+fn is_implied(application: &str, selected: Option<&str>) -> bool {
     let Some(file) = implied_file() else { return false };
     let overrides = Vec::from_iter(override_file(&file));
     let args = ComposeArgs { overrides, ..ComposeArgs::default() };
     [Variables::new(), environment()].iter().all(|variables| {
-        load_in(&file, &args, variables).is_ok_and(|(project, _)| project.name == application)
+        let Ok(Some(outline)) = outline(&file, &args, variables) else { return false };
+        match selected {
+            Some(name) => environment_application(&outline.project, name) == application,
+            None => outline.project == application && outline.declared.is_empty(),
+        }
     })
 }
 
@@ -59,17 +63,31 @@ fn profiles(args: &ComposeArgs) -> Vec<String> {
 }
 
 /// Sets the application and the files of all later advice.
-pub(super) fn enter(application: &str, file: Option<&Path>, args: &ComposeArgs) {
+pub(super) fn enter(project: &Project, file: &Path, args: &ComposeArgs) {
+    let selected = project.environment.as_ref().map(|one| one.name.as_str());
+    update((&project.name, selected), Some(file), args);
+}
+
+/// `selected` is the application's environment.
+fn update((application, selected): (&str, Option<&str>), file: Option<&Path>, args: &ComposeArgs) {
     // A file that cannot be read may leave the application without a name.
     let name = (!application.is_empty()).then(|| quote(application, "NAME"));
-    let flag = name.as_ref().filter(|_| !is_implied(application)).map(|name| format!("-p {name}"));
+    let flag = name
+        .as_ref()
+        .filter(|_| !is_implied(application, selected))
+        .map(|name| format!("-p {name}"));
+    // The long spelling is the one that `exec` and `run` cannot take for a variable.
+    let flags = flag
+        .into_iter()
+        .chain(selected.map(|name| format!("--environment {}", quote(name, "NAME"))));
     let compose = file.map(|file| deploy_arguments(file, args)).unwrap_or_default();
-    let env_files = named_env_files(args, &environment());
+    let mut env_files = named_env_files(args, &environment());
+    env_files.retain(|_| selected.is_none() || !args.has_implied_env_files);
     let env_flags = env_files.iter().map(|path| format!("--env-file {}", quote_path(path)));
 
     scope::update(|scope| {
         scope.name = name;
-        scope.application = Vec::from_iter(flag);
+        scope.application = flags.collect();
         scope.environment = env_flags.collect();
         scope.compose = compose;
     });
@@ -77,15 +95,19 @@ pub(super) fn enter(application: &str, file: Option<&Path>, args: &ComposeArgs) 
 
 /// Turns later advice to an application that an argument has named, whose files are unknown.
 pub(in crate::job) fn enter_other(application: &str) {
-    enter(application, None, &ComposeArgs::default());
+    update((application, None), None, &ComposeArgs::default());
     scope::update(|scope| scope.environment.clear());
 }
 
 /// Like [`enter`], with the options of an everyday command.
-pub(in crate::job) fn enter_application(name: &str, file: Option<&Path>, env_files: &[PathBuf]) {
+pub(in crate::job) fn enter_application(
+    application: (&str, Option<&str>),
+    file: Option<&Path>,
+    env_files: &[PathBuf],
+) {
     let mut args = ComposeArgs { env_files: env_files.to_vec(), ..ComposeArgs::default() };
     let file = file.map(Path::to_owned).or_else(|| find_file(&mut args));
-    enter(name, file.as_deref(), &args);
+    update(application, file.as_deref(), &args);
 }
 
 /// Returns the word by which an advised everyday command finds this job, and no namesake.

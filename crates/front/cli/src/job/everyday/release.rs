@@ -2,13 +2,13 @@
 
 use super::changes::find_running_service;
 use super::releases::{parse_version, print_differences};
-use super::target::{Finder, Intent, ProjectArgs};
+use super::target::{Finder, FoundJob, Intent, ProjectArgs};
 use crate::CliResult;
 use crate::job::follow::{print_notices, print_widenings};
 use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_changes::differences::{compare, route_notes};
 use synod_cli_base::{line, note, printable};
 use synod_formats::format_timestamp_ms;
@@ -226,8 +226,48 @@ pub struct EnvArgs {
     /// Remove a variable
     #[arg(long, value_name = "NAME")]
     unset: Vec<String>,
+    /// In an environment, let the next deployment apply the Compose file's value again
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["set", "unset"])]
+    reset: Vec<String>,
     #[command(flatten)]
     project: ProjectArgs,
+}
+
+/// Returns the names of a job's variables that belong to its environment, or `None` if it is in none.
+async fn own_variables(finder: &Finder, job: &FoundJob) -> CliResult<Option<BTreeSet<String>>> {
+    let application = job.application().to_owned();
+    let jobs = finder.jobs.scoped(Scope::Application(application.clone()));
+    let view = with_timeout(&finder.connect, jobs.view()).await?;
+
+    let target = view.targets.get(&application).map(|stored| &stored.record);
+    let Some(target) = target.filter(|target| target.environment.is_some()) else {
+        return Ok(None);
+    };
+
+    let number = target.release.as_ref().map(releases::Run::number);
+    let request = ReleasesRequest { application, number, with_source: false };
+    let newest = with_timeout(&finder.connect, finder.jobs.releases(&request)).await?.pop();
+    let names =
+        newest.and_then(|mut status| status.release.content.own_variables.remove(&job.name));
+    Ok(Some(names.unwrap_or_default()))
+}
+
+async fn print_variables(finder: &Finder, job: &FoundJob) -> CliResult {
+    let own = own_variables(finder, job).await?;
+
+    for (name, value) in &job.spec().env {
+        let mut object = json!({ "name": name, "value": value });
+        if let Some(own) = &own {
+            object["belongs_to_environment"] = own.contains(name).into();
+        }
+        finder.connect.print(object, format!("{name}={value}"));
+    }
+
+    if let Some(own) = own.filter(|own| !own.is_empty()) {
+        let names = Vec::from_iter(own).join(", ");
+        note(&format!("these belong to the environment, and override the Compose file: {names}"));
+    }
+    Ok(())
 }
 
 impl EnvArgs {
@@ -235,26 +275,35 @@ impl EnvArgs {
         let finder = self.project.open(Intent::Change).await?;
         let mut variables = BTreeMap::from_iter(self.unset.into_iter().map(|name| (name, None)));
         variables.extend(self.set.into_iter().map(|(name, value)| (name, Some(value))));
-        if variables.is_empty() {
-            for (name, value) in &finder.find(&self.target).await?.only_job("env")?.spec().env {
-                finder
-                    .connect
-                    .print(json!({ "name": name, "value": value }), format!("{name}={value}"));
-            }
-            return Ok(());
+        if variables.is_empty() && self.reset.is_empty() {
+            return print_variables(&finder, finder.find(&self.target).await?.only_job("env")?)
+                .await;
         }
+
         let job = find_running_service(&finder, &self.target, "env").await?;
         if job.application() == synod_jobs_records::DEFAULT_APPLICATION {
             return Err("a service without an application has no releases: use `synod deploy SERVICE --env NAME=VALUE`".into());
         }
+
+        let undo = variables.keys().fold(synod_advice::env(job.target()), |command, name| {
+            command.option("--reset", Some(name))
+        });
+        let is_kept = self.reset.is_empty() && own_variables(&finder, &job).await?.is_some();
+        let intent = match self.reset.is_empty() {
+            true => releases::Intent::SetVariables { job: job.name.clone(), variables },
+            false => releases::Intent::ResetVariables { job: job.name.clone(), names: self.reset },
+        };
+
         let application = finder.whole(job.application());
-        let plan = application
-            .submit(releases::Intent::SetVariables { job: job.name.clone(), variables }, false)
-            .await?;
+        let plan = application.submit(intent, false).await?;
         print_widenings(&plan);
         print_notices(&plan);
         application.follow(&plan, false).await?;
-        note("the next `synod deploy` applies the Compose file's variables again");
+
+        match is_kept {
+            true => note(&format!("later deployments keep this change, until {undo}")),
+            false => note("the next `synod deploy` applies the Compose file's variables again"),
+        }
         Ok(())
     }
 }

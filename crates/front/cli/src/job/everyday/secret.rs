@@ -16,6 +16,7 @@ use synod_client::{Session, SessionOptions};
 use synod_compose::read_secrets;
 use synod_formats::decode_text;
 use synod_jobs_placement::validate_name;
+use synod_jobs_records::api::Subjects;
 use synod_jobs_records::releases::secret_file;
 
 const USAGE: &str = "expected NAME=VALUE, or NAME with the value on stdin, or NAME FILE";
@@ -111,6 +112,11 @@ impl SecretCommand {
         let finder = project.open(Intent::Change).await?;
         let application = finder.application()?.to_owned();
         validate_name("application", &application)?;
+        // The job API does not see a write of a file.
+        if !matches!(self, SecretCommand::List(_)) {
+            let subjects = Subjects::application(&application);
+            with_timeout(&finder.connect, finder.jobs.confirm(&subjects)).await?;
+        }
         // Typing may take longer than a session lasts.
         let values = match &self {
             SecretCommand::Set { words, from_file, .. } => {

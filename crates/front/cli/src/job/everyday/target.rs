@@ -6,7 +6,8 @@
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::ComposeArgs;
-use crate::job::compose::discover::read_project;
+use crate::job::compose::discover::{Found, Search, has_compose_file};
+use crate::job::compose::environment::EnvironmentFlag;
 use crate::job::compose::one_off::Undeployed;
 use crate::job::compose::scope::{enter_application, enter_other, target_of};
 use crate::job::follow::Application;
@@ -17,7 +18,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 pub(super) use synod_changes::{label, short_name};
 use synod_cli_base::note;
-use synod_compose::Project;
+use synod_compose::{PRODUCTION, Project};
 use synod_jobs_client::JobClient;
 use synod_jobs_records::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, qualified_name};
 
@@ -31,6 +32,8 @@ pub struct ProjectArgs {
     /// Application [env: COMPOSE_PROJECT_NAME=] [default: that of the Compose file in the current directory]
     #[arg(long, short, visible_alias = "application", value_name = "NAME")]
     project_name: Option<String>,
+    #[command(flatten)]
+    environment: EnvironmentFlag,
     /// Compose file that names the application
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -56,27 +59,27 @@ impl ProjectArgs {
             return Err("--project-name is empty: name the application".into());
         }
 
-        // Compose takes an empty variable for an unset one.
-        let variable = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| !name.is_empty());
-        let given = self.project_name.clone().or(variable);
-        if given.as_ref().is_some_and(|name| name.contains(':')) {
+        if self.project_name.as_ref().is_some_and(|name| name.contains(':')) {
             return Err("-p names the application; `synod port-forward` reaches a port".into());
         }
-        let project = read_project(self.file.as_deref(), &self.env_files);
-        if !self.env_files.is_empty() && matches!(project, Ok(None)) {
+
+        let search = Search {
+            application: self.project_name.as_deref(),
+            environment: self.environment.name.as_deref(),
+            file: self.file.as_deref(),
+            env_files: &self.env_files,
+            is_reading: intent == Intent::Read,
+        };
+        let Found { application, environment, project, unselected } = search.run()?;
+        if !self.env_files.is_empty() && self.file.is_none() && !has_compose_file() {
             note("--env-file is ignored, because there is no Compose file");
         }
-        let project = match (project, &given) {
-            (project, _) if self.file.is_some() => project?,
-            (project, Some(name)) => project.ok().flatten().filter(|project| project.name == *name),
-            (project, None) => project?,
-        };
-        let application = given.or_else(|| Some(project.as_ref()?.name.clone()));
         if let Some(name) = &application {
-            enter_application(name, self.file.as_deref(), &self.env_files);
+            enter_application((name, environment.as_deref()), search.file, search.env_files);
         }
+
         let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
-        Ok(Finder { connect, jobs, intent, application, project })
+        Ok(Finder { connect, jobs, intent, application, environment, project, unselected })
     }
 
     /// Returns the service that a word names, if the Compose file has it and no deployment keeps it current.
@@ -107,6 +110,7 @@ impl ProjectArgs {
 
         let args = ComposeArgs {
             project_name: Some(application.to_owned()),
+            environment: finder.environment.clone(),
             profiles: profiles.cloned().unwrap_or_default(),
             env_files: self.env_files.clone(),
             ..ComposeArgs::default()
@@ -284,15 +288,24 @@ pub(super) struct Finder {
     intent: Intent,
     /// The application that bare names refer to.
     application: Option<String>,
+    /// That application's environment, if one is selected.
+    environment: Option<String>,
     /// That application's Compose file, if it is at hand.
     project: Option<Project>,
+    /// See [`Found::unselected`].
+    unselected: Option<String>,
 }
 
 impl Finder {
     /// Returns the application that bare names refer to, for a command that needs one.
     pub fn application(&self) -> CliResult<&str> {
+        self.check_selected()?;
         let missing = "name the application with -p, because this directory has no Compose file";
         Ok(self.application.as_deref().ok_or(missing)?)
+    }
+
+    fn check_selected(&self) -> CliResult {
+        self.unselected.clone().map_or(Ok(()), Err)
     }
 
     pub fn whole<'a>(&'a self, application: &'a str) -> Application<'a> {
@@ -334,7 +347,10 @@ impl Finder {
     pub async fn find(&self, word: &str) -> CliResult<Selection> {
         let Target { application, name, instance } = Target::parse(word)?;
         let selection = match application.or(self.application.as_deref()) {
-            None => find_anywhere(&self.read(None).await?, name, self.intent)?,
+            None => {
+                self.check_selected()?;
+                find_anywhere(&self.read(None).await?, name, self.intent)?
+            }
             Some(owner) => self.find_in(owner, name, application.is_none()).await?,
         };
 
@@ -375,7 +391,10 @@ impl Finder {
             false => format!("{application} has no service {name:?}; it has {}", list(&jobs)),
         };
         if is_bare && let Ok(other) = find_anywhere(&self.read(None).await?, name, self.intent) {
-            if self.intent == Intent::Read {
+            // Production's service is no stand-in for one that staging lacks.
+            if self.intent == Intent::Read
+                && self.environment.as_deref().is_none_or(|name| name == PRODUCTION)
+            {
                 return Ok(other);
             }
             let job = &other.jobs[0];
@@ -401,6 +420,7 @@ impl Finder {
         if !words.is_empty() {
             return Ok(selections);
         }
+        self.check_selected()?;
         match (&self.application, self.intent) {
             (Some(name), _) => {
                 let selection = whole_application(&self.read(Some(name)).await?, name);
