@@ -12,6 +12,7 @@ from examples import CHECKS, ROOT, STAGES, blocks, pages_with_examples, stage_fi
 WITHOUT_PYTHON = {
     "access-log",
     "behind-a-proxy",
+    "environments",
     "failover",
     "history",
     "moving-in",

@@ -7,6 +7,7 @@ use synod_cli_base::access::PASSWORD_VARIABLE;
 const PASSED_TO_CHILDREN: [&str; 14] = [
     PASSWORD_VARIABLE,
     "SYNOD_CONTEXT",
+    "SYNOD_ENV",
     "SYNOD_CREDENTIAL",
     "SYNOD_REGISTRY_MIRRORS",
     "SYNOD_SSH",

@@ -498,7 +498,7 @@ def has_certificate(context: ssl.SSLContext, host: str) -> bool:
 
 def ci_steps() -> list[str]:
     """Returns the commands of the manual's workflow."""
-    workflow = (ROOT / "docs/use/releases.md").read_text().split("```yaml\n# .github")[1].split("```")[0]
+    workflow = (ROOT / "docs/use/environments.md").read_text().split("```yaml\n# .github")[1].split("```")[0]
     return re.findall(r"^ *(?:- )?run: (synod .*)$", workflow, re.MULTILINE)
 
 
@@ -508,18 +508,19 @@ def preview(shop: Shop) -> None:
         listed = synod("get", "--prefix", "--keys-only", "", AS_ROOT).split()
         return {key for key in listed if name in key and "synod-logs" not in key}
 
-    name = shop.name = "shop-pr-7"
+    name, shop.name = "shop-pr-7", "shop"
     host = "pr-7.preview.example"
     context = pebble.start_pebble(3600)
     wait_for("the DNS server", lambda: pebble.point(host, BALANCER))
     start_balancer(*pebble.OPTIONS)
     synod("role", "grant-application", "ci", "shop-pr-*", "--image=box", "--host=*.preview.example", AS_ROOT)
-    shop.write(1, hosts=["pr-${PR}.preview.example"], site={"certificate": "auto"})
+    top: dict[str, Any] = {"x-synod": {"environments": {"pr-*": {"shares": ["password"]}}}}
+    shop.write(1, hosts=["${SYNOD_ENV}.preview.example"], site={"certificate": "auto"}, **top)
     author = ["-c", "user.name=ci", "-c", "user.email=ci@example.com"]
     for command in (["init"], ["add", "compose.yaml"], [*author, "commit", "-m", "Add the shop"]):
         run("git", *command)
     deploy, remove = ci_steps()
-    variables = os.environ | {"PR": "7"}
+    variables = os.environ | {"SYNOD_ENV": "pr-7"}
     for _ in range(2):
         run("sh", "-c", deploy, env=variables)
         wait_for("a certificate", lambda: has_certificate(context, host), 60)

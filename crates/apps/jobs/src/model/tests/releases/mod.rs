@@ -3,6 +3,7 @@
 mod access;
 mod closure;
 mod data;
+mod environments;
 mod history;
 mod ports;
 mod probes;
