@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use synod_cli_base::access::PASSWORD_VARIABLE;
 
 /// Variables that Synod's commands pass to their child processes, which may be nodes.
-const PASSED_TO_CHILDREN: [&str; 14] = [
+const PASSED_TO_CHILDREN: [&str; 15] = [
     PASSWORD_VARIABLE,
     "SYNOD_CONTEXT",
     "SYNOD_ENV",
