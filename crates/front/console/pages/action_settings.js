@@ -17,12 +17,12 @@ const list_of = (names) => (names ? names.split(", ") : []);
 const restart_input = (services) => (services ? [["restart", "Apply it", [[services, `Now: restart ${services}`], ["", "Later: restart nothing"]]]] : []);
 
 /** Sets a secret, and restarts the chosen services. @param {import("./action_dialog.js").Params} params */
-async function set_secret({ name, key = "", value = "", restart, request = "" }) {
-  const receipt = await send("set-secret", { name, key, value });
+async function set_secret({ name, key = "", value = "", restart, request = "", confirm = "" }) {
+  const receipt = await send("set-secret", { name, key, value, confirm });
   if (!restart) return receipt;
   const goals = [];
   for (const [i, job] of list_of(restart).entries()) {
-    const { follow } = await send("restart", { name: job, request }).catch((error) => {
+    const { follow } = await send("restart", { name: job, request, confirm }).catch((error) => {
       throw new Error(`The secret is set, but ${list_of(restart).slice(i).join(", ")} may still use the old value: ${error_message(error)}`);
     });
     goals.push(follow?.["jobs"]);
