@@ -44,7 +44,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ]),
     // Decisions: pure code that turns records into writes.
     ("4c", &[
-        "adoption", "compose", "jobs", "remedies", "sim",
+        "adoption", "compose", "jobs", "jobs-rules", "remedies", "sim",
     ]),
     // Parts: stores and work that services use.
     ("4d", &[
@@ -85,6 +85,7 @@ const WITHIN_LAYERS: &[(&str, &[&str])] = &[
     ("kv-runtime", &["kv-replica"]),
     ("kv-services", &["kv-replica", "kv-runtime"]),
     ("adoption", &["compose"]),
+    ("jobs", &["jobs-rules"]),
     ("remedies", &["jobs"]),
     ("backup", &["s3"]),
     ("cli", &["cli-operations"]),
@@ -112,6 +113,7 @@ pub const PURE: &[&str] = &[
     "jobs-network",
     "jobs-placement",
     "jobs-records",
+    "jobs-rules",
     "s3-placement",
     "s3-md5",
     "oci",

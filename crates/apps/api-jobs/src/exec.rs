@@ -22,9 +22,9 @@ use synod_jobs::exec::{
     Builtin, ExecRequest, Shell, ShellsRequest, VolumeOperation, VolumeRequest,
 };
 use synod_jobs::logs::parse_run;
-use synod_jobs::model::volumes::standby::keeps_standby;
 use synod_jobs::{Scope, Visibility, VolumeId, exec, now_ms};
 use synod_jobs_placement::validate_name;
+use synod_jobs_rules::standby::status::keeps_standby;
 use synod_kv_coordination::{
     AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access, worker_name,
 };

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_http::{Caller, Request, Router, query_param, respond};
 use synod_jobs::{JobSnapshot, NodeStatus, Visibility, now_ms};
+use synod_jobs_rules::status::detail::job_detail;
 use synod_kv_services::Keyspace;
 
 /// Registers the jobs page.
@@ -66,7 +67,7 @@ fn detail(view: &JobSnapshot, visibility: Visibility<'_>, job: &str) -> Option<V
     view.jobs
         .get(job)
         .filter(|stored| visibility.includes(stored.record.job.application_name()))?;
-    let mut detail = view.detail(job, now_ms())?;
+    let mut detail = job_detail(view, job, now_ms())?;
     limit_reason(view, visibility, job, &mut detail.pending_reason);
     serde_json::to_value(&detail).ok()
 }

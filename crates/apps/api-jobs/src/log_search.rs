@@ -19,6 +19,7 @@ use synod_http::Caller;
 use synod_jobs::api::OUTPUT_PATH;
 use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogPage, Matches, OutputStream};
 use synod_jobs::{JobError, JobRecord, JobSnapshot, TaskState, Visibility, now_ms};
+use synod_jobs_rules::status::detail::output_location;
 use synod_kv_services::Keyspace;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -83,7 +84,7 @@ fn sources(view: &JobSnapshot, record: &JobRecord) -> Vec<Source> {
         };
         let earlier =
             task.attempts.iter().map(|it| ((&it.node, it.at_ms), it.output_location(job, number)));
-        let latest = latest.map(|latest| (latest, view.output_location(job, number)));
+        let latest = latest.map(|latest| (latest, output_location(view, job, number)));
         all.extend(earlier.chain(latest).filter_map(|((node, ended_ms), location)| {
             location.map(|(address, run)| Source { ended_ms, place: (node.clone(), address), run })
         }));

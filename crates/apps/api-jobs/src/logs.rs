@@ -18,6 +18,7 @@ use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::api::{OFFSET_HEADER, OUTPUT_PATH};
 use synod_jobs::logs::OutputStream;
 use synod_jobs::{Scope, Visibility, now_ms};
+use synod_jobs_rules::status::detail::output_location;
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;
 
@@ -53,7 +54,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, config: &Config) {
             let view = replica.view(&Scope::Job(job.clone()), Visibility::All).ok()?;
             let tasks = 0..view.shown_tasks(&view.jobs.get(&job)?.record).min(TASKS_MAX);
             Some(Vec::from_iter(
-                tasks.filter_map(|task| Some((task, view.output_location(&job, task)?))),
+                tasks.filter_map(|task| Some((task, output_location(&view, &job, task)?))),
             ))
         };
         async move {

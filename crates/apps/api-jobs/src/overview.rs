@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use synod_api_records::routes::{ROUTES, RouteTarget};
 use synod_http::{Caller, Request, Router, query_param, respond};
 use synod_jobs::model::releases::Cluster;
-use synod_jobs::{ApplicationOverview, Visibility, now_ms};
+use synod_jobs::model::status::overview::{ApplicationOverview, application_overviews};
+use synod_jobs::{Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, ResourcePolicy, check_access, prefix_range};
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyPermission, KeyValue};
@@ -60,7 +61,7 @@ fn report(
     let cluster = Cluster { jobs: &view, read: replica.reader(), now_ms: now_ms() };
     let describe = |visibility: Visibility<'_>| {
         let is_wanted = |it: &str| name.is_none_or(|name| name == it) && visibility.includes(it);
-        let all = view.application_overviews(is_wanted, name.is_some()).into_iter();
+        let all = application_overviews(&view, is_wanted, name.is_some()).into_iter();
         Ok(Value::from_iter(all.map(|mut it| {
             cluster.offer_rollback(&mut it);
             let sees_routes =

@@ -14,6 +14,8 @@ use synod_jobs::api::{
 use synod_jobs::{
     DryRun, Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, dry_run, now_ms,
 };
+use synod_jobs_rules::status::detail::output_location;
+use synod_jobs_rules::status::json::status_json;
 use tokio::time::Instant;
 
 /// The minimum interval between checks of a scope while other keys change.
@@ -117,7 +119,7 @@ impl JobApi {
                 let record = &stored.record;
                 let is_service = record.job.is_service;
                 Ok(GetResponse {
-                    status: view.status_json(stored, now_ms()),
+                    status: status_json(&view, stored, now_ms()),
                     revision: stored.modified,
                     fingerprint: fingerprint(&entries),
                     is_healthy: is_service
@@ -142,7 +144,7 @@ impl JobApi {
                 let mut view = replica.view(&scope, visibility)?;
                 view.blocked_reasons = Some(replica.blocked_reasons(&view, visibility)?);
                 Ok(ListResponse {
-                    jobs: view.jobs.values().map(|job| view.status_json(job, now_ms())).collect(),
+                    jobs: view.jobs.values().map(|job| status_json(&view, job, now_ms())).collect(),
                     next: view.jobs.keys().nth(PAGE_JOBS_MAX - 1).cloned(),
                 })
             })
@@ -162,7 +164,7 @@ impl JobApi {
                 permissions.with_visibility(|visibility| replica.view(&scope, visibility))?;
             view.check_job_readable(&name).map_err(JobError::Invalid)?;
             view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
-            Ok(view.output_location(&name, task))
+            Ok(output_location(&view, &name, task))
         });
         let Some((address, run)) = location.await? else { return Ok(OutputResponse::default()) };
         let ticket = tickets::issue(&TicketSigner::from_keyspace(&self.keyspace), &run, now_ms());

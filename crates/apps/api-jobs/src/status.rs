@@ -20,21 +20,23 @@ use synod_http::{InProcess, Request, query_param};
 use synod_jobs::model::releases::{
     Cluster, UnfinishedRelease, point_bytes, unfinished_releases, verdict,
 };
+use synod_jobs::model::scheduling::node_upkeep::node_upkeep;
 use synod_jobs::model::scheduling::rebalance;
 use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::model::services::network::machines;
+use synod_jobs::model::status::noisy::noisy_applications;
+use synod_jobs::model::status::retries::retried_jobs;
 use synod_jobs::model::volumes::placement::volume_user;
-use synod_jobs::model::volumes::standby::recovery::{
-    has_newer_backups, uncopied_additions, without_volumes,
-};
-use synod_jobs::model::volumes::standby::{StandbyStatus, standby_copy};
-use synod_jobs::model::volumes::status;
 use synod_jobs::{
-    JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY,
-    VolumeCopies, VolumeKey, VolumeUsage, now_ms, volume_label,
+    JobSnapshot, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY, VolumeCopies,
+    VolumeKey, now_ms, volume_label,
 };
 use synod_jobs_network::{NetworkStatus, Path, RECORD_KEY};
 use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
+use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions, without_volumes};
+use synod_jobs_rules::standby::status::{StandbyStatus, standby_copy, standby_statuses};
+use synod_jobs_rules::status::totals::{JobTotals, job_totals};
+use synod_jobs_rules::volumes::status::{VolumeUsage, lost_volumes, volume_usages};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};
@@ -229,7 +231,7 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
     let rest = (!added.is_empty()).then(|| without_volumes(view.clone(), &added));
     let rest = rest.as_ref().unwrap_or(view);
     let original = OriginalNodes::read(handle);
-    let lost = status::lost_volumes(view).into_iter().take(SIGNALLED_MAX).map(|lost| {
+    let lost = lost_volumes(view).into_iter().take(SIGNALLED_MAX).map(|lost| {
         let volume = volume_label(&lost.key);
         let standby = standby_copy(rest, &lost.key);
         let standby = standby.filter(|_| !has_newer_backups(view, &lost.key, &copies));
@@ -357,7 +359,7 @@ fn scan(
     } else {
         *stall = StallDetector::default()
     }
-    let upkeep = view.node_upkeep(now_ms, synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS));
+    let upkeep = node_upkeep(&view, now_ms, synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS));
     let view = view.without_trials();
     let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
         let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)
@@ -367,12 +369,12 @@ fn scan(
         };
         (subject, waited_ms / 1_000)
     });
-    let totals = view.totals(now_ms);
+    let totals = job_totals(&view, now_ms);
     let nodes = view.node_statuses(now_ms);
-    let noisy_applications = view.noisy_applications(now_ms);
-    let volumes = view.volume_usages();
+    let noisy_applications = noisy_applications(&view, now_ms);
+    let volumes = volume_usages(&view);
     let lost_volumes = lost_volumes(handle, &view);
-    let standbys = view.standby_statuses(now_ms);
+    let standbys = standby_statuses(&view, now_ms);
     Some((
         Scan {
             network: network_status(handle, &view),
@@ -397,7 +399,7 @@ fn scan(
             unfinished_releases: unfinished_releases(&view, now_ms).take(SIGNALLED_MAX).collect(),
             worse_releases: worse_releases(handle, &view, now_ms),
             failed_schedules: failed_schedules(&view, &totals),
-            retried: view.retried_jobs(now_ms).into_iter().take(SIGNALLED_MAX).collect(),
+            retried: retried_jobs(&view, now_ms).into_iter().take(SIGNALLED_MAX).collect(),
             totals,
             has_scheduler,
             nodes,

@@ -4,8 +4,8 @@ use crate::replica::Replica;
 use synod_backup::status::{DECLINED_KEY, LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
 use synod_diagnose::{BackupGap, BackupPolicy, UnbackedData};
 use synod_facts::Record;
-use synod_jobs::model::volumes::coverage::{UncopiedData, uncopied_data};
 use synod_jobs::{JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies};
+use synod_jobs_rules::volumes::coverage::{UncopiedData, uncopied_data};
 
 /// The keys that a backup, or a decision about backups, writes.
 const KEYS: [&str; 4] = [DECLINED_KEY, REHEARSAL_KEY, VOLUME_COPIES_KEY, LAST_BACKUP_KEY];

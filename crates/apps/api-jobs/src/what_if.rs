@@ -10,10 +10,9 @@ use std::sync::Arc;
 use synod_backup::trials::{TRIALS_KEY, Trials};
 use synod_facts::Record;
 use synod_http::{Caller, Request, Router, query_param, respond};
-use synod_jobs::model::scheduling::what_if::{
-    LossReport, Surroundings, WHAT_IF_PATH, machine_losses,
-};
+use synod_jobs::model::scheduling::what_if::{Surroundings, machine_losses};
 use synod_jobs::{Stored, VOLUME_COPIES_KEY, Visibility, VolumeCopies, now_ms, volume_label};
+use synod_jobs_rules::what_if::{LossReport, WHAT_IF_PATH};
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_services::Keyspace;
 

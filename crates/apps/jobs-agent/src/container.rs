@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
-use synod_jobs::model::state::run_outcome::RunOutcome;
+use synod_jobs::model::run_outcome::RunOutcome;
 use synod_jobs::{Isolation, Job, RunEnd, StopReason};
 use synod_jobs_containers::{
     ContainerRuntime, ContainerTask, Image, ImageCache, Membership, Network,

@@ -20,11 +20,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState};
 use synod_jobs::logs::{OutputStream, has_error};
-use synod_jobs::model::scheduling::shutdown;
+use synod_jobs::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
+use synod_jobs::model::scheduling::shutdown::is_cause_of;
 use synod_jobs::model::scheduling::usage::MemoryMeter;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::{decode, encode};
-use synod_jobs::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{
     Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, S3_URL_VARIABLE, StopReason,
@@ -216,7 +216,7 @@ impl TaskRunner {
                 Some(RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr: String::new() })
             }
         };
-        if stop_reason.as_ref().is_some_and(shutdown::is_cause_of) {
+        if stop_reason.as_ref().is_some_and(is_cause_of) {
             // The write may never succeed, and the next agent would take the exit for the program's own.
             adopt::clean_run_dir(&self.dir());
         }
@@ -280,8 +280,7 @@ impl TaskRunner {
         let has_served = self.has_served(previous);
         let restart_policy = RestartPolicy::of_run(job, self.task, has_served);
         let node = run_info.node.clone();
-        let (end, mut record) =
-            run_outcome::task_record(run, stop_reason, previous, restart_policy, run_info);
+        let (end, mut record) = task_record(run, stop_reason, previous, restart_policy, run_info);
         record.has_served = has_served;
         JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
 

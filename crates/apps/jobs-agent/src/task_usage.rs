@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_jobs::StatementCalls;
 use synod_jobs::digest::TaskDigest;
-use synod_jobs::model::state::run_outcome::RunOutcome;
+use synod_jobs::model::run_outcome::RunOutcome;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{Job, RunEnd, now_ms};
 use synod_jobs_containers::{Calls, load_statements};

@@ -1,10 +1,11 @@
 //! The specs and stored records of jobs, releases and volumes, the messages of the job API, and the rules
-//! that commands share with nodes. It is pure.
+//! that admit a change. It is pure.
 //!
 //! All state lives in keys under `synod/job/`: node offers, jobs, task records, and grants, which
 //! assign a task to a node.
 //!
-//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes.
+//! **Why a crate**: commands read records, and must not be recompiled when the scheduler changes. A rule
+//! that only the scheduler, operations and commands apply belongs in `synod-jobs-rules`.
 //!
 //! **Where to look**
 //! - `spec/`, `state/`: what a user asks for, and what the cluster stores. `state/snapshot.rs` holds all of it
@@ -14,12 +15,11 @@
 //! - `status/`: reports. `scheduling/` explains why tasks wait, and `scheduling/usage.rs` measures memory.
 //! - `services/`: versions, and the health of instances. `periodic/` has the schedules.
 //! - `releases/`: the records of releases, and their progress. `history/` stores who changed what.
-//! - `volumes/`: volumes, standbys and their failover, stored operations, and trials.
+//! - `volumes/`: the records of volumes, standbys, stored operations and trials.
 //!
 //! **Must not know**: the scheduler's rounds, how a release advances, the job client, how a task runs.
 
 pub mod api;
-pub mod digest;
 mod event_log;
 pub mod history;
 pub mod periodic;
@@ -73,28 +73,19 @@ pub use state::records::{
 };
 pub use state::scope::{Entries, Obstacles, PAGE_JOBS_MAX, ReadRange, Scope, Visibility};
 pub use state::snapshot::{JobSnapshot, Stored};
-pub use status::detail::{FinishedRun, JobDetail, TaskDetail};
-pub use status::overview::ApplicationOverview;
 pub use status::releases::{Release, last_change};
-pub use status::report::{
-    ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
-};
-pub use status::status_json::explanation_json;
+pub use status::report::{ClusterReport, JobReport, NodeReport, QueueReport};
 pub use synod_call_parser::{AttemptKind, Attempts, Hold, HoldKind, StatementCalls};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };
 pub use synod_oci::{Digest, ImageReference, PinnedImage};
-pub use volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
-pub use volumes::load::{
-    DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
-};
+pub use volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database};
+pub use volumes::load::{DUMP_VARIABLE, PendingLoad};
 pub use volumes::orphans::VolumeId;
 pub use volumes::patroni::ApplicationKeys;
 pub use volumes::placement::{VolumeKey, VolumeRecord};
-pub use volumes::protection::VolumeProtection;
-pub use volumes::replicas::{Reseed, ReseedProgress, SeedSource};
-pub use volumes::status::{LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage};
-pub use volumes::switch::{SwitchStep, VolumeSwitch};
-pub use volumes::trial::{TrialNeeds, TrialSite};
+pub use volumes::replicas::{Reseed, SeedSource};
+pub use volumes::status::{VOLUME_COPIES_KEY, VolumeCopies, VolumeSize};
+pub use volumes::switch::VolumeSwitch;
 pub use volumes::wal_archive::WAL_ARCHIVE_SCRIPT;

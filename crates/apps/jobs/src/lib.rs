@@ -12,12 +12,13 @@
 //! - `model/services/`: rollouts and autoscaling. `model/periodic/` starts the scheduled jobs.
 //! - `model/releases/`: the releases of whole applications (`docs/internals/releases.md`).
 //! - `model/history/`: derives who changed what from a transaction.
-//! - `model/tests/`: the simulations, which also cover the rules in `synod-jobs-records`.
+//! - `model/tests/`: the simulations, which also cover the rules in `synod-jobs-records` and `synod-jobs-rules`.
 //!
 //! **Manual**: `docs/use/jobs.md` and `docs/use/deploy.md`.
 //!
 //! **Must not know**: consensus, how the keyspace is stored, how a task runs.
 
+pub mod digest;
 pub mod model;
 
 #[doc(hidden)]

@@ -12,6 +12,7 @@ use synod_client::{Access, address_of};
 use synod_jobs_client::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind};
 use synod_jobs_records::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs_records::{JobError, JobSnapshot, TaskState};
+use synod_jobs_rules::status::detail::output_location;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -81,7 +82,7 @@ pub fn find_run(view: &JobSnapshot, name: &str, task: Option<u32>) -> OpResult<(
     };
     let primaries = view.primaries(job).into_iter().filter(|_| task.is_none());
     let mut numbers = primaries.chain(task.map_or(0..=job.count, |task| task..=task));
-    let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
+    let found = numbers.find(is_running).and_then(|number| output_location(view, name, number));
     let status = synod_advice::job_status(name);
     found.ok_or_else(|| match task {
         Some(task) => format!("task {task} of job {name} is not running: see {status}"),

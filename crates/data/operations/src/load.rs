@@ -10,9 +10,9 @@ use synod_backup::{Repository, VolumeCopy};
 use synod_base::printable;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::volumes::sequence_state::Health;
-use synod_jobs_records::{
-    Database, Job, JobSnapshot, LoadRequest, PendingLoad, RESTORE_VARIABLE, Script, volume_label,
-};
+use synod_jobs_records::{Database, Job, JobSnapshot, PendingLoad, volume_label};
+use synod_jobs_rules::volumes::databases::{Script, load_script};
+use synod_jobs_rules::volumes::load::{LoadRequest, RESTORE_VARIABLE};
 use tokio::runtime::Runtime;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,7 +52,7 @@ impl<'a> Load<'a> {
         let job = &self.request.job;
         if let Some(name) = &self.copy.volumes.database {
             let unknown = || format!("this version cannot load a dump of {}", printable(name));
-            return Ok(Database::from_name(name).ok_or_else(unknown)?.load_script(job));
+            return Ok(load_script(Database::from_name(name).ok_or_else(unknown)?, job));
         }
         let script = |command: &str| Script { command: command.into(), input: String::new() };
         job.command_in(RESTORE_VARIABLE).map(script).ok_or_else(|| {

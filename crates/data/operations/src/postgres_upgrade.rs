@@ -10,8 +10,7 @@ mod instance;
 mod workbench;
 
 use crate::cluster::{Jobs, call, with_retries};
-use crate::model::postgres_upgrade::{Cutover, NextWrite, Upgrade};
-use crate::model::postgres_upgrade::{is_settled, plan_upgrade};
+use crate::model::postgres_upgrade::{Cutover, NextWrite, Upgrade, is_settled, plan_upgrade};
 use crate::volume_move::wait_for_services;
 use crate::volume_transfer::Reseeder;
 use crate::{Context, OpResult};
@@ -23,8 +22,8 @@ use synod_client::SessionOptions;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::volumes::operations::Wait;
 use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
-use synod_jobs_records::volumes::switch::wake_tasks_of;
 use synod_jobs_records::{ApplicationKeys, JobSnapshot, VolumeKey};
+use synod_jobs_rules::volumes::switch::wake_tasks_of;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted attempt's holds may take to expire, and its database to be healthy again.

@@ -2,6 +2,7 @@
 
 use crate::cluster::{Jobs, with_retries};
 use crate::model::backup::DumpTarget;
+use crate::model::postgres_major::major_changes;
 use crate::{Context, OpResult};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::lineage::{DISMISSED_KEY, ORIGIN_KEY, Origin, SUCCESSORS_KEY, Successors};
@@ -11,7 +12,6 @@ use synod_facts::Record;
 use synod_formats::format_timestamp_ms;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::releases::ReleaseStandings;
-use synod_jobs_records::volumes::postgres_major::major_changes;
 use synod_jobs_records::{VOLUME_COPIES_KEY, VolumeCopies};
 
 /// For this long, each extra backup tries to give a volume its first copy.

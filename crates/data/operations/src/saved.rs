@@ -1,5 +1,6 @@
 //! Reads the jobs and the routes in a backup.
 
+use crate::model::moment_copy::without_temporary_jobs;
 use crate::{Context, OpResult};
 use synod_api_records::console::ROUTE_VALUE;
 use synod_api_records::routes::ROUTES;
@@ -9,7 +10,6 @@ use synod_jobs_client::JobClient;
 use synod_jobs_records::api::{SavedRecords, methods};
 use synod_jobs_records::spec::private;
 use synod_jobs_records::state::keys;
-use synod_jobs_records::volumes::wal_archive::without_temporary_jobs;
 use synod_jobs_records::{ApplicationKeys, Entries, JobError, JobSnapshot, etcd_prefix};
 use synod_kv_coordination::{JOBS, KEYRING};
 use synod_kv_state::KeyValue;

@@ -25,8 +25,8 @@ use synod_client::claim::{Claim, Terms};
 use synod_client::{Change, SessionOptions};
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::JobSnapshot;
-use synod_jobs_records::volumes::coverage::job_excluding;
 use synod_jobs_records::volumes::operations::Wait;
+use synod_jobs_rules::volumes::coverage::job_excluding;
 use tokio::runtime::Runtime;
 
 /// How long to wait for the trials of another command.

@@ -6,8 +6,7 @@ mod output;
 
 use crate::cluster::{block_on, with_retries};
 use crate::exec::CommandError;
-use crate::model::backup::{DumpAction, DumpTarget};
-use crate::model::backup::{dump_action, dump_targets};
+use crate::model::backup::{DumpAction, DumpTarget, dump_action, dump_targets};
 use crate::rebuild::ReleaseWatch;
 use crate::{Context, OpResult, exec, volume_transfer};
 use earlier::EarlierCopies;
@@ -20,7 +19,8 @@ use synod_backup::{
 use synod_jobs_client::JobClient;
 use synod_jobs_client::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
 use synod_jobs_records::volumes::replicas::{database_with, sole_primary};
-use synod_jobs_records::{Job, JobSnapshot, PrimaryCheck, Script, VolumeId};
+use synod_jobs_records::{Job, JobSnapshot, PrimaryCheck, VolumeId};
+use synod_jobs_rules::volumes::databases::Script;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;

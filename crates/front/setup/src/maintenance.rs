@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use crate::system::io_error;
 use std::time::Duration;
 use synod_client::{Access, Client, Lock, LockOptions, Session, SessionOptions, Wait};
-use synod_jobs_records::scheduling::rebalance::MAINTENANCE_LOCK;
+use synod_jobs_rules::rebalance::MAINTENANCE_LOCK;
 use tokio::runtime::Runtime;
 
 /// How long the cluster has to answer.

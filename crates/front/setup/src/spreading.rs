@@ -5,9 +5,8 @@ use crate::error::{Error, Result};
 use std::time::Duration;
 use synod_cli_base::note;
 use synod_jobs_client::{JobClient, now_ms};
-use synod_jobs_records::scheduling::rebalance::has_withdrawn_move;
-use synod_jobs_records::scheduling::rebalance::next_move;
 use synod_jobs_records::{JobSnapshot, NodeState};
+use synod_jobs_rules::rebalance::{has_withdrawn_move, next_move};
 
 /// Fails while the scheduler still avoids a machine that has just returned.
 fn check_recovered(view: &JobSnapshot) -> Attempt<()> {

@@ -8,6 +8,7 @@ use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
 use synod_formats::format_age;
 use synod_jobs::model::releases::way_back_from_failure;
+use synod_jobs::model::status::retries::{failed_runs_in_a_row, retried_jobs};
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RunEnd};
 
 /// A change is a prime suspect if harm follows within this time, ms.
@@ -86,7 +87,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
         let first_ms = started.entry(job).or_insert(u64::MAX);
         *first_ms = grant.record.since_ms.min(*first_ms);
     }
-    let retried = view.retried_jobs(now_ms);
+    let retried = retried_jobs(view, now_ms);
     let facts = |name: &String, record: &JobRecord| {
         let job = &record.job;
         let older = record.specs().nth(1);
@@ -120,7 +121,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
                 .then_some(job.count),
             began_ms,
             failures: if job.schedule.is_some() && !record.stopped {
-                view.failed_runs_in_a_row(name)
+                failed_runs_in_a_row(view, name)
             } else {
                 0
             },

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use synod_forecast::{Forecast, Resource};
 use synod_jobs::{JobRecord, JobSnapshot, QUEUE_METRIC, TaskState};
+use synod_jobs_rules::volumes::databases::connection_limit;
+use synod_jobs_rules::volumes::status::volume_usages;
 use synod_promql::{Labels, Matcher, NAME, Series, SeriesSource};
 
 /// Values, each with its time in ms.
@@ -113,7 +115,7 @@ impl<'a> Limits<'a> {
             }
         }
 
-        let volumes = jobs.volume_usages().into_iter().filter_map(|usage| {
+        let volumes = volume_usages(jobs).into_iter().filter_map(|usage| {
             Some((usage.volume, (usage.services.first()?.clone(), usage.limit? as f64)))
         });
         let single = jobs
@@ -122,7 +124,7 @@ impl<'a> Limits<'a> {
             .map(|stored| &stored.record.job)
             .filter(|job| job.is_service && job.count == 1);
         let connections =
-            single.filter_map(|job| Some((job.name.as_str(), job.connection_limit()? as f64)));
+            single.filter_map(|job| Some((job.name.as_str(), connection_limit(job)? as f64)));
 
         Ok(Limits {
             jobs,

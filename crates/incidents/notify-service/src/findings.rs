@@ -7,6 +7,7 @@ mod remedies;
 mod standbys;
 
 pub(crate) use remedies::Precautions;
+use synod_jobs_rules::volumes::status::{VolumeUsage, volume_usages};
 
 use crate::masking::mask_finding;
 use serde_json::Value;
@@ -15,13 +16,14 @@ use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_formats::format_bytes;
 use synod_jobs::logs::{ErrorExample, has_error, without_requests};
-use synod_jobs::model::history::{Entry, changed_settings};
+use synod_jobs::model::history::Entry;
 use synod_jobs::model::releases::verdict::WorseRelease;
 use synod_jobs::model::releases::{Action, RunState, way_back_from_failure};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
-    TaskState, VolumeUsage,
+    TaskState,
 };
+use synod_jobs_rules::changed_settings::of_jobs as changed_settings;
 use synod_jobs_secrets::KnownSecrets;
 use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Signature, Silence, Symptom};
 
@@ -532,7 +534,7 @@ impl Observation {
                 ..about(job, "full volume", "has a volume that is nearly full")
             })
         };
-        self.jobs.volume_usages().into_iter().filter_map(finding).collect()
+        volume_usages(&self.jobs).into_iter().filter_map(finding).collect()
     }
 
     /// Reports a certificate that the balancers fail to obtain or to renew.

@@ -5,11 +5,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::trials::{TRIALS_KEY, Trials};
-use synod_jobs::model::volumes::coverage::last_backup_ms;
 use synod_jobs::{
-    JobError, JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, VolumeProtection,
-    VolumeRecord, now_ms, volume_label,
+    JobError, JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, VolumeRecord, now_ms,
+    volume_label,
 };
+use synod_jobs_rules::standby::status::standby_statuses;
+use synod_jobs_rules::volumes::coverage::last_backup_ms;
+use synod_jobs_rules::volumes::protection::VolumeProtection;
 
 /// The cluster's records of backups. Each is `None` if it cannot be read.
 struct Backups {
@@ -75,7 +77,7 @@ pub(super) fn report(
         read(replica, AUDIT_KEY).unwrap_or(Audit { is_unreadable: true, ..Audit::default() });
     let jobs = Vec::from_iter(view.jobs_of(application).map(|record| &record.job));
     let methods = VolumeProtection::list(&jobs);
-    let standbys = view.standby_statuses(now_ms());
+    let standbys = standby_statuses(view, now_ms());
     let own = view.volumes.iter().filter(|(_, it)| it.record.application_name() == application);
     Ok(Value::from_iter(own.map(|(key, stored)| {
         let method = methods.iter().find(|one| one.volume == key.0).cloned();

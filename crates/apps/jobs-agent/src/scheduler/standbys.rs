@@ -4,9 +4,9 @@ use super::leader::commit;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, Mirror, since_boot_ms};
 use synod_jobs::model::state::keys;
-use synod_jobs::model::volumes::standby::failover::FailoverWatch;
-use synod_jobs::model::volumes::standby::upkeep::standby_upkeep;
 use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs_rules::standby::failover::FailoverWatch;
+use synod_jobs_rules::standby::upkeep::standby_upkeep;
 use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_secs(3);

@@ -11,9 +11,9 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 use synod_jobs::model::state::keys;
-use synod_jobs::model::volumes::standby::failover::LEASE_MS;
 use synod_jobs::{Job, StopReason, TaskRecord};
 use synod_jobs_containers::FenceLease;
+use synod_jobs_rules::standby::failover::LEASE_MS;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

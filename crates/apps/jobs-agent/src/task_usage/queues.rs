@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use synod_jobs::{Database, Job, RedisQueue, now_ms};
+use synod_jobs_rules::volumes::databases::script_for;
 use tokio::task::JoinSet;
 
 /// The default queues of Celery, Sidekiq, Laravel, RQ and Resque, and the databases in which to look.
@@ -86,7 +87,7 @@ impl Broker {
         let arguments = queues.iter().map(|(database, name)| format!("{database} '{name}'"));
         let arguments = Vec::from_iter(arguments).join(" ");
         let main = format!("cli EVAL '{}' 0 {arguments} </dev/null", include_str!("queues.lua"));
-        let script = Database::Redis.script(&self.job, &main);
+        let script = script_for(Database::Redis, &self.job, &main);
 
         let mut output = Vec::new();
         let run = run_script(&script, &self.run_name, &self.run_dir, &mut output);

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_diagnose_databases::{DatabaseDigest, Engine, Finding, Surveyor};
 use synod_jobs::exec::{self, ExecRequest, FRAME_BYTES_MAX, FrameKind};
-use synod_jobs::{Database, Job, Script, now_ms};
+use synod_jobs::{Database, Job, now_ms};
+use synod_jobs_rules::volumes::databases::{Script, script_for};
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 
@@ -119,7 +120,7 @@ impl Subject {
             engine,
             run_name,
             run_dir,
-            script: database.script(job, engine.script()),
+            script: script_for(database, job, engine.script()),
             memory_max: job.memory_max,
             state: Mutex::new(State { surveyor, due_ms: 0, findings: Vec::new(), found_ms: 0 }),
         })

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_jobs::exec::FRAME_BYTES_MAX;
-use synod_jobs::model::volumes::standby::PAUSE_FACTOR;
+use synod_jobs_rules::standby::status::PAUSE_FACTOR;
 use synod_volume_archive::{Exporter, Index};
 
 type Rests = BTreeMap<u64, (Instant, String)>;

@@ -16,7 +16,6 @@ pub mod tenure;
 
 pub use crate::spec::private::HIDDEN;
 pub use entry::{Author, Entry, Kind, RunOrigin, Setting, Verb};
-pub use settings::is_size;
-pub use settings::{flatten, of_jobs as changed_settings};
+pub use settings::flatten;
 pub use store::{ENTRIES, History, Page, Query, REMOVAL_RETENTION_MS, append, removed_ms};
 pub use tenure::{Write, application_exists, owned_since_ms};

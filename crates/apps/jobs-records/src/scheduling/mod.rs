@@ -6,6 +6,4 @@ pub mod every_node;
 pub mod home;
 pub mod mass_loss;
 pub mod rebalance;
-pub mod shutdown;
 pub mod usage;
-pub mod what_if;

@@ -100,7 +100,7 @@ impl JobSnapshot {
     }
 
     /// Returns the first few entries of [`BalancerLoad::failing`], summed over all balancers.
-    pub(crate) fn failing_instances(&self) -> Vec<(String, String, RequestCounts)> {
+    pub fn failing_instances(&self) -> Vec<(String, String, RequestCounts)> {
         let mut sums: BTreeMap<(&String, &String), RequestCounts> = BTreeMap::new();
         for (service, instances) in self.loads.values().flat_map(|load| &load.record.failing) {
             for (instance, counts) in instances {

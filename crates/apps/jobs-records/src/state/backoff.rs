@@ -59,7 +59,7 @@ fn delay_ms(exits: u32) -> u64 {
 
 impl RestartBackoff {
     /// Returns the backoff after a run of `version` that lasted `ran_ms`.
-    pub(crate) fn after_run(
+    pub fn after_run(
         previous: Option<&RestartBackoff>,
         version: u64,
         ran_ms: u64,

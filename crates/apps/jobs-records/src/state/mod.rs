@@ -7,7 +7,6 @@ pub mod event;
 pub mod keys;
 pub mod node_state;
 pub mod records;
-pub mod run_outcome;
 pub mod runs;
 pub mod scope;
 pub mod snapshot;

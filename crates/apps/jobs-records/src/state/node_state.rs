@@ -7,7 +7,6 @@
 
 use crate::{JobSnapshot, NodeOffer, Stored};
 use serde::{Deserialize, Serialize};
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::{Constraint, DISK_FULL_ATTRIBUTE, RECOVERING_ATTRIBUTE, disk_not_full};
 
@@ -16,8 +15,6 @@ pub const DAY_MS: u64 = 86_400_000;
 pub const LOST_RETENTION_MS: u64 = 7 * DAY_MS;
 /// How long a cleanly stopped node's record is retained.
 pub const STOPPED_RETENTION_MS: u64 = DAY_MS;
-/// Maximum records of offline nodes. Stopped nodes are pruned first, then the oldest.
-pub const ABSENT_MAX: usize = 1_000;
 /// A node that reloads its binary is lost if it is not back within this time.
 pub const RELOAD_GRACE_MS: u64 = 30_000;
 
@@ -116,7 +113,7 @@ impl NodeRecord {
     }
 
     /// Returns the time at which this state times out or the record's retention ends.
-    fn deadline_ms(&self) -> u64 {
+    pub fn deadline_ms(&self) -> u64 {
         self.since_ms.saturating_add(match self.state {
             NodeState::Ready | NodeState::Recovering | NodeState::Full => 0,
             NodeState::Reloading => RELOAD_GRACE_MS,
@@ -131,7 +128,7 @@ impl NodeRecord {
     }
 
     /// Returns the state and its start, given that the node has no offer.
-    fn absent_state(&self, now_ms: u64) -> (NodeState, Option<u64>) {
+    pub fn absent_state(&self, now_ms: u64) -> (NodeState, Option<u64>) {
         match self.state {
             NodeState::Ready | NodeState::Recovering | NodeState::Full => (NodeState::Lost, None),
             NodeState::Reloading if now_ms >= self.deadline_ms() => {
@@ -201,48 +198,5 @@ impl JobSnapshot {
     pub(crate) fn disk_constraint(&self) -> Option<Constraint> {
         let is_full = |offer: &Stored<NodeOffer>| offer.record.state() == NodeState::Full;
         self.offers.values().any(is_full).then(disk_not_full)
-    }
-
-    /// Decides which losses to record and which node records to delete. No record expires by the
-    /// last `clock_jump_ms` of the time.
-    pub fn node_upkeep(&self, now_ms: u64, clock_jump_ms: u64) -> NodeUpkeep {
-        let deadline_ms = |record: &NodeRecord| match record.state {
-            NodeState::Stopped | NodeState::Lost => record.deadline_ms() + clock_jump_ms,
-            _ => record.deadline_ms(),
-        };
-
-        let mut changes = Vec::new();
-        let mut retained = Vec::new();
-        for (node, stored) in &self.nodes {
-            let record = &stored.record;
-            let (state, since_ms) = record.absent_state(now_ms);
-            let change = match self.offers.get(node) {
-                Some(offer) if offer.session == record.session => continue,
-                // The record is of another session, so a clean stop would look like a loss.
-                Some(_) => RecordChange::Forget("the node has returned without its record"),
-                None if state != record.state => {
-                    let since_ms = since_ms.unwrap_or(now_ms);
-                    RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())
-                }
-                None if now_ms >= deadline_ms(record) => {
-                    RecordChange::Forget("the node has been offline for too long")
-                }
-                None => {
-                    retained.push((node, stored));
-                    continue;
-                }
-            };
-            changes.push((node.clone(), stored.modified, change));
-        }
-        retained.sort_by_key(|(_, stored)| {
-            (stored.record.state == NodeState::Stopped, Reverse(stored.record.since_ms))
-        });
-        for (node, stored) in retained.iter().skip(ABSENT_MAX) {
-            let change = RecordChange::Forget("the limit on records of offline nodes was reached");
-            changes.push(((*node).clone(), stored.modified, change));
-        }
-        let deadlines = retained.iter().map(|(_, stored)| deadline_ms(&stored.record));
-        let due_ms = if changes.is_empty() { deadlines.min() } else { Some(now_ms) };
-        NodeUpkeep { changes, due_ms }
     }
 }

@@ -327,7 +327,7 @@ impl RunEnd {
     pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
 
     /// Returns whether its node has killed it to keep space for other applications.
-    pub(crate) fn is_killed_for_others(&self) -> bool {
+    pub fn is_killed_for_others(&self) -> bool {
         matches!(self, RunEnd::Killed { is_own_limit: false, .. })
     }
 

@@ -137,7 +137,7 @@ impl Job {
 
     /// Returns whether a service's instance has done its work if it ends like this. A container with a
     /// published port or a route is a server, whose work never ends.
-    pub(crate) fn is_finished_by(&self, end: &RunEnd) -> bool {
+    pub fn is_finished_by(&self, end: &RunEnd) -> bool {
         let has_port = self.extras.ports.iter().any(|port| port.name != RELAY_PORT);
         end.is_success() && !(self.isolation.is_some() && has_port)
     }

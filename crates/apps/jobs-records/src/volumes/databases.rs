@@ -1,21 +1,12 @@
-//! Automatic dumps of databases, which are recognised by their program, data directory or image.
+//! Recognises databases by their program, data directory or image, and says which get an automatic dump.
 //!
-//! **Invariants**
-//! - An automatic dump is saved beside the copy of the volume's files, never in its place.
-//! - A script reaches only the server in its own container.
-//! - No password is in a script, because commands are logged. Those in a service's command go to the
-//!   script's stdin.
+//! **Invariant**: an automatic dump is saved beside the copy of the volume's files, never in its place.
 
 use crate::{DUMP_VARIABLE, ImageReference, Job, VolumeMount};
 use std::path::Path;
 
 /// The variable in a job's environment that turns automatic dumps off, with the value `off`.
 pub const AUTOMATIC_DUMP_VARIABLE: &str = "SYNOD_BACKUP_AUTO_DUMP";
-/// The functions with which a script makes Redis save its data.
-pub const REDIS_SNAPSHOT: &str = include_str!("databases/redis_snapshot.sh");
-/// The prefixes of the variables that the scripts read.
-const SETTING_PREFIXES: [&str; 7] =
-    ["PG", "POSTGRES_", "MYSQL_", "MARIADB_", "MONGO_", "REDIS_", "VALKEY_"];
 /// The variables from which images add options to a server's command.
 const OPTION_VARIABLES: [&str; 3] = ["REDIS_ARGS", "REDIS_EXTRA_FLAGS", "VALKEY_EXTRA_FLAGS"];
 /// The programs and the images of sidecars that dump a server in another container.
@@ -41,13 +32,6 @@ pub enum Database {
     Mysql,
     Redis,
     Mongodb,
-}
-
-/// A shell command, and the lines that precede its input.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Script {
-    pub command: String,
-    pub input: String,
 }
 
 impl Database {
@@ -90,13 +74,6 @@ impl Database {
             Database::Redis => &["redis-server", "valkey-server", "keydb-server"],
             Database::Mongodb => &["mongod"],
         }
-    }
-
-    /// Says what the automatic dump of a job leaves out, if anything.
-    pub fn dump_gap(self, job: &Job) -> Option<&'static str> {
-        (self == Database::Mysql && job.lacks_root_password()).then_some(
-            "its dump has only its user's database, and no accounts, because root's password is random or hashed",
-        )
     }
 
     /// Returns whether a job only dumps another's server. Its image may still declare the data directory
@@ -158,57 +135,6 @@ impl Database {
             || chosen.is_some_and(|dir| Path::new(unquoted(dir)) == Path::new(path))
     }
 
-    /// Returns the script that writes a dump to stdout. That of Redis exits with 77 in a replica or a Sentinel.
-    pub fn dump_script(self, job: &Job) -> Script {
-        let redis = [REDIS_SNAPSHOT, include_str!("databases/redis_dump.sh")].concat();
-        self.script(job, if self == Database::Redis { &redis } else { "dump" })
-    }
-
-    /// Returns the script that loads a dump from stdin into a new instance.
-    pub fn load_script(self, job: &Job) -> Script {
-        self.script(job, "load")
-    }
-
-    /// Returns the script that checks the integrity of a copy, which it may change. It prints counts of
-    /// tables and remarks, one on each line, and exits with 77 if it cannot make the check.
-    pub fn check_script(self, job: &Job) -> Script {
-        self.script(job, "check")
-    }
-
-    /// Returns the script that waits for the image's init scripts, and prints each table with its number of rows.
-    pub fn census_script(self, job: &Job) -> Script {
-        self.script(job, "census")
-    }
-
-    /// Returns a script that runs the code `main`, which can use the functions in `databases/*.sh`.
-    pub fn script(self, job: &Job, main: &str) -> Script {
-        let words = job.shell_words();
-        let option = |name: &str| option(&words, name);
-        let (text, options) = match self {
-            Database::Postgresql => (include_str!("databases/postgresql.sh"), vec![]),
-            Database::Mysql => (include_str!("databases/mysql.sh"), vec![]),
-            Database::Redis => (
-                include_str!("databases/redis.sh"),
-                vec![option("--port"), option("--requirepass"), config_file(&words)],
-            ),
-            Database::Mongodb => (include_str!("databases/mongodb.sh"), vec![option("--port")]),
-        };
-        let lines = include_str!("databases/common.sh").lines().chain(text.lines());
-        let lines = lines.chain(main.lines()).map(str::trim_start);
-        let code = lines.filter(|line| !line.starts_with('#'));
-        let exports = exports(&words, options.iter().flatten().copied().collect());
-        let one_line =
-            |word: Option<&str>| word.filter(|w| !w.contains('\n')).unwrap_or("").to_owned();
-        Script {
-            command: Vec::from_iter(code).join("\n"),
-            input: [Some(exports.as_str())]
-                .into_iter()
-                .chain(options)
-                .map(|word| one_line(word) + "\n")
-                .collect(),
-        }
-    }
-
     /// Returns whether a restore should take the dump instead of the files. Without an append-only
     /// file, the files of Redis may be an hour older than its data.
     pub fn prefers_dump(self, job: &Job) -> bool {
@@ -224,36 +150,20 @@ fn appends(words: &[String]) -> bool {
     option(words, "--appendonly").is_some_and(|value| value.contains("yes"))
 }
 
-/// Repeats those assignments of a script that a dump's settings, or the text `needed`, depend on.
-fn exports(words: &[String], mut needed: String) -> String {
-    let mut commands = Vec::new();
-    for (name, value) in words.iter().rev().filter_map(|word| word.split_once('=')) {
-        let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-        let is_needed = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-            || ["$", "${"].iter().any(|sign| needed.contains(&format!("{sign}{name}")));
-        if is_name && is_needed {
-            needed += value;
-            commands.insert(0, format!("{name}={value}; export {name}"));
-        }
-    }
-    commands.join("; ")
-}
-
 fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Returns the value of the last option with this name.
-fn option<'a>(words: &'a [String], name: &str) -> Option<&'a str> {
+pub fn option<'a>(words: &'a [String], name: &str) -> Option<&'a str> {
     words.windows(2).rfind(|pair| unquoted(&pair[0]) == name).map(|pair| pair[1].as_str())
 }
 
-fn config_file(words: &[String]) -> Option<&str> {
+pub fn config_file(words: &[String]) -> Option<&str> {
     words.iter().map(String::as_str).find(|word| unquoted(word).ends_with(".conf"))
 }
 
-fn unquoted(word: &str) -> &str {
+pub fn unquoted(word: &str) -> &str {
     word.trim_matches(['\'', '"'])
 }
 
@@ -292,7 +202,7 @@ fn split_script(script: &str) -> Vec<String> {
 
 impl Job {
     /// Returns the container's command as words for a shell. Those of `sh -c` may have substitutions.
-    fn shell_words(&self) -> Vec<String> {
+    pub fn shell_words(&self) -> Vec<String> {
         let entrypoint =
             self.isolation.iter().flat_map(|i| i.container.entrypoint.iter().flatten());
         let mut words = Vec::new();
@@ -350,38 +260,6 @@ impl Job {
         Database::ALL.iter().any(is_started)
     }
 
-    /// Returns the most connections that this job's database takes. Returns `None` if a mounted file may
-    /// set another limit than the default.
-    pub fn connection_limit(&self) -> Option<u64> {
-        let (names, default): (&[&str], u64) = match self.reachable_database()? {
-            Database::Postgresql => (&["max_connections"], 100),
-            Database::Mysql => (&["max_connections", "max-connections"], 151),
-            Database::Redis => (&["maxclients"], 10_000),
-            Database::Mongodb => return None,
-        };
-
-        let words = self.shell_words();
-        let setting = |(at, word): (usize, &String)| {
-            let word = unquoted(word).trim_start_matches('-');
-            let rest = names.iter().find_map(|name| word.strip_prefix(name))?;
-            Some(
-                rest.strip_prefix('=')
-                    .or(words.get(at + 1).map(|next| unquoted(next)))?
-                    .parse()
-                    .ok(),
-            )
-        };
-        if let Some(stated) = words.iter().enumerate().rev().find_map(setting) {
-            return stated;
-        }
-
-        let mut mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
-        let may_be_configured = self.is_replicated()
-            || words.iter().any(|word| word.contains(".conf"))
-            || mounts.any(|mount| mount.path.starts_with("/etc") || mount.path.contains(".conf"));
-        (!may_be_configured).then_some(default)
-    }
-
     pub(crate) fn image_base_name(&self) -> String {
         let image = self.image.as_ref().and_then(|image| image.name.parse::<ImageReference>().ok());
         image.map_or(String::new(), |image| base_name(&image.name).to_owned())
@@ -405,7 +283,7 @@ impl Job {
         variables.iter().flatten().any(|variable| self.command_in(variable).is_some())
     }
 
-    pub(crate) fn lacks_root_password(&self) -> bool {
+    pub fn lacks_root_password(&self) -> bool {
         self.has_mysql_setting("RANDOM_ROOT_PASSWORD")
             || self.has_mysql_setting("ROOT_PASSWORD_HASH")
                 && !self.has_mysql_setting("ROOT_PASSWORD")
@@ -441,7 +319,7 @@ impl Job {
     }
 
     /// Returns why this job's database gets no automatic dump, if it gets none.
-    pub(crate) fn obstacle_to_dump(&self, database: Database) -> Option<&'static str> {
+    pub fn obstacle_to_dump(&self, database: Database) -> Option<&'static str> {
         let lacks_login = database == Database::Mysql
             && self.lacks_root_password()
             && !["USER", "PASSWORD", "DATABASE"].iter().all(|name| self.has_mysql_setting(name));
@@ -463,24 +341,12 @@ impl Job {
         let database = self.own_volumes().find_map(|mount| self.database_in(mount))?;
         self.obstacle_to_dump(database).is_none().then_some(database)
     }
-
-    /// Returns a script that succeeds if Redis runs, and its volume has nothing but snapshots. Any
-    /// image may do that, and its files alone would then lack the last writes.
-    pub fn redis_probe(&self) -> Option<Script> {
-        let redis = Database::Redis;
-        let mounts = self.own_volumes().filter(|mount| redis.keeps_data_in(self, &mount.path));
-        let [mount] = Vec::from_iter(mounts)[..] else { return None };
-        (self.obstacle_to_dump(redis).is_none() && !redis.has_image(self)).then(|| Script {
-            command: include_str!("databases/redis_probe.sh").into(),
-            input: format!("{}\n", mount.path),
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Isolation, PinnedImage, VolumeProtection};
+    use crate::{Isolation, PinnedImage};
 
     fn service(image: &str, path: &str, command: &[&str]) -> Job {
         Job {
@@ -536,19 +402,6 @@ mod tests {
     }
 
     #[test]
-    fn hashed_root_password_needs_a_user_for_the_dump() {
-        let mut job = service("mariadb", "/var/lib/mysql", &[]);
-        job.env.insert("MARIADB_ROOT_PASSWORD_HASH".into(), "*00".into());
-        assert_eq!(job.automatic_dump(), None);
-
-        for name in ["MARIADB_USER", "MARIADB_PASSWORD", "MARIADB_DATABASE"] {
-            job.env.insert(name.into(), "shop".into());
-        }
-        assert_eq!(job.automatic_dump(), Some(Database::Mysql));
-        assert!(Database::Mysql.dump_gap(&job).is_some());
-    }
-
-    #[test]
     fn long_pause_needs_the_consent_of_its_service() {
         let mut job = service("app", "/data", &[]);
         assert_eq!(job.permitted_pause(), None);
@@ -566,39 +419,6 @@ mod tests {
         assert_eq!(found("valkey-server s.conf --sentinel"), None);
         assert_eq!(found("ping -c1 redis-sentinel; redis-server"), Some(Database::Redis));
         assert_eq!(found("redis-server s.conf --sentinel & redis-server"), Some(Database::Redis));
-    }
-
-    #[test]
-    fn password_in_the_command_reaches_only_the_input() {
-        let input = |command: &[&str]| {
-            let script = Database::Redis.dump_script(&service("redis", "/data", command));
-            assert!(!script.command.contains("s3"));
-            script.input
-        };
-        assert_eq!(input(&["--requirepass", "s3'$x", "--port 7"]), "\n'7'\n's3'\\''$x'\n\n");
-        let script =
-            "exec redis-server /etc/r.conf \\\n --requirepass \"$(cat \"/run/s3 x\")\">log";
-        assert_eq!(input(&["sh", "-c", script]), "\n\n\"$(cat \"/run/s3 x\")\"\n/etc/r.conf\n");
-        let script = "f=/s3; x=$(migrate); p=$(cat $f); redis-server --requirepass $p";
-        assert_eq!(
-            input(&["sh", "-lc", script]),
-            "f=/s3; export f; p=$(cat $f); export p\n\n$p\n\n"
-        );
-    }
-
-    #[test]
-    fn plan_names_what_a_backup_lacks() {
-        let describe = |job: Job| format!("{:?}", VolumeProtection::list(&[&job]));
-        let valkey = |argv: &[&str]| describe(service("valkey/valkey", "/data", argv));
-        assert!(valkey(&[]).contains("a crash loses"));
-        assert!(!valkey(&[]).contains("restore"));
-        assert!(valkey(&["/data/v.conf"]).contains("a restore if snapshots are turned off"));
-        let unreachable = Job { isolation: None, ..service("redis", "/data", &[]) };
-        assert!(describe(unreachable).contains("and so does a restore\""));
-        assert!(!valkey(&["--appendonly", "yes"]).contains("memory"));
-        let env = [("MYSQL_RANDOM_ROOT_PASSWORD".into(), "1".into())].into();
-        let random = describe(Job { env, ..service("mysql", "/var/lib/mysql", &[]) });
-        assert!(random.contains("no dump, because root's password is random"), "{random}");
     }
 
     #[test]

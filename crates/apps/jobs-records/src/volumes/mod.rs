@@ -10,7 +10,6 @@ pub mod pairing;
 pub mod patroni;
 pub mod placement;
 pub mod postgres_major;
-pub mod protection;
 pub mod replicas;
 pub mod sequence_state;
 pub mod standby;

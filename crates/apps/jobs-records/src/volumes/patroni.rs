@@ -68,7 +68,7 @@ fn scopes<'a>(
 }
 
 /// Returns the changes after which a running replica may lead, although it reaches no other and may lag.
-pub(super) fn forget_peers(
+pub fn forget_peers(
     job: &Job,
     is_alone: bool,
     live: &ApplicationKeys,

@@ -93,7 +93,7 @@ pub struct VolumeRecord {
 
 impl VolumeRecord {
     /// Returns the record for a copy with which the volume goes on elsewhere.
-    pub(super) fn moved(&self) -> VolumeRecord {
+    pub fn moved(&self) -> VolumeRecord {
         VolumeRecord {
             origin_ms: self.data_id(),
             moved_from_ms: Some(self.created_ms),
@@ -154,7 +154,7 @@ impl JobSnapshot {
 }
 
 /// Returns the records of those of the volumes that exist.
-pub(crate) fn volume_records(
+pub fn volume_records(
     volumes: &VolumeTable,
     keys: impl Iterator<Item = VolumeKey>,
 ) -> impl Iterator<Item = &VolumeRecord> {
@@ -171,7 +171,7 @@ pub fn volumes_of<'a>(
 }
 
 /// Returns the records of the existing volumes that an instance owns.
-pub(crate) fn own_volumes_of<'a>(
+pub fn own_volumes_of<'a>(
     volumes: &'a VolumeTable,
     job: &'a Job,
     task: u32,

@@ -8,7 +8,6 @@ use crate::state::snapshot::VolumeTable;
 use crate::volumes::sequence_state::Directory;
 use crate::{ImageReference, Job, JobSnapshot, PinnedImage, VolumeId, VolumeMount};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
@@ -98,7 +97,7 @@ impl Job {
     }
 }
 
-fn misfit(job: &Job, runs: u32, copied: u32) -> String {
+pub fn misfit(job: &Job, runs: u32, copied: u32) -> String {
     let service = &job.name;
     let application = job.application_name();
     let way = match copied < runs {
@@ -146,14 +145,6 @@ pub fn former_major<'a>(volumes: &'a VolumeTable, volume: &str) -> Option<&'a Fo
     all.max_by_key(|former| former.left_ms)
 }
 
-/// Returns the volumes whose major version has changed, each with the time of that change.
-pub fn major_changes(volumes: &VolumeTable) -> BTreeSet<(String, u64)> {
-    let changes = volumes.iter().filter_map(|(key, stored)| {
-        Some((key.0.clone(), stored.record.former_major.as_ref()?.left_ms))
-    });
-    changes.collect()
-}
-
 /// Fails if a spec would start PostgreSQL on the data of another major version.
 pub fn check_postgres_major(view: &JobSnapshot, job: &Job) -> Result<(), String> {
     let Some((held, mount)) = postgres_data_for(view, job) else { return Ok(()) };
@@ -183,36 +174,6 @@ pub fn check_postgres_major(view: &JobSnapshot, job: &Job) -> Result<(), String>
         None if job.has_floating_postgres_tag() => Err(format!(
             "{fact}, and the image's tag may be any major version: use a tag that begins with {held}"
         )),
-        _ => Ok(()),
-    }
-}
-
-/// Fails if `job`, or the service that it replaces, cannot read a backup's files of these volumes.
-pub fn check_postgres_copy(
-    view: &JobSnapshot,
-    job: &Job,
-    saved: &JobSnapshot,
-    volumes: &[String],
-) -> Result<(), String> {
-    let data = postgres_data(saved, &job.name);
-    let Some((copied, _)) = data.filter(|(_, mount)| volumes.contains(&mount.name)) else {
-        return Ok(());
-    };
-
-    let live = postgres_data(view, &job.name).map(|(major, _)| major);
-    match live.into_iter().chain(job.postgres_major()).find(|runs| *runs != copied) {
-        Some(runs) => Err(misfit(job, runs, copied)),
-        None => Ok(()),
-    }
-}
-
-/// Fails if a database cannot replay the WAL of this version.
-pub fn check_postgres_archive(view: &JobSnapshot, job: &Job, archived: u32) -> Result<(), String> {
-    // The archive has the server's own number, and only an upgrade has compared the tag with that.
-    let verified =
-        |(_, mount): &(u32, &VolumeMount)| former_major(&view.volumes, &mount.name).is_some();
-    match postgres_data(view, &job.name).filter(verified) {
-        Some((runs, _)) if runs != archived => Err(misfit(job, runs, archived)),
         _ => Ok(()),
     }
 }

@@ -10,15 +10,12 @@
 use super::patroni::{self, ApplicationKeys};
 use crate::services::instances::healthy_deadline_ms;
 use crate::state::keys;
-use crate::state::records::encode;
-use crate::state::snapshot::{JobTable, VolumeTable};
+use crate::state::snapshot::JobTable;
 use crate::volumes::load::running_instance;
 use crate::volumes::orphans::orphaned_volumes;
-use crate::volumes::placement::own_volumes_of;
 use crate::volumes::switch::{plan_replacement, plan_switch};
-use crate::{Job, JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch};
+use crate::{Job, JobSnapshot, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch};
 use std::collections::BTreeMap;
-use synod_facts::Change;
 
 /// A request to start a replicated database anew from the data of one replica.
 pub struct Reseed<'a> {
@@ -38,19 +35,6 @@ pub enum SeedSource {
     Copies(BTreeMap<VolumeKey, VolumeRecord>),
     /// The orphans on this node with this creation time.
     Orphans(String, u64),
-}
-
-/// How far a database has come after a [`Reseed`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ReseedProgress {
-    /// The seed is not the primary yet.
-    Electing,
-    /// This replica is the primary instead of the seed.
-    OtherPrimary(u32),
-    /// The seed is the primary, and these replicas are not healthy yet.
-    Copying(Vec<u32>),
-    /// The seed is the primary and has a standby. Only these replicas, which lack a node, are missing.
-    Done(Vec<u32>),
 }
 
 impl Job {
@@ -178,54 +162,8 @@ pub fn plan_reseed(
     switch.check_size().map(|()| switch)
 }
 
-fn is_only_etcd_user(jobs: &JobTable, job: &Job) -> bool {
+pub fn is_only_etcd_user(jobs: &JobTable, job: &Job) -> bool {
     let others = jobs.values().map(|stored| &stored.record.job);
     let mut others = others.filter(|other| other.name != job.name && other.uses_etcd());
     others.all(|other| other.application_name() != job.application_name())
-}
-
-/// Builds the write that lets a database's last replica become its primary, although it may lack commits.
-pub fn elect_last_replica(
-    jobs: &JobTable,
-    job: &Job,
-    keys: &ApplicationKeys,
-) -> Result<JobWrite, String> {
-    let changes = patroni::forget_peers(job, is_only_etcd_user(jobs, job), keys)?;
-    Ok(JobWrite { changes, ..JobWrite::default() })
-}
-
-/// Returns how far a database has come whose replica `seed` has got its data.
-pub fn reseed_progress(view: &JobSnapshot, job: &Job, seed: u32) -> ReseedProgress {
-    match sole_primary(view, job) {
-        None => return ReseedProgress::Electing,
-        Some((primary, _)) if primary != seed => return ReseedProgress::OtherPrimary(primary),
-        Some(_) => {}
-    }
-    let (healthy, missing): (Vec<u32>, Vec<u32>) = (0..job.count).partition(|number| {
-        let running = running_instance(view, &job.name, *number);
-        running.is_some_and(|(task, _)| task.healthy_ms.is_some())
-    });
-    let has_node = |number: &u32| {
-        own_volumes_of(&view.volumes, job, *number)
-            .any(|volume| view.offers.contains_key(&volume.node))
-    };
-    // Synchronous replication takes no writes without a standby.
-    match (healthy.len() > 1 || missing.is_empty()) && !missing.iter().any(has_node) {
-        true => ReseedProgress::Done(missing),
-        false => ReseedProgress::Copying(missing),
-    }
-}
-
-/// Builds the write that records that a database was seen to run with its seed's data.
-pub fn confirm_reseed(volumes: &VolumeTable, job: &Job) -> JobWrite {
-    let mut write = JobWrite::default();
-    for (key, stored) in volumes.iter().filter(|(key, _)| job.owns(&key.0)) {
-        if stored.record.is_unconfirmed {
-            let record =
-                VolumeRecord { is_unconfirmed: false, fallback: None, ..stored.record.clone() };
-            write.require(keys::volume(&key.0, key.1), Some(stored));
-            write.changes.push(Change::Put(keys::volume(&key.0, key.1), encode(&record), 0));
-        }
-    }
-    write
 }

@@ -1,13 +1,6 @@
 //! The databases that archive their WAL, and the copies that a restore starts beside them.
 
-use crate::state::snapshot::{JobTable, VolumeTable};
-use crate::volumes::load::running_instance;
-use crate::volumes::placement::own_volumes_of;
-use crate::volumes::replicas::sole_primary;
-use crate::{
-    CommandCheck, ExtraResources, Isolation, Job, JobSnapshot, RunEnd, VolumeRecord, VolumeSwitch,
-};
-use synod_jobs_placement::validate_name;
+use crate::{Job, JobSnapshot, RunEnd, VolumeRecord};
 use synod_kv_coordination::MOMENT_COPY_COMMAND;
 
 /// The script of `deploy/postgres.yaml` that archives and replays.
@@ -17,7 +10,7 @@ const REPLAY_FAILED: i32 = 65;
 
 impl VolumeRecord {
     /// Returns the fallback, if a run that ended in this way and at this time calls for it.
-    fn fallback_after(&self, end: &RunEnd, at_ms: u64) -> Option<(u32, u64)> {
+    pub fn fallback_after(&self, end: &RunEnd, at_ms: u64) -> Option<(u32, u64)> {
         let has_failed = matches!(end, RunEnd::Exited { code: REPLAY_FAILED });
         self.fallback.filter(|_| has_failed && self.is_unconfirmed && at_ms > self.created_ms)
     }
@@ -39,48 +32,6 @@ impl Job {
     pub fn is_temporary(&self) -> bool {
         self.is_moment_copy() || self.has_trial_variable()
     }
-
-    /// Returns the service that runs this database's data of a moment. It has none of the original's
-    /// names, ports, volumes and keys, so it gets no clients, and cannot reach the archive.
-    pub fn copy_at(&self, time_ms: u64) -> Result<Job, String> {
-        let (Some(original), [volume]) = (&self.isolation, &self.volumes[..]) else {
-            return Err(format!("a copy needs {} to have exactly one volume", self.name));
-        };
-        let s = time_ms / 1_000;
-        let suffix = format!("-at-{:02}{:02}{:02}", s / 3_600 % 24, s / 60 % 60, s % 60);
-        let name = format!("{}{suffix}", self.name);
-        let mut volume = volume.clone();
-        volume.name += &suffix;
-        validate_name("service", &name).and(validate_name("volume", &volume.name))?;
-        let host = name.strip_prefix(&format!("{}-", original.application)).unwrap_or(&name);
-        let test = ["CMD", "pg_isready", "--host=127.0.0.1"].map(String::from).into();
-        let mut isolation = Isolation {
-            names: vec![host.to_owned()],
-            container: original.container.clone(),
-            health_check: CommandCheck { test, ..original.health_check.clone() },
-            etcd: false,
-            ..original.for_one_off()
-        };
-        // On a shared network, its name could be that of another application's service.
-        isolation.networks.retain(|network| !network.shared);
-        Ok(Job {
-            name,
-            command: MOMENT_COPY_COMMAND.map(String::from).into(),
-            count: 1,
-            every_node: false,
-            extras: ExtraResources { ports: Vec::new(), ..self.extras.clone() },
-            tcp: false,
-            check_path: None,
-            check: Default::default(),
-            // The image's signal makes PostgreSQL end its sessions.
-            stop: Default::default(),
-            volumes: vec![volume],
-            volume_group: Vec::new(),
-            release_command: Vec::new(),
-            isolation: Some(isolation),
-            ..self.clone()
-        })
-    }
 }
 
 /// Returns whether only a [copy](Job::copy_at) mounts a volume. If another service has taken the
@@ -95,72 +46,9 @@ pub fn is_moment_copy_volume(view: &JobSnapshot, name: &str) -> bool {
     }
 }
 
-/// Returns the state without the specs and the volumes of temporary jobs.
-pub fn without_temporary_jobs(mut view: JobSnapshot) -> JobSnapshot {
-    let copied = view.volumes.keys().filter(|key| is_moment_copy_volume(&view, &key.0));
-    let copied = Vec::from_iter(copied.cloned());
-
-    view.volumes.retain(|key, _| !copied.contains(key));
-    view.jobs.retain(|_, stored| !stored.record.job.is_moment_copy());
-    view.without_trials()
-}
-
-/// Makes the directory of a database's primary the [`VolumeRecord::fallback`] of a switch.
-pub fn set_fallback(view: &JobSnapshot, job: &Job, switch: &mut VolumeSwitch) {
-    let fallback = sole_primary(view, job).and_then(|(primary, _)| {
-        Some((primary, own_volumes_of(&view.volumes, job, primary).next()?.created_ms))
-    });
-    switch.records.values_mut().for_each(|record| record.fallback = fallback);
-}
-
-/// Returns a seed's [`VolumeRecord::fallback`], if the database is down because its replay has failed.
-pub fn due_fallback(view: &JobSnapshot, job: &Job, seed: u32) -> Option<(u32, u64)> {
-    let is_healthy = |number| {
-        let running = running_instance(view, &job.name, number);
-        running.is_some_and(|(task, _)| task.healthy_ms.is_some())
-    };
-    if view.jobs.get(&job.name)?.record.stopped || (0..job.count).any(is_healthy) {
-        return None;
-    }
-    let run = view.task(&job.name, seed)?.attempts.last()?;
-    own_volumes_of(&view.volumes, job, seed).next()?.fallback_after(&run.end, run.at_ms)
-}
-
-/// Returns whether an earlier run has created the volume of a [copy](Job::copy_at), with the owner
-/// and the source of `record`. Fails if anything else has one of the copy's names.
-pub fn has_begun_copy(
-    jobs: &JobTable,
-    volumes: &VolumeTable,
-    copy: &Job,
-    record: &VolumeRecord,
-) -> Result<bool, String> {
-    let volumes = Vec::from_iter(volumes.iter().filter(|(key, _)| copy.owns(&key.0)));
-    let has_other_volume = volumes.iter().map(|(_, stored)| &stored.record).any(|own| {
-        own.removing
-            || (&own.application, &own.loaded_from) != (&record.application, &record.loaded_from)
-    });
-    let hosts = |job: &Job| job.isolation.as_ref().map(|own| own.names.clone()).unwrap_or_default();
-    let has_other_job = jobs.values().map(|stored| &stored.record.job).any(|job| {
-        let is_related = job.application_name() == copy.application_name();
-        if job.name == copy.name {
-            return !is_related || job.volumes != copy.volumes || job.command != copy.command;
-        }
-        job.volumes.iter().any(|mount| copy.owns(&mount.name))
-            || is_related && hosts(job).iter().any(|host| hosts(copy).contains(host))
-    });
-    if has_other_volume || has_other_job {
-        return Err(format!(
-            "the name of {} or of its volume is taken: remove what has it, or choose another second",
-            copy.name
-        ));
-    }
-    Ok(!volumes.is_empty())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Stored, VolumeMount};
 
     #[test]
     fn only_a_failed_replay_of_this_directory_calls_for_the_fallback() {
@@ -178,34 +66,5 @@ mod tests {
         assert_eq!(after(1, 11, true), None);
         assert_eq!(after(REPLAY_FAILED, 9, true), None);
         assert_eq!(after(REPLAY_FAILED, 11, false), None);
-    }
-
-    #[test]
-    fn copy_stays_in_its_application_and_takes_over_no_volume() {
-        let isolation = Isolation {
-            application: "shop".into(),
-            names: vec!["db".into()],
-            etcd: true,
-            ..Isolation::default()
-        };
-        let volumes = vec![VolumeMount::new("shop_db", "/data")];
-        let original = Job { isolation: Some(isolation), volumes, ..Job::service("shop-db") };
-        let copy = original.copy_at(3_723_000).unwrap();
-        assert_eq!((copy.application_name(), copy.uses_etcd()), ("shop", false));
-        assert_eq!(copy.isolation.as_ref().unwrap().names, ["db-at-010203"]);
-        let record = |owner: &str, source: &str| VolumeRecord {
-            application: owner.into(),
-            loaded_from: source.into(),
-            ..VolumeRecord::default()
-        };
-        let own = record("shop", "today");
-        let mut view = JobSnapshot::default();
-        assert_eq!(has_begun_copy(&view.jobs, &view.volumes, &copy, &own), Ok(false));
-        let found = [own.clone(), record("bank", "today"), record("shop", "")].map(|record| {
-            let stored = Stored { record, created: 1, modified: 1, session: 0 };
-            view.volumes.insert(("shop_db-at-010203".into(), 0), stored);
-            has_begun_copy(&view.jobs, &view.volumes, &copy, &own).ok()
-        });
-        assert_eq!(found, [Some(true), None, None]);
     }
 }

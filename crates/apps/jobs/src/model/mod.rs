@@ -6,9 +6,13 @@ pub mod history;
 pub(crate) mod periodic;
 pub mod releases;
 #[doc(hidden)]
+pub mod run_outcome;
+#[doc(hidden)]
 pub mod scheduling;
 #[doc(hidden)]
 pub mod services;
+#[doc(hidden)]
+pub mod status;
 #[cfg(test)]
 pub(crate) mod tests;
 

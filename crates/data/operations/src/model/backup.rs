@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
 use synod_jobs_records::state::keys::{Key, parse};
 use synod_jobs_records::state::snapshot::VolumeTable;
-use synod_jobs_records::volumes::coverage::{
-    EXCLUDE_VARIABLE, HostData, HostStanding, host_data, job_excluding,
-};
+use synod_jobs_records::volumes::coverage::{EXCLUDE_VARIABLE, HostData, HostStanding, host_data};
 use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::orphans::{check_volume_readable, orphaned_volumes};
 use synod_jobs_records::volumes::placement::{lacks_volume_data, volume_user};
@@ -15,9 +13,11 @@ use synod_jobs_records::volumes::switch::volume_group;
 use synod_jobs_records::volumes::trial::is_trial_volume;
 use synod_jobs_records::volumes::wal_archive::is_moment_copy_volume;
 use synod_jobs_records::{
-    DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, Script, VolumeId, VolumeKey,
+    DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, VolumeId, VolumeKey,
     VolumeRecord,
 };
+use synod_jobs_rules::volumes::coverage::job_excluding;
+use synod_jobs_rules::volumes::databases::{Script, redis_probe};
 
 const UNLOADED: &str = "its dump from an earlier backup has not been loaded";
 
@@ -104,7 +104,7 @@ pub fn automatic_dumps(view: &JobSnapshot, copied: &[VolumeId]) -> Vec<Automatic
         let own: BTreeSet<VolumeKey> = job.volume_keys(0).collect();
         let known = job.automatic_dump();
         let database = known.unwrap_or(Database::Redis);
-        let probe = job.redis_probe().filter(|_| database == Database::Redis);
+        let probe = redis_probe(job).filter(|_| database == Database::Redis);
         let mut data = job.own_volumes().filter(|mount| database.keeps_data_in(job, &mount.path));
         if (known.is_some() || probe.is_some()) && data.all(|mount| keys.contains(&mount.key(0))) {
             dumps.push(AutomaticDump {
@@ -284,8 +284,8 @@ fn add_host_paths(view: &JobSnapshot, targets: &mut Vec<DumpTarget>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::moment_copy::{copy_at, without_temporary_jobs};
     use synod_jobs_records::state::keys;
-    use synod_jobs_records::volumes::wal_archive::without_temporary_jobs;
     use synod_jobs_records::{Isolation, NodeOffer, Stored, VolumeMount};
 
     fn stored<T>(record: T) -> Stored<T> {
@@ -324,7 +324,7 @@ mod tests {
             volumes: vec![VolumeMount::new("data", "/data")],
             ..Job::service("db")
         };
-        let copy = original.copy_at(0).unwrap();
+        let copy = copy_at(&original, 0).unwrap();
 
         let mut view = JobSnapshot::default();
         view.volumes.insert(("data-at-000000".into(), 0), stored(VolumeRecord::default()));

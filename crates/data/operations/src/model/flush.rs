@@ -1,8 +1,8 @@
 //! Finds the instances in which Redis must write its data to a volume before a backup copies the files.
 
 use std::collections::BTreeSet;
-use synod_jobs_records::volumes::databases::REDIS_SNAPSHOT;
-use synod_jobs_records::{Database, Job, JobSnapshot, Script, TaskState, VolumeId, VolumeKey};
+use synod_jobs_records::{Database, Job, JobSnapshot, TaskState, VolumeId, VolumeKey};
+use synod_jobs_rules::volumes::databases::{REDIS_SNAPSHOT, Script, script_for};
 
 /// A running instance that may have a Redis. Its scripts exit with 77 if they have nothing to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,7 +29,7 @@ impl RedisFlush {
             return None;
         }
         let main = [REDIS_SNAPSHOT, include_str!("flush/redis_flush.sh")].concat();
-        let mut script = redis.script(job, &main);
+        let mut script = script_for(redis, job, &main);
         script.input += &(paths.join("\n") + "\n");
         let command = include_str!("flush/redis_running.sh").into();
         let probe = Script { command, input: String::new() };

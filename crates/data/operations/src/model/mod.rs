@@ -4,5 +4,9 @@
 
 pub mod backup;
 pub mod flush;
+pub mod moment_copy;
+pub mod postgres_major;
 pub mod postgres_upgrade;
+pub mod reseed;
 pub mod sequence;
+pub mod trial;

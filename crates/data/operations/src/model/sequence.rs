@@ -21,24 +21,25 @@ mod health;
 mod steps;
 
 pub use steps::{Aftermath, Effect, Failure, Outcome, Step, Wait};
+use synod_jobs_rules::standby::failover::WAIT_MS;
 
+use crate::model::moment_copy::set_fallback;
 use std::collections::BTreeSet;
 use synod_facts::Condition;
 use synod_jobs_records::state::keys;
-use synod_jobs_records::volumes::load::{finish_load, marked_at, next_load_step, volume_condition};
 use synod_jobs_records::volumes::orphans::{check_volume_readable, is_assigned};
-use synod_jobs_records::volumes::pairing::unstopped_job;
 use synod_jobs_records::volumes::placement::volume_user;
 use synod_jobs_records::volumes::sequence_state::{
     Directory, Health, Phase, SequenceState, Source,
 };
-use synod_jobs_records::volumes::standby::{failover, is_out_of_reach};
-use synod_jobs_records::volumes::switch::{next_switch_step, volume_group, wake_tasks_of};
-use synod_jobs_records::volumes::wal_archive::set_fallback;
-use synod_jobs_records::{
-    Job, JobSnapshot, JobWrite, LoadRequest, LoadStep, SwitchStep, VolumeId, VolumeKey,
-    VolumeSwitch,
+use synod_jobs_records::volumes::standby::is_out_of_reach;
+use synod_jobs_records::volumes::switch::volume_group;
+use synod_jobs_records::{Job, JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeSwitch};
+use synod_jobs_rules::volumes::load::{
+    LoadRequest, LoadStep, finish_load, marked_at, next_load_step, volume_condition,
 };
+use synod_jobs_rules::volumes::pairing::unstopped_job;
+use synod_jobs_rules::volumes::switch::{SwitchStep, next_switch_step, wake_tasks_of};
 
 /// How long the holds of an interrupted command may take to expire.
 const CONTENTION_MAX_MS: u64 = 30_000;
@@ -388,7 +389,7 @@ impl Sequence {
     /// Waits while a fenced instance may still answer on a node that is only cut off. Its lease outlasts its
     /// grant, which has ended with the node's session.
     fn await_fence(&mut self, view: &JobSnapshot, now_ms: u64) -> Option<Step> {
-        let is_recent = |since_ms: u64| now_ms.saturating_sub(since_ms) < failover::WAIT_MS;
+        let is_recent = |since_ms: u64| now_ms.saturating_sub(since_ms) < WAIT_MS;
         let is_fenced = |job: &Job| {
             let previous = view.jobs[&job.name].record.rollout.previous.as_ref();
             job.has_failover() || previous.is_some_and(|version| version.job.has_failover())

@@ -6,6 +6,7 @@ use super::instance::Instance;
 use crate::OpResult;
 use crate::cluster::Jobs;
 use crate::model::postgres_upgrade::Server;
+use crate::model::trial::{TrialNeeds, TrialSite, plan_trial};
 use crate::sequence::new_id;
 use crate::trial::plan::{temporary_service, with_script, without_patroni};
 use std::cell::Cell;
@@ -13,10 +14,9 @@ use std::time::Duration;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::sequence_state::Directory;
-use synod_jobs_records::volumes::trial::{end_trial_jobs, end_trials, is_trial, plan_trial};
+use synod_jobs_records::volumes::trial::{end_trial_jobs, end_trials, is_trial};
 use synod_jobs_records::{
-    CommandCheck, Job, JobSnapshot, JobWrite, StopSettings, TrialNeeds, TrialSite, VolumeId,
-    VolumeKey,
+    CommandCheck, Job, JobSnapshot, JobWrite, StopSettings, VolumeId, VolumeKey,
 };
 
 /// The stopped database keeps its own reservation, so these servers reserve little.

@@ -17,12 +17,11 @@ use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
 use synod_formats::format_timestamp_ms;
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_records::releases::ROLLED_FORWARD;
-use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::volumes::sequence_state::Source;
 use synod_jobs_records::{
-    ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
-    etcd_prefix, volume_label,
+    ApplicationKeys, Job, SeedSource, VolumeId, VolumeKey, VolumeSwitch, etcd_prefix, volume_label,
 };
+use synod_jobs_rules::volumes::load::{VolumeCondition, volume_condition};
 
 /// The restore of one database.
 pub(super) struct DatabaseRestore<'a> {

@@ -5,6 +5,7 @@ use super::files::{self, Restore};
 use super::{Counts, Recovery};
 use crate::OpResult;
 use crate::load::{Load, Loader, POLL_INTERVAL, volumes_label};
+use crate::model::postgres_major::check_postgres_copy;
 use crate::saved::Saved;
 use crate::sequence::Earlier;
 use crate::summary::describe_copy;
@@ -13,12 +14,11 @@ use std::time::{Duration, Instant};
 use synod_backup::{Manifest, VolumeCopy};
 use synod_base::printable;
 use synod_jobs_client::now_ms;
-use synod_jobs_records::volumes::load::{next_load_step, volume_condition};
-use synod_jobs_records::volumes::orphans::describe_namesake_orphans;
-use synod_jobs_records::volumes::postgres_major::check_postgres_copy;
-use synod_jobs_records::{
-    Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey, volume_label,
+use synod_jobs_records::{Job, JobSnapshot, VolumeKey, volume_label};
+use synod_jobs_rules::volumes::load::{
+    LoadRequest, LoadStep, VolumeCondition, next_load_step, volume_condition,
 };
+use synod_jobs_rules::volumes::orphans::describe_namesake_orphans;
 
 /// How long to wait for a volume's node to come back before planning to abandon the volume.
 const NODE_GRACE: Duration = Duration::from_secs(10);

@@ -12,15 +12,14 @@ use std::collections::BTreeMap;
 use synod_backup::{Manifest, VolumeCopy};
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::now_ms;
-use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::volumes::placement::volume_user;
 use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::standby::is_out_of_reach;
 use synod_jobs_records::volumes::switch::plan_replacement;
 use synod_jobs_records::{
-    DEFAULT_APPLICATION, Job, JobSnapshot, VolumeCondition, VolumeKey, VolumeRecord, VolumeSwitch,
-    volume_label,
+    DEFAULT_APPLICATION, Job, JobSnapshot, VolumeKey, VolumeRecord, VolumeSwitch, volume_label,
 };
+use synod_jobs_rules::volumes::load::{VolumeCondition, volume_condition};
 
 /// The restore of some volumes from one copy.
 pub(super) struct Restore<'a> {

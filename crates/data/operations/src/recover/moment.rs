@@ -4,6 +4,8 @@ use super::Recovery;
 use super::replay::{self, Replay};
 use crate::OpResult;
 use crate::load::Loader;
+use crate::model::moment_copy::{copy_at, has_begun_copy};
+use crate::model::postgres_major::check_postgres_archive;
 use crate::model::sequence::{Effect, Sequence};
 use crate::saved::application_keys;
 use crate::sequence::{Runner, new_id, stored_states};
@@ -13,10 +15,8 @@ use std::time::Duration;
 use synod_backup::wal_archive::Window;
 use synod_formats::format_timestamp_ms;
 use synod_jobs_client::now_ms;
-use synod_jobs_records::volumes::postgres_major::check_postgres_archive;
 use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::volumes::switch::plan_replacement;
-use synod_jobs_records::volumes::wal_archive::has_begun_copy;
 use synod_jobs_records::{ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeRecord};
 
 /// How long after a moment its WAL is waited for, and the delay between two looks.
@@ -232,7 +232,7 @@ pub(super) fn restore(
         recovery.context.note(&format!("{plan}; the data of all replicas becomes orphans"));
         restore.replace(job).map(|()| job.clone())?
     } else {
-        let copy = job.copy_at(time_ms)?;
+        let copy = copy_at(job, time_ms)?;
         copy.validate()?;
         recovery.context.note(&format!("{plan}, as the new service {}", copy.name));
         restore.start_beside(&copy).map(|()| copy)?

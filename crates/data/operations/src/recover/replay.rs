@@ -13,7 +13,8 @@ use synod_backup::wal_archive::{WalArchive, Window};
 use synod_base::printable;
 use synod_formats::{format_timestamp_ms, parse_timestamp};
 use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
-use synod_jobs_records::{Job, Script, VolumeSwitch, WAL_ARCHIVE_SCRIPT, volume_label};
+use synod_jobs_records::{Job, VolumeSwitch, WAL_ARCHIVE_SCRIPT, volume_label};
+use synod_jobs_rules::volumes::databases::Script;
 
 /// The most output that is read when the script is asked for a time.
 const ANSWER_BYTES_MAX: usize = 64;

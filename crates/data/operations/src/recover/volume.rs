@@ -17,14 +17,13 @@ use crate::{Backups, Context, OpResult, new_runtime, of_kind, read_history};
 use serde_json::json;
 use std::collections::BTreeSet;
 use synod_backup::{History, Repository, Selection};
-use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::volumes::operations::{Step, VolumeRecover, VolumeRestore};
 use synod_jobs_records::volumes::replicas::{database_with, reseedable_with};
-use synod_jobs_records::volumes::status::{lost_volumes, replica_records};
+use synod_jobs_records::volumes::status::replica_records;
 use synod_jobs_records::volumes::switch::volume_group;
-use synod_jobs_records::{
-    Job, JobSnapshot, LostVolume, VolumeCondition, VolumeId, VolumeKey, volume_label,
-};
+use synod_jobs_records::{Job, JobSnapshot, VolumeId, VolumeKey, volume_label};
+use synod_jobs_rules::volumes::load::{VolumeCondition, volume_condition};
+use synod_jobs_rules::volumes::status::{LostVolume, lost_volumes};
 
 /// The restore of one volume, or of a replicated database.
 pub struct Restore<'a> {

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use synod_backup::trials::{Outcome, VolumeTrials};
 use synod_formats::{format_bytes, format_timestamp_ms};
 use synod_jobs_client::exec::{Builtin, SqliteReport};
-use synod_jobs_records::{Database, Job, Script};
+use synod_jobs_records::{Database, Job};
+use synod_jobs_rules::volumes::databases::{Script, census_script, check_script, dump_gap};
 
 /// The exit codes of a built-in check that cannot be made, or that finds no shell or program.
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];
@@ -104,7 +105,7 @@ impl Examination<'_> {
     /// Returns the service's [`census`], or why there is none.
     fn take_census(&self) -> Result<Result<String, String>, Halt> {
         let script = match self.subject.database {
-            Some(database) => database.census_script(self.subject.service),
+            Some(database) => census_script(database, self.subject.service),
             None => self.on_volumes(file_census::SCRIPT),
         };
         Ok(match self.stage.check(&self.subject.job, &script)? {
@@ -164,7 +165,7 @@ impl Examination<'_> {
                 self.pass(LOAD);
                 if let Some(before) = before {
                     self.check_content(before, began)?;
-                } else if let Some(gap) = self.subject.database.and_then(|it| it.dump_gap(service))
+                } else if let Some(gap) = self.subject.database.and_then(|it| dump_gap(it, service))
                 {
                     self.gap(gap);
                 }
@@ -306,7 +307,7 @@ impl Examination<'_> {
     fn check_database(&mut self, database: Database) -> Result<(), Halt> {
         self.check = INTEGRITY;
         let Subject { service, job, .. } = self.subject;
-        match self.stage.check(job, &database.check_script(service))? {
+        match self.stage.check(job, &check_script(database, service))? {
             Ok(output) => {
                 let tables = output.lines().filter_map(|line| line.parse::<u64>().ok()).max();
                 if self.is_own_dump() && tables == Some(0) {

@@ -1,18 +1,19 @@
 //! Decides which services try a copy, with which specs, and what may be expected of them. It is pure.
 
 use super::archive::Archive;
+use crate::model::trial::TrialNeeds;
 use crate::summary::kind_of;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 use synod_backup::trials::{Sample, Trials, WAL_KIND};
 use synod_backup::{Manifest, VolumeCopy};
-use synod_jobs_records::volumes::coverage::job_excluding;
-use synod_jobs_records::volumes::status::volume_bytes;
 use synod_jobs_records::{
     CommandCheck, DEFAULT_APPLICATION, Database, ExtraResources, Isolation, Job, JobSnapshot,
-    NetworkMembership, Port, StopSettings, TRIAL_VARIABLE, TrialNeeds, VolumeKey, VolumeMount,
+    NetworkMembership, Port, StopSettings, TRIAL_VARIABLE, VolumeKey, VolumeMount,
 };
+use synod_jobs_rules::volumes::coverage::job_excluding;
+use synod_jobs_rules::volumes::status::volume_bytes;
 
 /// The variable that holds a service's own check of a copy, or `off` for no trials.
 pub(super) const CHECK_VARIABLE: &str = "SYNOD_BACKUP_CHECK";

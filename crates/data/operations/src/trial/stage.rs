@@ -4,6 +4,7 @@ use super::archive;
 use super::plan::Plan;
 use crate::exec::CommandError;
 use crate::load::{Loader, POLL_INTERVAL};
+use crate::model::trial::{TrialSite, plan_trial};
 use crate::recover::replay::Replay;
 use crate::volumes::RemoteCommand;
 use crate::{OpResult, exec};
@@ -13,10 +14,9 @@ use synod_backup::BackupError;
 use synod_jobs_client::exec::{Builtin, FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs_client::{ATTEMPTS_MAX, now_ms};
 use synod_jobs_records::volumes::load::running_instance;
-use synod_jobs_records::volumes::trial::{
-    end_trial_jobs, end_trials, is_trial, is_trial_volume, plan_trial,
-};
-use synod_jobs_records::{Job, JobSnapshot, JobWrite, RunEnd, Script, TrialSite, volume_label};
+use synod_jobs_records::volumes::trial::{end_trial_jobs, end_trials, is_trial, is_trial_volume};
+use synod_jobs_records::{Job, JobSnapshot, JobWrite, RunEnd, volume_label};
+use synod_jobs_rules::volumes::databases::Script;
 
 /// How long a trial waits for room. The nodes may not have measured since the last one was removed.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);

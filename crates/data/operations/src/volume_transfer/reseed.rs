@@ -1,5 +1,6 @@
 //! The client's side of giving a replicated database other data. `synod_jobs` plans the switch.
 
+use crate::model::reseed::{ReseedProgress, reseed_progress};
 use crate::model::sequence::{Effect, Outcome, Sequence};
 use crate::sequence::{Runner, new_id};
 use crate::{Context, OpResult, with_timeout};
@@ -7,11 +8,11 @@ use std::collections::BTreeMap;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::volumes::placement::lacks_volume_data;
 use synod_jobs_records::volumes::postgres_major::check_postgres_orphan;
-use synod_jobs_records::volumes::replicas::{plan_reseed, reseed_progress, sole_primary};
+use synod_jobs_records::volumes::replicas::{plan_reseed, sole_primary};
 use synod_jobs_records::volumes::sequence_state::{Health, Source};
 use synod_jobs_records::{
-    ApplicationKeys, Job, JobSnapshot, Reseed, ReseedProgress, SeedSource, VolumeKey, VolumeSwitch,
-    etcd_prefix, volume_label,
+    ApplicationKeys, Job, JobSnapshot, Reseed, SeedSource, VolumeKey, VolumeSwitch, etcd_prefix,
+    volume_label,
 };
 use tokio::runtime::Runtime;
 

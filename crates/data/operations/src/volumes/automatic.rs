@@ -3,13 +3,12 @@
 use super::output::Stored;
 use super::{Purpose, RemoteCommand, VolumeSaver};
 use crate::exec::CommandError;
-use crate::model::backup::{AutomaticDump, DumpTarget};
-use crate::model::backup::{automatic_dumps, has_kept_running};
-use crate::model::flush::RedisFlush;
-use crate::model::flush::redis_flushes;
+use crate::model::backup::{AutomaticDump, DumpTarget, automatic_dumps, has_kept_running};
+use crate::model::flush::{RedisFlush, redis_flushes};
 use std::time::{Duration, Instant};
 use synod_backup::{BackupError, Dump, InstanceVolumes, VolumeData};
-use synod_jobs_records::{AUTOMATIC_DUMP_VARIABLE, Database, Job, Script, VolumeId};
+use synod_jobs_records::{AUTOMATIC_DUMP_VARIABLE, Database, Job, VolumeId};
+use synod_jobs_rules::volumes::databases::{Script, dump_gap, dump_script};
 
 /// The exit code of a script that has nothing to do.
 const EXIT_SKIPPED: u8 = 77;
@@ -104,7 +103,7 @@ impl VolumeSaver<'_> {
         };
         let is_proven = matches!(probed, Some(Ok(_)));
         let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
-            (true, _) if database.dump_gap(job).is_some() => DumpRank::Supplement,
+            (true, _) if dump_gap(database, job).is_some() => DumpRank::Supplement,
             (true, true) => DumpRank::Preferred,
             (true, false) => DumpRank::Substitute,
             (false, _) if planned.is_recognised => DumpRank::Supplement,
@@ -115,7 +114,7 @@ impl VolumeSaver<'_> {
             }
         };
 
-        let script = database.dump_script(job);
+        let script = dump_script(database, job);
         Ok(match self.run_script(target, Purpose::AutomaticDump, instance, &script)? {
             Err(reason) if *database == Database::Redis && is_skipped(&reason) => None,
             dump => Some((entry(dump), rank)),
@@ -231,7 +230,7 @@ fn automatic_entry(
         data: dump.map_or_else(|error| VolumeData::Failed(error.to_string()), VolumeData::Dump),
         is_files: false,
         database: Some(database.name().into()),
-        remark: database.dump_gap(job).map(String::from),
+        remark: dump_gap(database, job).map(String::from),
         is_primary: false,
         flushed: Vec::new(),
         may_lack_migrations: false,

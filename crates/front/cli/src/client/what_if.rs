@@ -5,7 +5,7 @@ use super::explain::labelled;
 use super::node_http::get_json;
 use crate::CliResult;
 use synod_cli_base::{printable, scoped};
-use synod_jobs_records::scheduling::what_if::{LossReport, MachineLoss, WHAT_IF_PATH};
+use synod_jobs_rules::what_if::{LossReport, MachineLoss, WHAT_IF_PATH};
 
 /// Maximum machines in the default output.
 const MACHINES_SHOWN: usize = 5;

@@ -23,6 +23,7 @@ mod urls;
 
 pub(super) use images::{PullPolicy, discover as find_registry, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
+use synod_jobs_rules::volumes::protection::VolumeProtection;
 
 use super::database_upgrade::Upgrades;
 use super::follow::{Application, print_notices, print_widenings};
@@ -329,7 +330,7 @@ fn print_plan(
     let steps =
         Vec::from_iter(plan.steps.iter().filter_map(|step| Some((step, service_of(step)?))));
     let jobs = Vec::from_iter(project.services.iter().map(|service| &service.job));
-    let mut volumes = synod_jobs_records::VolumeProtection::list(&jobs);
+    let mut volumes = VolumeProtection::list(&jobs);
     let mounts = || project.selected().flat_map(|service| &service.job.volumes);
     volumes.retain(|one| mounts().any(|mount| mount.name == one.volume));
     if connect.is_json() {

@@ -13,6 +13,7 @@ use synod_formats::format_timestamp_ms;
 use synod_jobs_client::{JobClient, masking, now_ms};
 use synod_jobs_logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs_records::{JobError, JobSnapshot, TaskState};
+use synod_jobs_rules::status::detail::output_location;
 
 /// Polling interval for new lines.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -128,7 +129,7 @@ fn runs_of(view: &JobSnapshot, name: &str, with_earlier: bool) -> Runs {
         let earlier = task.attempts.iter().filter(|run| with_earlier && is_known(&run.node));
         let earlier = earlier.filter_map(|run| run.output_location(name, number));
         let is_gone = matches!(&task.state, TaskState::Ended { node, .. } if !is_known(node));
-        let latest = view.output_location(name, number).filter(|_| !is_gone);
+        let latest = output_location(view, name, number).filter(|_| !is_gone);
         runs.extend(earlier.chain(latest).map(|(location, run)| (run, location)));
     }
     runs

@@ -17,6 +17,7 @@ use synod_jobs_client::{JobClient, explain_pending};
 use synod_jobs_logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs_records::api::OFFSET_HEADER;
 use synod_jobs_records::{Job, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
+use synod_jobs_rules::status::detail::output_location;
 use synod_supervisor::terminal::EXIT_INTERRUPTED;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
@@ -171,7 +172,7 @@ impl LogsArgs {
                 return Err(format!("task out of range: job {name:?} has tasks 0 to {last}"));
             }
             let is_done = !self.follow || view.has_ended(record);
-            if let Some(location) = view.output_location(name, task) {
+            if let Some(location) = output_location(&view, name, task) {
                 reader.take_if(|reader| reader.run != location.1);
                 let reader = reader.get_or_insert_with(|| LogReader::new(location, self.stream()));
                 match is_done {
@@ -384,7 +385,7 @@ impl StartupLogs {
 
     /// Prints an instance's new lines.
     pub async fn print(&mut self, view: &JobSnapshot, job: &str, number: u32) {
-        let Some(location) = view.output_location(job, number) else { return };
+        let Some(location) = output_location(view, job, number) else { return };
         let open = |stream| LogReader {
             to: OutputStream::Stderr,
             prefix: format!("  {job}/{number} | "),
@@ -435,7 +436,7 @@ impl JobFollower {
         for (task, stream) in
             (0..job.job.count).flat_map(|task| OutputStream::BOTH.map(|stream| (task, stream)))
         {
-            let Some((address, run)) = view.output_location(&self.name, task) else { continue };
+            let Some((address, run)) = output_location(view, &self.name, task) else { continue };
             let prefix = if job.job.count > 1 { format!("{task}| ") } else { String::new() };
             let to = if self.merge_streams { OutputStream::Stdout } else { stream };
             let new = || LogReader {

@@ -10,8 +10,10 @@ use synod_jobs_client::{JobClient, explain_pending, now_ms};
 use synod_jobs_placement::Explanation;
 use synod_jobs_records::{
     Attempt, CustomMetric, DEFAULT_APPLICATION, DryRun, Job, JobRecord, JobSnapshot, ReleaseStep,
-    Rollout, ScalingPolicy, explanation_json,
+    Rollout, ScalingPolicy,
 };
+use synod_jobs_rules::status::detail::{stderr_tail, task_status};
+use synod_jobs_rules::status::json::{explanation_json, status_json};
 
 /// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;
@@ -108,7 +110,7 @@ pub(super) fn job_status(job: &JobRecord, task_counts: [usize; 4]) -> &'static s
 }
 
 pub(super) fn format_task_state(view: &JobSnapshot, job: &JobRecord, number: u32) -> String {
-    display_inline(view.task_status(job, number, now_ms()).as_bytes())
+    display_inline(task_status(view, job, number, now_ms()).as_bytes())
 }
 
 /// Formats an earlier run's node, outcome and age, and its version if that is not current.
@@ -166,7 +168,7 @@ pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
 pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -> CliResult {
     let stored = super::find_job(view, name)?;
     if connect.is_json() {
-        println!("{}", view.status_json(stored, now_ms()));
+        println!("{}", status_json(view, stored, now_ms()));
         return Ok(());
     }
     let job = &stored.record;
@@ -207,7 +209,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         for before in &task.attempts[task.attempts.len().saturating_sub(runs_shown)..] {
             line!("    {}", format_earlier_run(job, before));
         }
-        let stderr = view.stderr_tail(name, number);
+        let stderr = stderr_tail(view, name, number);
         if !stderr.is_empty() {
             println!("    stderr (last lines):\n{}", printable_lines(stderr, "      "));
         }
@@ -270,7 +272,7 @@ pub(super) async fn list(
             let counts = view.task_counts(&stored.record);
             let [waiting, running, done, failed] = counts;
             let row = if connect.is_json() {
-                view.status_json(stored, now_ms()).to_string()
+                status_json(&view, stored, now_ms()).to_string()
             } else {
                 printable(&format!(
                     "{name:<24} {:<9} {waiting} pending, {running} running, {done} done, \

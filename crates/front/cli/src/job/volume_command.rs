@@ -12,17 +12,16 @@ use synod_cli_base::{line, note, printable};
 use synod_formats::format_bytes;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobChange;
-use synod_jobs_records::volumes::load::volume_condition;
-use synod_jobs_records::volumes::orphans::{
-    check_orphan_removal, describe_namesake_orphans, orphaned_volumes,
-};
+use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::volumes::placement::{check_one_node, check_volume_removal};
 use synod_jobs_records::volumes::replicas::database_with;
-use synod_jobs_records::volumes::status::{volume_bytes, volume_limits};
 use synod_jobs_records::{
-    Job, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
-    volume_label as label,
+    Job, JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord, volume_label as label,
 };
+use synod_jobs_rules::standby::status::standby_statuses;
+use synod_jobs_rules::volumes::load::{VolumeCondition, volume_condition};
+use synod_jobs_rules::volumes::orphans::{check_orphan_removal, describe_namesake_orphans};
+use synod_jobs_rules::volumes::status::{volume_bytes, volume_limits};
 use synod_operations::volume_move::delete_replaced;
 use synod_operations::volume_transfer::Reseeder;
 
@@ -164,7 +163,7 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     let mut rows = Vec::new();
     let limits = volume_limits(&view.jobs);
-    let standbys = view.standby_statuses(synod_jobs_client::now_ms());
+    let standbys = standby_statuses(view, synod_jobs_client::now_ms());
     let mut add = |key: &VolumeKey, node: &str, state: &str, users: &[&str], created_ms| {
         let standby = standbys.get(key).filter(|_| state != "orphan");
         let (bytes, limit) = match state {

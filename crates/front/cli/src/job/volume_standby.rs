@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_cli_base::{note, printable};
-use synod_jobs_records::volumes::standby::StandbyStatus;
 use synod_jobs_records::{VolumeKey, volume_label};
+use synod_jobs_rules::standby::status::StandbyStatus;
 
 fn format_ms(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms.div_ceil(1_000))).to_string()

@@ -16,9 +16,10 @@ use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{CliResult, note};
 use synod_client::Entry;
-use synod_jobs_records::volumes::replicas::{database_with, elect_last_replica, sole_primary};
+use synod_jobs_records::volumes::replicas::{database_with, sole_primary};
 use synod_jobs_records::{Entries, JobSnapshot, VolumeKey, etcd_prefix};
 use synod_kv_coordination::{JOBS, prefix_range};
+use synod_operations::model::reseed::elect_last_replica;
 
 /// The stored [`Recovery`].
 const RECOVERY_FILE: &str = "/etc/synod/recovery.json";

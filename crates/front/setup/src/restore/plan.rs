@@ -2,9 +2,9 @@
 
 use crate::apply::Attempt;
 use serde::{Deserialize, Serialize};
-use synod_jobs_records::volumes::coverage::job_excluding;
-use synod_jobs_records::volumes::load::volume_condition;
 use synod_jobs_records::{Job, JobSnapshot, VolumeKey};
+use synod_jobs_rules::volumes::coverage::job_excluding;
+use synod_jobs_rules::volumes::load::volume_condition;
 
 /// A line of `synod backup list`.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use synod_formats::format_timestamp;
 use synod_jobs::model::volumes::standby::failover::PastFailover;
 use synod_jobs::{Job, TaskState, volume_label};
+use synod_jobs_rules::standby::status::standby_statuses;
 use synod_notify::{Finding, Symptom};
 
 /// How long a failover stays a finding.
@@ -71,7 +72,7 @@ impl Observation {
     /// Returns at most one symptom for each service.
     pub(super) fn blocked_failovers(&self) -> Vec<Symptom> {
         let mut symptoms = BTreeMap::new();
-        for (key, status) in self.jobs.standby_statuses(self.now_ms) {
+        for (key, status) in standby_statuses(&self.jobs, self.now_ms) {
             let Some(problem) = status.failover.and_then(|one| one.problem) else { continue };
             let Some(job) = self.jobs.jobs_with([&key]).first().copied() else { continue };
             let node = &self.jobs.volumes[&key].record.node;

@@ -3,6 +3,7 @@
 use super::{JOB_DELAY_MS, MISSING_DELAY_MS, Observation, about, symptom};
 use std::collections::BTreeMap;
 use synod_jobs::volume_label;
+use synod_jobs_rules::standby::status::standby_statuses;
 use synod_notify::{Finding, Symptom};
 
 /// How long a standby may be out of reach or impossible, as it is while its machine reboots.
@@ -12,7 +13,7 @@ impl Observation {
     /// Returns at most one symptom for each service.
     pub(super) fn old_standbys(&self) -> Vec<Symptom> {
         let mut symptoms = BTreeMap::new();
-        for (key, status) in self.jobs.standby_statuses(self.now_ms) {
+        for (key, status) in standby_statuses(&self.jobs, self.now_ms) {
             // The loss of the volume's own node has its incident, which names the copy's age.
             if status.is_current
                 || !self.jobs.offers.contains_key(&self.jobs.volumes[&key].record.node)

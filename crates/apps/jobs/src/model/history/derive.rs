@@ -1,6 +1,5 @@
 //! Derives the entries of a transaction from the values that it replaces.
 
-use super::settings::{self, is_size, shorten};
 use super::store::{
     application_in, application_of_job, close, get, insert, scan, service_of_route,
 };
@@ -20,6 +19,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use synod_facts::Change;
 use synod_jobs_placement::validate_name;
+use synod_jobs_rules::changed_settings::{is_size, of_jobs, of_plain, of_routes, shorten};
 use synod_kv_coordination::{RELEASES, ROUTES};
 
 /// The prefix of the records of the hosts' certificates.
@@ -89,7 +89,7 @@ fn job_entry(record: &JobRecord, verb: Verb) -> Entry {
     if verb == Verb::Added {
         let image = job.image.as_ref().map(|image| &image.name);
         let outline = json!({ "image.name": image, "instances": job.count });
-        entry.settings = settings::of_plain([Value::Null, outline]);
+        entry.settings = of_plain([Value::Null, outline]);
     }
     entry
 }
@@ -259,7 +259,7 @@ impl Commit<'_> {
 
     /// Returns `None` for the progress of a rollout or a schedule.
     fn update(&self, old: &JobRecord, new: &JobRecord) -> Option<Entry> {
-        let settings = settings::of_jobs(&old.job, &new.job);
+        let settings = of_jobs(&old.job, &new.job);
         let has_new_version = old.rollout.version != new.rollout.version;
         let verb = match (old.stopped, new.stopped) {
             (false, true) => Verb::Stopped,
@@ -305,7 +305,7 @@ impl Commit<'_> {
                 let machines = [json!({ "machine": node }), json!({ "machine": begun.to })];
                 entry.verb = Verb::Moved;
                 entry.move_reason = Some(begun.reason);
-                entry.settings = settings::of_plain(machines);
+                entry.settings = of_plain(machines);
             }
             Some(_) => {
                 entry.verb = Verb::Cancelled;
@@ -347,7 +347,7 @@ impl Commit<'_> {
             });
             entries.push(Entry {
                 job: own.iter().rev().flatten().find_map(|value| service_of_route(value)),
-                settings: settings::of_routes(readable::<Value>(&own).map(|side| json!(side))),
+                settings: of_routes(readable::<Value>(&own).map(|side| json!(side))),
                 ..Entry::new(owner, Kind::Route, route, verb_of(&own))
             });
         }
@@ -402,7 +402,7 @@ impl Commit<'_> {
             records.each_ref().map(|side| Some(side.as_ref()?.last_failover.as_ref()?.at_ms));
         let application = records.iter().flatten().next()?.application_name();
         Some(Entry {
-            settings: settings::of_plain(records.each_ref().map(outline)),
+            settings: of_plain(records.each_ref().map(outline)),
             reason: (failover > earlier_failover).then(|| "a failover to its standby".into()),
             ..Entry::new(application, Kind::Volume, label, verb)
         })
@@ -453,7 +453,7 @@ impl Commit<'_> {
 }
 
 fn limits(application: &str, sides: &Sides) -> Option<Entry> {
-    let settings = settings::of_plain(readable::<Value>(sides).map(|side| json!(side)));
+    let settings = of_plain(readable::<Value>(sides).map(|side| json!(side)));
     let entry = Entry::new(application, Kind::Application, application, Verb::Changed);
     (!settings.is_empty()).then_some(Entry { settings, ..entry })
 }
@@ -463,7 +463,7 @@ fn load(label: &str, sides: &Sides) -> Option<Entry> {
     let mark = marks.iter().flatten().find(|mark| !mark.is_trial)?;
 
     let backups = marks.each_ref().map(|side| side.as_ref().map(|mark| &mark.backup));
-    let settings = settings::of_plain(backups.map(|backup| json!({ "pending load": backup })));
+    let settings = of_plain(backups.map(|backup| json!({ "pending load": backup })));
     let entry = Entry::new(&mark.application, Kind::Volume, label, Verb::Changed);
     (!settings.is_empty()).then_some(Entry { settings, ..entry })
 }

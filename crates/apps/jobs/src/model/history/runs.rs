@@ -4,7 +4,6 @@
 //! into a target.
 
 use super::derive::{application_of_operation, readable, recovers_many};
-use super::settings::shorten;
 use super::store::{get, scan};
 use super::tenure::Sides;
 use super::{Commit, Entry, History, Kind, RunOrigin, Verb};
@@ -15,6 +14,7 @@ use crate::releases::{
 use crate::state::keys;
 use crate::state::records::decode;
 use crate::volumes::operations::{ACTIVE, Operation};
+use synod_jobs_rules::changed_settings::shorten;
 
 fn request_in(history: &History, id: u64) -> Option<(&Entry, &RunOrigin)> {
     let mut requests = history.0.iter().filter_map(|entry| Some((entry, entry.run.as_ref()?)));

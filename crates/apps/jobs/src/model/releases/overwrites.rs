@@ -4,7 +4,8 @@ use super::record::{size_of, sized};
 use super::submit::{Draft, Wanted};
 use super::{Action, ReleaseKind, Step, secret_file, version_file};
 use crate::JobError;
-use crate::model::history::{History, Kind, Verb, changed_settings, is_size};
+use crate::model::history::{History, Kind, Verb};
+use synod_jobs_rules::changed_settings::{is_size, of_jobs as changed_settings};
 
 impl Draft<'_> {
     pub fn report_overwrites(&mut self, wanted: &Wanted, steps: &[Step]) -> Result<(), JobError> {

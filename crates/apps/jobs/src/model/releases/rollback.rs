@@ -12,7 +12,8 @@ use super::{
     Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Service, Submission,
     Unrestricted,
 };
-use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
+use crate::model::status::overview::ApplicationOverview;
+use crate::{Job, JobError, JobRecord, last_change};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Cluster<'_> {

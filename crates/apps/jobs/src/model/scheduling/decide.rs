@@ -9,7 +9,6 @@ use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::{reservation_id, state_if_pending};
 use crate::model::volumes::stateful::{awaits_peers, returns_to_volumes};
-use crate::model::volumes::switch::stop_held_tasks;
 use crate::{
     Attempt, ExtraAllocation, Grant, Job, JobEvent, JobSnapshot, RunEnd, StopReason, Stored,
     TaskRecord, TaskState, VolumeKey, VolumeRecord,
@@ -20,6 +19,7 @@ use synod_jobs_placement::{
     Allocation, ClusterState, GrantedReservation, PlacementRequest, Plan, plan,
 };
 use synod_jobs_records::Preemptor;
+use synod_jobs_rules::volumes::switch::stop_held_tasks;
 
 pub use synod_jobs_records::state::transaction::*;
 

@@ -21,8 +21,12 @@ use synod_client::{Change, Condition};
 use synod_jobs_placement::{free_capacity, plan};
 use synod_jobs_records::Preemptor;
 use synod_jobs_records::services::instances::healthy_deadline_ms;
+use synod_jobs_rules::rebalance::{
+    FUTILE_COOLDOWN_MS, Placed, begin_move, destination, has_withdrawn_move, is_movable,
+    marked_moves,
+};
 
-pub use synod_jobs_records::scheduling::rebalance::*;
+use synod_jobs_records::scheduling::rebalance::Rebalancing;
 
 /// How long the target must have been ready, and the service's instances healthy, ms.
 pub(crate) const SETTLE_MS: u64 = 30_000;

@@ -1,20 +1,19 @@
 //! Predicts what the loss of each machine would do, by running the scheduler on a snapshot without it.
 
-pub use synod_jobs_records::scheduling::what_if::{
-    DataCopy, LossReport, MachineLoss, Outcome, ServiceLoss, StopCause, VolumeLoss, WHAT_IF_PATH,
-};
-
 use crate::model::scheduling::projection::reschedule;
 use crate::model::state::keys;
-use crate::model::volumes::coverage::last_backup_ms;
 use crate::model::volumes::placement::{volume_user, volumes_of};
-use crate::model::volumes::standby::failover::plan_failover;
-use crate::model::volumes::standby::failover::status::failover_status;
-use crate::model::volumes::standby::standby_copy;
 use crate::model::volumes::switch::volume_group;
 use crate::{Job, JobRecord, JobSnapshot, Visibility, VolumeCopies, VolumeKey, VolumeRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::free_capacity;
+use synod_jobs_rules::standby::failover::plan_failover;
+use synod_jobs_rules::standby::failover_status::failover_status;
+use synod_jobs_rules::standby::status::standby_copy;
+use synod_jobs_rules::volumes::coverage::last_backup_ms;
+use synod_jobs_rules::what_if::{
+    DataCopy, LossReport, MachineLoss, Outcome, ServiceLoss, StopCause, VolumeLoss,
+};
 
 /// Maximum machines in a report. Each takes a copy of the snapshot.
 const MACHINES_MAX: usize = 50;

@@ -5,10 +5,10 @@
 //! unless it exits. A second scenario adds a scheduled job and a service with volumes, and checks
 //! that each run is submitted exactly once and that each instance stays with its data.
 
+use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::model::scheduling::decide::decide;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::state::runs::{grants_of, rebind, run_name};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::seed_count;
@@ -548,7 +548,7 @@ fn end_transaction(
     };
     let policy = RestartPolicy { max_reruns: 1_000, is_service: false, limit: None };
     let (_, record) =
-        run_outcome::task_record(outcome, grant.record.stop_reason.clone(), None, policy, run_info);
+        task_record(outcome, grant.record.stop_reason.clone(), None, policy, run_info);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }

@@ -5,6 +5,7 @@
 //! renewing its session, which is how failures cascade.
 
 use crate::model::scheduling::incremental::Scheduler;
+use crate::model::scheduling::node_upkeep::node_upkeep;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::node_state::RecordChange;
 use crate::model::state::records::{decode, encode};
@@ -229,7 +230,7 @@ impl Fleet {
             (0..self.workers.len()).for_each(|index| self.step_worker(index));
             self.step_scheduler()?;
             if self.now_ms.is_multiple_of(5_000) {
-                for (node, _, change) in self.nodes.node_upkeep(self.now_ms, 0).changes {
+                for (node, _, change) in node_upkeep(&self.nodes, self.now_ms, 0).changes {
                     if let RecordChange::MarkLost(record) = change {
                         self.keys.put(keys::node(&node), encode(&record), 0);
                     }

@@ -1,10 +1,10 @@
 //! Compares the incremental scheduler with a full recomputation, and counts its work.
 
+use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::model::scheduling::decide::{FINISHED_JOBS_MAX, Transaction, decide, next_timer_ms};
 use crate::model::scheduling::incremental::{Round, Scheduler};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::state::snapshot::GrantKey;
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::{
@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use synod_base::Rng;
 use synod_client::Change;
 use synod_jobs_placement::{Requirements, ReservationRequest, Resources};
+use synod_jobs_rules::status::totals::job_totals;
 
 /// An incremental scheduler that checks each of its rounds.
 #[derive(Default)]
@@ -211,7 +212,7 @@ impl History {
         let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
         let run = RunOutcome::Ended { end, stderr: String::new() };
         let policy = RestartPolicy { max_reruns: 3, is_service, limit: None };
-        let (_, record) = run_outcome::task_record(run, stop_reason, before, policy, run_info);
+        let (_, record) = task_record(run, stop_reason, before, policy, run_info);
         let put = Change::Put(keys::task(&job, task), encode(&record), 0);
         assert!(self.store.write(&[], vec![put, release]));
     }
@@ -365,7 +366,7 @@ fn mass_loss_is_paced_until_the_workers_return() {
         explanation.ends_with("4 instance(s) of this service will be replaced within 2 s"),
         "{explanation}"
     );
-    assert_eq!((view.totals(3_000).delayed, next_timer_ms(&view, 3_000)), (4, Some(500)));
+    assert_eq!((job_totals(&view, 3_000).delayed, next_timer_ms(&view, 3_000)), (4, Some(500)));
     assert_eq!(placed_at(&mut store, 3_500), 1);
     (4..=7).for_each(|node| join(&mut store, node, 4_000, 10 + node as i64));
     assert_eq!(placed_at(&mut store, 3_600), 3);

@@ -1,5 +1,6 @@
 //! Tests of the states of nodes, and of their records.
 
+use crate::model::scheduling::node_upkeep::{ABSENT_MAX, node_upkeep};
 use crate::model::state::keys;
 use crate::model::state::node_state::*;
 use crate::model::state::records::encode;
@@ -35,7 +36,7 @@ fn states(store: &FakeKeyspace, now_ms: u64) -> Vec<(NodeState, Option<u64>)> {
 
 /// Applies the leader's changes, and returns when it checks again.
 fn upkeep(store: &mut FakeKeyspace, now_ms: u64) -> Option<u64> {
-    let NodeUpkeep { changes, due_ms } = store.snapshot().node_upkeep(now_ms, 0);
+    let NodeUpkeep { changes, due_ms } = node_upkeep(&store.snapshot(), now_ms, 0);
     for (node, _, change) in changes {
         match change {
             RecordChange::MarkLost(record) => store.put(keys::node(&node), encode(&record), 0),

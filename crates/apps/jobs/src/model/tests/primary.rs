@@ -2,6 +2,7 @@
 
 use crate::model::tests::rollout::{World, job};
 use crate::{Isolation, Job, JobEvent};
+use synod_jobs_rules::status::services::crashing_services;
 
 fn database(command: &str) -> Job {
     let isolation = Isolation { primary_check: Some(Default::default()), ..Isolation::default() };
@@ -48,7 +49,7 @@ fn version_without_a_primary_is_reported_and_rolled_back() {
     for _ in 0..500 {
         world.step();
     }
-    let reported = world.keys.snapshot().crashing_services(world.now);
+    let reported = crashing_services(&world.keys.snapshot(), world.now);
     assert!(reported[0].1.contains("no instance passes the primary check"), "{reported:?}");
     world.settle();
     assert_eq!((primaries(&world).len(), world.commands()), (1, vec!["v1".to_owned(); 3]));
@@ -62,9 +63,9 @@ fn standby_that_stays_in_its_start_period_is_reported() {
     update(&mut world, "v1");
     let mut view = world.keys.snapshot();
     let later = world.now + 120_000;
-    assert_eq!(view.crashing_services(later), []);
+    assert_eq!(crashing_services(&view, later), []);
     let standby = view.tasks.values_mut().find(|task| !task.record.is_primary).unwrap();
     standby.record.healthy_ms = None;
-    let reported = view.crashing_services(later);
+    let reported = crashing_services(&view, later);
     assert!(reported[0].1.contains("has not caught up"), "{reported:?}");
 }

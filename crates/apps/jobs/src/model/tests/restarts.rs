@@ -11,6 +11,8 @@ use crate::{
     TaskState,
 };
 use synod_jobs_records::Preemptor;
+use synod_jobs_rules::status::services::recovering_services;
+use synod_jobs_rules::status::totals::job_totals;
 use synod_oci::{Mount, MountSource};
 use synod_operations::model::backup::{DumpAction, dump_targets};
 
@@ -77,7 +79,7 @@ fn service_without_restarts_survives_its_machine_and_a_bad_update() {
 
 /// Returns the reports about a service whose instance takes another minute to start.
 fn slow_recoveries(world: &World) -> Vec<(String, String)> {
-    world.keys.snapshot().totals(world.now + 60_000).recovering
+    job_totals(&world.keys.snapshot(), world.now + 60_000).recovering
 }
 
 #[test]
@@ -92,7 +94,7 @@ fn service_is_down_from_the_return_of_its_node_until_it_is_healthy() {
     world.keys.put(keys::offer(&node), encode(&offer.record), offer.session);
     run(&mut world, 2);
     let mut view = world.keys.snapshot();
-    let reported = view.totals(world.now).recovering;
+    let reported = job_totals(&view, world.now).recovering;
     assert!(reported.len() == 1 && reported[0].1.ends_with("its node was lost"), "{reported:?}");
 
     let preempted = |preemptor| RunEnd::Preempted { preemptor };
@@ -105,7 +107,7 @@ fn service_is_down_from_the_return_of_its_node_until_it_is_healthy() {
         let task = &mut view.tasks.values_mut().next().unwrap().record;
         let last = task.attempts.last_mut().unwrap();
         (last.end, last.at_ms) = (end.clone(), world.now - ago_ms);
-        assert_eq!(view.recovering_services(world.now).len(), count, "{end}, {ago_ms} ms ago");
+        assert_eq!(recovering_services(&view, world.now).len(), count, "{end}, {ago_ms} ms ago");
     }
     world.settle();
     assert_eq!(slow_recoveries(&world), []);

@@ -1,10 +1,9 @@
 //! Rollout tests that run the real scheduler on an in-memory keyspace. They check that capacity
 //! never drops, bad versions roll back, and services converge.
 
-use crate::model::scheduling::rebalance::next_move;
+use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::incremental::CheckedScheduler;
 use crate::{
@@ -13,6 +12,8 @@ use crate::{
 };
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition};
+use synod_jobs_rules::rebalance::next_move;
+use synod_jobs_rules::status::totals::job_totals;
 
 const NODES: u32 = 3;
 /// The time an instance takes to become healthy, ms.
@@ -158,7 +159,7 @@ impl World {
                 let reruns =
                     RestartPolicy { max_reruns: 0, ..RestartPolicy::of(&record.job, task) };
                 changes.push(Change::Delete(grants.clone()));
-                run_outcome::task_record(
+                task_record(
                     run,
                     grant.record.stop_reason.clone(),
                     before.as_ref(),
@@ -477,7 +478,7 @@ fn a_first_version_that_crashes_is_tried_again() {
     let record = world.record();
     let failed = view.failure(&record, world.now).expect("the version is reported as failed");
     assert_eq!((failed.version, &*failed.stderr), (1, "it was me"));
-    let crashing = view.totals(world.now).crashing;
+    let crashing = job_totals(&view, world.now).crashing;
     assert!(crashing.len() == 1 && crashing[0].1.contains("exit code 7"), "{crashing:?}");
     assert!(record.rollout.in_progress && world.runs.len() > 4, "{}", world.runs.len());
     // A new version skips the restart backoff.

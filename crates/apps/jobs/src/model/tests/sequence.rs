@@ -9,9 +9,10 @@ use crate::model::volumes::replicas;
 use crate::model::volumes::sequence_state::{Health, Phase, Source};
 use crate::model::volumes::switch::{plan_move, plan_replacement};
 use crate::{
-    Attempt, Isolation, Job, LoadRequest, PendingLoad, Reseed, RunEnd, SeedSource, TaskRecord,
-    VolumeKey, VolumeMount, VolumeRecord, VolumeSwitch,
+    Attempt, Isolation, Job, PendingLoad, Reseed, RunEnd, SeedSource, TaskRecord, VolumeKey,
+    VolumeMount, VolumeRecord, VolumeSwitch,
 };
+use synod_jobs_rules::volumes::load::LoadRequest;
 use synod_operations::model::sequence::{Aftermath, Effect, Outcome, Sequence, Step};
 
 const SESSION: i64 = 77;

@@ -5,11 +5,12 @@ use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
 use crate::model::tests::volume::{database, lose, nodes, run};
 use crate::model::volumes::placement::{admit, check_volume_removal, successor_of};
-use crate::model::volumes::switch::{next_switch_step, plan_move, plan_switch, volume_group};
-use crate::{Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
+use crate::model::volumes::switch::{plan_move, plan_switch, volume_group};
+use crate::{Job, JobRecord, VolumeKey, VolumeMount, VolumeSwitch};
 use std::collections::BTreeSet;
 use synod_base::Rng;
 use synod_client::Change;
+use synod_jobs_rules::volumes::switch::{SwitchStep, next_switch_step};
 use synod_operations::model::backup::{DumpAction, dump_targets};
 
 const CLIENT: i64 = 77;

@@ -9,18 +9,18 @@ use crate::model::volumes::placement::volume_removal;
 use crate::model::volumes::standby::planned::{
     has_only_standby_volumes, plan_move_for_reboot, plan_move_to_standby,
 };
-use crate::model::volumes::standby::recovery::{
-    has_newer_backups, uncopied_additions, without_volumes,
-};
-use crate::model::volumes::standby::upkeep::standby_upkeep;
-use crate::model::volumes::standby::{
-    StandbyRecord, StandbyReport, keeps_standby, plan_promotion, standby_copy,
-};
-use crate::model::volumes::switch::{next_switch_step, plan_move, plan_move_away, volume_group};
+use crate::model::volumes::standby::{StandbyRecord, StandbyReport};
+use crate::model::volumes::switch::{plan_move, plan_move_away, volume_group};
 use crate::{
-    Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, SwitchStep,
-    VolumeId, VolumeKey, VolumeMount, VolumeRecord, VolumeSize, VolumeSwitch,
+    Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, VolumeId,
+    VolumeKey, VolumeMount, VolumeRecord, VolumeSize, VolumeSwitch,
 };
+use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions, without_volumes};
+use synod_jobs_rules::standby::status::{
+    keeps_standby, plan_promotion, standby_copy, standby_statuses,
+};
+use synod_jobs_rules::standby::upkeep::standby_upkeep;
+use synod_jobs_rules::volumes::switch::{SwitchStep, next_switch_step};
 
 const GIB: u64 = 1 << 30;
 
@@ -143,7 +143,7 @@ fn standby_needs_another_machine_with_room_and_quota() {
             world.keys.put(keys::application(crate::DEFAULT_APPLICATION), encode(&limited), 0);
         }
         assert!(upkeep(&mut world).is_empty(), "{reason}");
-        let status = world.keys.snapshot().standby_statuses(world.now)[&data()].clone();
+        let status = standby_statuses(&world.keys.snapshot(), world.now)[&data()].clone();
         assert!(
             !status.is_current && status.problem.as_ref().unwrap().contains(reason),
             "{status:?}"
@@ -372,7 +372,7 @@ fn long_pauses_lengthen_the_interval_and_the_age_that_is_tolerated() {
     let (mut world, _) = protected();
     for (paused_ms, expected) in [(600, (60_000, false)), (2_000, (200_000, true))] {
         report(&mut world, StandbyReport { paused_ms, ..StandbyReport::default() });
-        let statuses = world.keys.snapshot().standby_statuses(world.now + 300_000);
+        let statuses = standby_statuses(&world.keys.snapshot(), world.now + 300_000);
         assert_eq!((statuses[&data()].interval_ms, statuses[&data()].is_current), expected);
     }
 }
@@ -404,7 +404,7 @@ fn damaged_copy_is_kept_and_shown_but_not_offered() {
     assert_eq!(retired(&mut world), [false]);
 
     let view = world.keys.snapshot();
-    let status = view.standby_statuses(world.now)[&data()].clone();
+    let status = standby_statuses(&view, world.now)[&data()].clone();
     assert_eq!(standby_copy(&view, &data()), None);
     assert!(status.is_damaged && !status.is_current);
     assert_eq!(

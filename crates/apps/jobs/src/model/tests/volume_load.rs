@@ -7,17 +7,18 @@ use crate::model::state::records::encode;
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::rollout::World;
 use crate::model::tests::volume::database;
-use crate::model::volumes::load::{finish_load, next_load_step, volume_condition};
 use crate::model::volumes::orphans::{adopt_volume, is_assigned};
 use crate::{
-    Attempt, DUMP_VARIABLE, Job, JobChange, JobSnapshot, JobWrite, LoadRequest, LoadStep,
-    NodeOffer, PendingLoad, RunEnd, TaskRecord, TaskState, VolumeCondition, VolumeId, VolumeKey,
-    VolumeRecord,
+    Attempt, DUMP_VARIABLE, Job, JobChange, JobSnapshot, JobWrite, NodeOffer, PendingLoad, RunEnd,
+    TaskRecord, TaskState, VolumeId, VolumeKey, VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_backup::{Dump, History, InstanceVolumes, Manifest, Retention, VolumeData};
 use synod_base::Rng;
 use synod_client::Change;
+use synod_jobs_rules::volumes::load::{
+    LoadRequest, LoadStep, VolumeCondition, finish_load, next_load_step, volume_condition,
+};
 use synod_operations::model::backup::{DumpAction, dump_targets};
 
 const HOUR_MS: u64 = 3_600_000;

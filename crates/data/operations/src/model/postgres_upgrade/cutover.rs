@@ -12,8 +12,8 @@ use synod_facts::Change;
 use synod_jobs_records::state::keys;
 use synod_jobs_records::state::records::encode;
 use synod_jobs_records::volumes::placement::grants_with;
-use synod_jobs_records::volumes::switch::next_switch_step;
-use synod_jobs_records::{Job, JobSnapshot, JobWrite, SwitchStep, VolumeKey, VolumeSwitch};
+use synod_jobs_records::{Job, JobSnapshot, JobWrite, VolumeKey, VolumeSwitch};
+use synod_jobs_rules::volumes::switch::{SwitchStep, next_switch_step};
 
 /// The next write towards a goal. It is empty during a wait, and `None` at the goal.
 pub type NextWrite = Result<Option<JobWrite>, String>;

@@ -1,7 +1,8 @@
 //! The commands that an upgrade runs in containers, and their answers.
 
 use std::collections::BTreeSet;
-use synod_jobs_records::{Database, Job, Script};
+use synod_jobs_records::{Database, Job};
+use synod_jobs_rules::volumes::databases::{Script, script_for};
 
 /// The differences that an error lists.
 const DIFFERENCES_MAX: usize = 6;
@@ -43,7 +44,8 @@ impl Task {
             Task::Analyze => "analyze",
             Task::CheckShutdown => "check_shutdown",
         };
-        let script = Database::Postgresql.script(job, &[include_str!("upgrade.sh"), call].concat());
+        let script =
+            script_for(Database::Postgresql, job, &[include_str!("upgrade.sh"), call].concat());
         Script { command: without_unused_functions(&script.command), ..script }
     }
 }

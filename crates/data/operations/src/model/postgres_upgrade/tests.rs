@@ -1,9 +1,7 @@
 use super::*;
+use crate::model::postgres_major::{check_postgres_archive, check_postgres_copy, major_changes};
 use std::collections::BTreeSet;
-use synod_jobs_records::volumes::postgres_major::{
-    check_postgres_archive, check_postgres_copy, check_postgres_major, check_postgres_orphan,
-    major_changes,
-};
+use synod_jobs_records::volumes::postgres_major::{check_postgres_major, check_postgres_orphan};
 use synod_jobs_records::{JobRecord, PinnedImage, Stored, VolumeMount};
 
 const OLD_PATH: &str = "/var/lib/postgresql/data";

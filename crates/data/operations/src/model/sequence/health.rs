@@ -3,13 +3,13 @@
 use super::{
     Aftermath, Directory, Effect, Failure, Health, Outcome, Phase, Sequence, Source, Step, Wait,
 };
+use crate::model::moment_copy::due_fallback;
+use crate::model::reseed::{ReseedProgress, confirm_reseed, reseed_progress};
 use synod_jobs_records::state::keys;
 use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
-use synod_jobs_records::volumes::replicas::{confirm_reseed, reseed_progress};
 use synod_jobs_records::volumes::standby::is_out_of_reach;
-use synod_jobs_records::volumes::wal_archive::due_fallback;
-use synod_jobs_records::{Job, JobSnapshot, JobWrite, ReseedProgress};
+use synod_jobs_records::{Job, JobSnapshot, JobWrite};
 
 /// The number of times that a seed may exit before the wait for it ends.
 const EXITS_MAX: usize = 3;

@@ -12,15 +12,14 @@ use synod_formats::format_timestamp;
 use synod_jobs_client::exec::VolumeOperation;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::sequence_state::{Health, Source};
-use synod_jobs_records::volumes::standby::recovery::{
-    has_newer_backups, uncopied_additions, without_volumes,
-};
-use synod_jobs_records::volumes::standby::{
-    StandbyCopy, is_out_of_reach, plan_promotion, standby_copy,
-};
+use synod_jobs_records::volumes::standby::is_out_of_reach;
 use synod_jobs_records::volumes::switch::volume_group;
 use synod_jobs_records::{
     JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeId, VolumeKey, volume_label,
+};
+use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions, without_volumes};
+use synod_jobs_rules::standby::status::{
+    StandbyCopy, plan_promotion, standby_copy, standby_statuses,
 };
 use tokio::sync::mpsc;
 
@@ -67,7 +66,7 @@ impl Promotions {
             }
         }
         let view = without_volumes(view, &added);
-        for (key, status) in view.standby_statuses(now_ms()) {
+        for (key, status) in standby_statuses(&view, now_ms()) {
             let group = volume_group(&view.jobs, &view.volumes, &key);
             if view.volumes[&key].record.node != recovery.request.node
                 || !recovery.selects(&key)

@@ -10,11 +10,11 @@ use clap::Args;
 use synod_cli_base::input::{confirm, is_attended, require_yes};
 use synod_cli_base::{note, printable};
 use synod_jobs_records::Scope;
-use synod_jobs_records::history::changed_settings;
 use synod_jobs_records::releases::{
     self, Action, keep_passwords, keep_ports_closed, opened_ports, withheld_ports,
 };
 use synod_jobs_records::volumes::operations::{Command, DataRollback};
+use synod_jobs_rules::changed_settings::of_jobs as changed_settings;
 use synod_operations::data_rollback;
 
 const DRY_RUN: &str = "dry run: nothing was changed";

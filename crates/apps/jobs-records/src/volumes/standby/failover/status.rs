@@ -1,20 +1,8 @@
-//! Describes failovers: whether one is possible, its steps, and what it has lost.
+//! Describes failovers: their obstacles, their steps, and what they have lost.
 
-use super::{Group, StandbyRecord};
-use crate::JobSnapshot;
-use crate::volumes::standby::failover::{max_loss_ms, plan_failover};
+use super::StandbyRecord;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-
-/// A volume's automatic failover, as users see it.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-pub struct FailoverStatus {
-    pub max_loss_ms: u64,
-    /// Whether the standby takes over if the volume's machine is lost now, or has been lost.
-    pub is_ready: bool,
-    /// Why it does not.
-    pub problem: Option<String>,
-}
 
 /// A failover that has happened. The writes between `copied_ms` and `fenced_ms` are only in the orphan.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -81,7 +69,7 @@ pub enum FailoverEvent {
 }
 
 impl FailoverEvent {
-    pub(super) fn between(old: &StandbyRecord, new: &StandbyRecord) -> Option<FailoverEvent> {
+    pub fn between(old: &StandbyRecord, new: &StandbyRecord) -> Option<FailoverEvent> {
         match (&old.armed, &new.armed) {
             (None, Some(_)) => Some(FailoverEvent::Armed),
             (Some(_), None) => Some(FailoverEvent::Disarmed),
@@ -119,10 +107,4 @@ impl fmt::Display for FailoverEvent {
             }
         }
     }
-}
-
-pub fn failover_status(view: &JobSnapshot, group: &Group, now_ms: u64) -> Option<FailoverStatus> {
-    let max_loss_ms = max_loss_ms(view, group)?;
-    let problem = plan_failover(view, group, now_ms).err().map(|obstacle| obstacle.to_string());
-    Some(FailoverStatus { max_loss_ms, is_ready: problem.is_none(), problem })
 }

@@ -1,12 +1,11 @@
 //! Compares predictions with what the scheduler then does.
 
 use super::{Fleet, MIB, service, with_volume};
-use crate::model::scheduling::what_if::{
-    DataCopy, LossReport, MachineLoss, Outcome, StopCause, Surroundings, machine_losses,
-};
+use crate::model::scheduling::what_if::{Surroundings, machine_losses};
 use crate::model::tests::together::world::World;
 use crate::{Job, JobSnapshot, Visibility, VolumeCopies};
 use synod_base::Rng;
+use synod_jobs_rules::what_if::{DataCopy, LossReport, MachineLoss, Outcome, StopCause};
 
 fn around(view: &JobSnapshot, now_ms: u64) -> Surroundings<'static> {
     let voters = view.offers.keys().map(|node| (node.clone(), true)).collect();

@@ -18,6 +18,7 @@ use crate::model::releases::{
     Action, Dependency, Deployment, Intent, RunState, Service, unfinished_release,
 };
 use crate::model::state::keys;
+use crate::model::status::overview::application_overviews;
 use crate::{Job, JobChange};
 use std::collections::BTreeSet;
 use synod_client::Change;
@@ -83,7 +84,7 @@ fn rollback_returns_services_schedules_and_routes_and_is_not_undone_by_a_second(
 #[test]
 fn overview_never_offers_the_release_that_was_rolled_back() {
     let offered = |world: &World| {
-        let mut overview = world.view.application_overviews(|name| name == SHOP, false).remove(0);
+        let mut overview = application_overviews(&world.view, |name| name == SHOP, false).remove(0);
         world.with_cluster(|cluster| cluster.offer_rollback(&mut overview));
         (overview.newest_release, overview.rollback_release, overview.rollback.is_empty())
     };

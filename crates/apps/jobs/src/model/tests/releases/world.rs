@@ -6,11 +6,11 @@ use crate::model::releases::{
     Route, Service, StoredFile, Target, Unrestricted, abandon, advance, secret_file, submit,
     version_directory,
 };
+use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::model::scheduling::decide::{Transaction, decide};
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::{
     Entries, Job, JobChange, JobError, JobSnapshot, NodeOffer, PinnedImage, RunEnd, Schedule,
@@ -381,7 +381,7 @@ impl World {
                         version,
                     };
                     let policy = RestartPolicy::of(&self.view.jobs[&name].record.job, task);
-                    run_outcome::task_record(run, stop_reason, before, policy, info).1
+                    task_record(run, stop_reason, before, policy, info).1
                 }
                 None => TaskRecord {
                     healthy_ms: (program == "serve").then_some(since_ms),

@@ -7,14 +7,15 @@ use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::volumes::operations::{self, Command, Operation, Report};
 use crate::model::volumes::orphans;
-use crate::model::volumes::orphans::check_orphan_removal;
 use crate::model::volumes::postgres_major::DatabaseUpgrade;
 use crate::model::volumes::sequence_state::{Directory, Health, Phase, SequenceState, Source};
+use crate::model::volumes::standby::is_out_of_reach;
 use crate::model::volumes::standby::planned::plan_move_to_standby;
-use crate::model::volumes::standby::{is_out_of_reach, plan_promotion, standby_copy};
 use crate::model::volumes::status::newest_replica_ms;
 use crate::model::volumes::switch::{plan_move, plan_replacement, volume_group};
 use crate::{JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, volume_label};
+use synod_jobs_rules::standby::status::{plan_promotion, standby_copy};
+use synod_jobs_rules::volumes::orphans::check_orphan_removal;
 use synod_operations::model::backup::{DumpAction, dump_targets};
 use synod_operations::model::sequence::{
     Aftermath, Effect, Failure, Outcome, Sequence, Step, Wait,

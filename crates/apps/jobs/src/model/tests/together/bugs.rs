@@ -5,7 +5,7 @@ use super::application::WEB;
 use super::world::World;
 use crate::JobSnapshot;
 use crate::model::scheduling::decide::Transaction;
-use crate::model::volumes::standby::failover::FailoverWatch;
+use synod_jobs_rules::standby::failover::FailoverWatch;
 
 /// A bug in what a failover sees, or in how its decisions are carried out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

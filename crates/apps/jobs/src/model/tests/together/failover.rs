@@ -5,8 +5,10 @@ use super::application::{WEB, Web, data, web};
 use super::bugs::Bug;
 use super::world::World;
 use crate::model::volumes::placement::retain_placeable;
-use crate::model::volumes::standby::failover::{FailoverWatch, Obstacle};
+use crate::model::volumes::standby::failover::Obstacle;
 use crate::{Job, JobChange};
+use synod_jobs_rules::standby::failover::FailoverWatch;
+use synod_jobs_rules::standby::status::standby_statuses;
 
 const FAULTS: [&str; 3] = ["cut", "freeze", "death"];
 
@@ -139,7 +141,7 @@ fn client_learns_that_the_standbys_node_has_no_room() {
         // A client's view lacks the other jobs, so every node seems to have room.
         let mut view = world.store.view.clone();
         view.offers.clone_from(&roomy);
-        let status = view.standby_statuses(world.now_ms).remove(&data()).unwrap();
+        let status = standby_statuses(&view, world.now_ms).remove(&data()).unwrap();
         assert_eq!(status.failover.unwrap().is_ready, is_ready);
     }
 }

@@ -7,13 +7,13 @@ use super::world::World;
 use crate::JobEvent;
 use crate::model::releases::{Advance, Unrestricted, abandon, advance, submit};
 use crate::model::scheduling::decide::{Transaction, decide};
-use crate::model::scheduling::rebalance::withdraw_failed_move;
-use crate::model::scheduling::rebalance::{SETTLE_MS, rebalance};
+use crate::model::scheduling::node_upkeep::node_upkeep;
+use crate::model::scheduling::rebalance::{SETTLE_MS, rebalance, withdraw_failed_move};
 use crate::model::state::keys;
 use crate::model::state::node_state::RecordChange;
 use crate::model::state::records::encode;
-use crate::model::volumes::standby::failover::FailoverWatch;
-use crate::model::volumes::standby::upkeep::standby_upkeep;
+use synod_jobs_rules::standby::failover::FailoverWatch;
+use synod_jobs_rules::standby::upkeep::standby_upkeep;
 
 /// The time between two rounds for standbys, unless a failover is under way.
 pub const ROUND_MS: u64 = 3_000;
@@ -55,7 +55,7 @@ impl World {
     }
 
     pub fn lead(&mut self) {
-        for (node, _, change) in self.store.view.node_upkeep(self.now_ms, 0).changes {
+        for (node, _, change) in node_upkeep(&self.store.view, self.now_ms, 0).changes {
             if let RecordChange::MarkLost(record) = change {
                 self.store.put(keys::node(&node), encode(&record), 0);
             }

@@ -7,9 +7,9 @@ use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::volumes::orphans::is_assigned;
 use crate::model::volumes::placement::check_one_node;
-use crate::model::volumes::standby::failover::LEASE_MS;
 use crate::{VolumeId, VolumeKey, VolumeRecord};
 use std::collections::BTreeMap;
+use synod_jobs_rules::standby::failover::LEASE_MS;
 
 /// A user's permission for one operation to drop a volume's later writes, once.
 #[derive(Clone)]

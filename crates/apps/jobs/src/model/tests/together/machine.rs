@@ -4,11 +4,11 @@ use super::application::{SHOP, is_broken};
 use super::copies::StandbyCopy;
 use super::points::PointPart;
 use super::store::Store;
-use crate::model::scheduling::shutdown;
+use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
+use crate::model::scheduling::shutdown::stop_reason;
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::model::state::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::{
     JobSnapshot, NodeOffer, NodeRecord, NodeState, RunEnd, StopReason, TaskRecord, TaskState,
     VolumeId, VolumeRecord, VolumeSize,
@@ -96,7 +96,7 @@ impl Machine {
 
     pub fn shut_down(&mut self, store: &mut Store, now_ms: u64) {
         for run in &Vec::from_iter(self.processes.keys().cloned()) {
-            self.end(store, run, RunEnd::Stopped, Some(shutdown::stop_reason()), now_ms);
+            self.end(store, run, RunEnd::Stopped, Some(stop_reason()), now_ms);
         }
 
         if let Some(session) = self.session.take() {

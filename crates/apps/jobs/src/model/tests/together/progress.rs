@@ -9,9 +9,10 @@ use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::releases::{Action, Intent, Run, StepState};
 use crate::model::volumes::sequence_state::SequenceState;
-use crate::model::volumes::standby::failover::{LEASE_MS, Obstacle, plan_failover};
+use crate::model::volumes::standby::failover::Obstacle;
 use crate::model::volumes::switch::volume_group;
 use crate::{Job, JobChange, VolumeId, VolumeKey};
+use synod_jobs_rules::standby::failover::{LEASE_MS, plan_failover};
 use synod_operations::model::sequence::Wait;
 
 /// How long the leader may take to confirm a fence.

@@ -1,8 +1,8 @@
 //! The order in which a machine that shuts down stops its tasks. It needs no quorum, because all
 //! machines may shut down at once.
 
-use crate::{Job, Preemptor, StopReason};
 use core::time::Duration;
+use synod_jobs_records::{Job, Preemptor, StopReason};
 
 /// How long a stage can delay the next. Clouds cut the power after a minute or two, and the last
 /// stage has the data.

@@ -1,11 +1,12 @@
 //! Chooses between a lost volume's standby and its backups, for `synod volume recover` and the advice to run it.
 
-use crate::state::keys;
-use crate::volumes::standby::{best_standby, standby_copy, standby_report};
+use crate::standby::status::{best_standby, standby_copy};
 use crate::volumes::status::lost_volumes;
-use crate::volumes::switch::volume_group;
-use crate::{JobSnapshot, VolumeCopies, VolumeKey};
 use std::collections::BTreeSet;
+use synod_jobs_records::state::keys;
+use synod_jobs_records::volumes::standby::standby_report;
+use synod_jobs_records::volumes::switch::volume_group;
+use synod_jobs_records::{JobSnapshot, VolumeCopies, VolumeKey};
 
 /// Returns the lost volumes that were added to a group after its standby's last copy. That copy serves
 /// the rest of the group if these start empty.

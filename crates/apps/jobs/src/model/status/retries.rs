@@ -1,50 +1,45 @@
 //! Finds the batch jobs that keep failing.
 
-use crate::{Attempt, JobRecord, JobSnapshot, RunEnd, TaskState};
 use std::collections::BTreeSet;
+use synod_jobs_records::{Attempt, JobRecord, JobSnapshot, RunEnd, TaskState};
 
 /// A task is retried again and again if this many of its runs have failed within the window.
 const RETRIES_MIN: usize = 3;
 const WINDOW_MS: u64 = 3_600_000;
 
-impl JobSnapshot {
-    /// Returns the batch jobs with an unfinished task that is retried again and again.
-    pub fn retried_jobs(&self, now_ms: u64) -> BTreeSet<String> {
-        let has_failed = |run: &&Attempt| {
-            !run.stalled
-                && !matches!(run.end, RunEnd::Preempted { .. } | RunEnd::Stopped)
-                && now_ms.saturating_sub(run.at_ms) < WINDOW_MS
-        };
-        let retried = self.tasks.iter().filter(|((job, _), task)| {
-            !matches!(task.record.state, TaskState::Ended { .. })
-                && task.record.attempts.iter().filter(has_failed).count() >= RETRIES_MIN
-                && self
-                    .jobs
-                    .get(job)
-                    .is_some_and(|one| !one.record.job.is_service && !one.record.stopped)
-        });
-        retried.map(|((job, _), _)| job.clone()).collect()
-    }
+/// Returns the batch jobs with an unfinished task that is retried again and again.
+pub fn retried_jobs(view: &JobSnapshot, now_ms: u64) -> BTreeSet<String> {
+    let has_failed = |run: &&Attempt| {
+        !run.stalled
+            && !matches!(run.end, RunEnd::Preempted { .. } | RunEnd::Stopped)
+            && now_ms.saturating_sub(run.at_ms) < WINDOW_MS
+    };
+    let retried = view.tasks.iter().filter(|((job, _), task)| {
+        !matches!(task.record.state, TaskState::Ended { .. })
+            && task.record.attempts.iter().filter(has_failed).count() >= RETRIES_MIN
+            && view
+                .jobs
+                .get(job)
+                .is_some_and(|one| !one.record.job.is_service && !one.record.stopped)
+    });
+    retried.map(|((job, _), _)| job.clone()).collect()
+}
 
-    /// Counts the latest runs of a schedule that have failed in a row. A stopped run says nothing.
-    pub fn failed_runs_in_a_row(&self, schedule: &str) -> usize {
-        let has_failed = |run: &&JobRecord| {
-            let mut tasks =
-                (0..run.job.count).filter_map(|number| self.task(&run.job.name, number));
-            tasks.any(
-                |task| matches!(&task.state, TaskState::Ended { end, .. } if !end.is_success()),
-            )
-        };
-        let runs = self.runs_of(schedule).into_iter().rev().map(|stored| &stored.record);
-        runs.filter(|run| !run.stopped && self.has_ended(run)).take_while(has_failed).count()
-    }
+/// Counts the latest runs of a schedule that have failed in a row. A stopped run says nothing.
+pub fn failed_runs_in_a_row(view: &JobSnapshot, schedule: &str) -> usize {
+    let has_failed = |run: &&JobRecord| {
+        let mut tasks = (0..run.job.count).filter_map(|number| view.task(&run.job.name, number));
+        tasks.any(|task| matches!(&task.state, TaskState::Ended { end, .. } if !end.is_success()))
+    };
+    let runs = view.runs_of(schedule).into_iter().rev().map(|stored| &stored.record);
+    runs.filter(|run| !run.stopped && view.has_ended(run)).take_while(has_failed).count()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
-    use crate::{Job, Stored};
+    use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
+    use synod_jobs_records::{Job, Stored};
 
     fn stored<T>(record: T) -> Stored<T> {
         Stored { record, created: 1, modified: 1, session: 0 }
@@ -76,8 +71,8 @@ mod tests {
         add(&mut view, "twice", Some(9), &[1, 1]);
         add(&mut view, "often", Some(9), &[1, 1, 1]);
         add(&mut view, "done", Some(9), &[1, 1, 1, 0]);
-        assert_eq!(Vec::from_iter(view.retried_jobs(1)), ["often"]);
-        assert!(view.retried_jobs(WINDOW_MS).is_empty());
+        assert_eq!(Vec::from_iter(retried_jobs(&view, 1)), ["often"]);
+        assert!(retried_jobs(&view, WINDOW_MS).is_empty());
     }
 
     #[test]
@@ -87,7 +82,7 @@ mod tests {
         add(&mut view, "mail.20260109T000000Z", None, &[]);
         for (day, code, expected) in [(1, 1, 1), (2, 0, 0), (3, 1, 1), (4, 1, 2)] {
             add(&mut view, &format!("mail.2026010{day}T000000Z"), None, &[code]);
-            assert_eq!(view.failed_runs_in_a_row("mail"), expected);
+            assert_eq!(failed_runs_in_a_row(&view, "mail"), expected);
         }
     }
 }

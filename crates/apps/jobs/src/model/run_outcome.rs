@@ -1,6 +1,8 @@
 //! Computes a task's next state after a run ends, from what its agent observed.
 
-use crate::{Attempt, FailedRun, Job, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
+use synod_jobs_records::{
+    Attempt, FailedRun, Job, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState,
+};
 
 /// Maximum length of a logged and recorded error, bytes. Errors can quote an image or a command,
 /// and the cluster rejects a record that is too large.
@@ -181,7 +183,8 @@ mod tests {
 
     #[test]
     fn script_runs_once_and_a_server_restarts() {
-        let isolation = Some(crate::Isolation { may_be_script: true, ..Default::default() });
+        let isolation =
+            Some(synod_jobs_records::Isolation { may_be_script: true, ..Default::default() });
         let job = Job { isolation, restart_limit: Some(u32::MAX), ..Job::service("a") };
         let restarts =
             |has_served, end: RunEnd| RestartPolicy::of_run(&job, 0, has_served).restarts(&end, 1);
@@ -260,8 +263,9 @@ mod tests {
         let (end, record) = task_record(run.clone(), None, None, batch_policy(10), run_info());
         assert_eq!(end, RunEnd::Exited { code: 3 });
         assert!(matches!(record.state, TaskState::Ended { stderr, .. } if stderr == "why"));
-        let stop_reason =
-            Some(StopReason::Preempted { preemptor: crate::Preemptor::Job { name: "b".into() } });
+        let stop_reason = Some(StopReason::Preempted {
+            preemptor: synod_jobs_records::Preemptor::Job { name: "b".into() },
+        });
         let (_, record) = task_record(run, stop_reason, None, batch_policy(10), run_info());
         assert_eq!((record.state, record.attempts.len()), (TaskState::Waiting, 1));
     }
@@ -274,6 +278,6 @@ mod tests {
         let RunEnd::NotStarted { error } = end else { panic!("another end") };
         assert!(error.len() <= ERROR_MAX);
         assert!(error.starts_with("image a: ä") && error.ends_with("ä: name too long"), "{error}");
-        assert!(crate::state::records::encode(&record).len() < 2 * ERROR_MAX);
+        assert!(synod_jobs_records::state::records::encode(&record).len() < 2 * ERROR_MAX);
     }
 }

@@ -1,0 +1,5 @@
+//! The reports that only nodes compute.
+
+pub mod noisy;
+pub mod overview;
+pub mod retries;
