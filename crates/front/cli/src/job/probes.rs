@@ -5,8 +5,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
-use synod_cli_base::{note, printable};
-use synod_facts::ErrorKind;
+use synod_cli_base::printable;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::api::methods;
 use synod_jobs_records::releases::ProbeRequest;
@@ -33,22 +32,17 @@ pub(super) fn verdict<'a>(
 /// Has the balancers probe a service's routes, and waits until all pass.
 pub(super) async fn check(connect: &ConnectArgs, jobs: &JobClient, service: &str) -> CliResult {
     let subject = format!("{service} runs");
-    let unknown = |reason: String| format!("{subject}, but its routes were not probed: {reason}");
+    let unknown = |reason: String| {
+        format!("{subject} as you asked, but its routes were not probed: {reason}")
+    };
 
     let mut request = ProbeRequest { service: service.to_owned(), renews: true };
     let mut progress = RolloutProgress::new();
     let asked = Instant::now();
     loop {
         let call = jobs.call::<methods::ProbeRoutes>(&request);
-        let results = match connect.await_quorum(call).await.map_err(unknown)? {
-            Ok(results) => results,
-            // Services must be restarted during an upgrade, too.
-            Err(error) if error.kind() == ErrorKind::UnknownMethod => {
-                note(&unknown("the node is not upgraded yet".into()));
-                return Ok(());
-            }
-            Err(error) => return Err(unknown(error.to_string())),
-        };
+        let answer = connect.await_quorum(call).await.map_err(unknown)?;
+        let results = answer.map_err(|error| unknown(error.to_string()))?;
         if asked.elapsed() >= Duration::from_millis(results.deadline_ms) {
             return verdict(&subject, &results.failing, &results.unchecked);
         }
