@@ -396,5 +396,35 @@ pub(crate) mod attributes {
     }
 }
 
+/// The fields of a rollback's request. A node of 0.5 requires `keep_secrets`, and rolls the secrets back
+/// unless it is set.
+pub(crate) mod rollback {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Fields {
+        to: Option<u64>,
+        #[serde(default)]
+        keep_secrets: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        widen_access: bool,
+    }
+
+    pub fn serialize<S: Serializer>(
+        to: &Option<u64>,
+        widen_access: &bool,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        Fields { to: *to, keep_secrets: true, widen_access: *widen_access }.serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<(Option<u64>, bool), D::Error> {
+        Fields::deserialize(deserializer).map(|fields| (fields.to, fields.widen_access))
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -296,7 +296,7 @@ impl<'a> Planner<'a> {
                 application: worse.application,
                 dry_run: false,
                 // A secret that was changed may have been revoked.
-                intent: Intent::Rollback { to: Some(worse.assessment.compared_with), keep_secrets: true, widen_access: false },
+                intent: Intent::Rollback { to: Some(worse.assessment.compared_with), widen_access: false },
                 seen: Some(worse.assessment.release),
             };
             let (_, step) = self.open(stored, None, Evidence::WorseRelease { assessment: worse.assessment });

@@ -1,4 +1,5 @@
 use super::*;
+use crate::releases::Intent;
 use crate::state::records::encode;
 use crate::{Grant, NodeOffer, StopReason, TaskRecord};
 
@@ -171,4 +172,17 @@ fn other_and_damaged_records_are_left_alone() {
         to_current(keys::job("web").as_bytes(), br#"{"job":{"name":"a","command":[]}}"#),
         None
     );
+}
+
+#[test]
+fn rollback_asks_an_old_node_to_keep_the_secrets() {
+    let sent = json!(Intent::Rollback { to: Some(3), widen_access: false });
+    assert_eq!(sent, json!({ "rollback": { "to": 3, "keep_secrets": true } }));
+
+    let read = |fields: Value| Intent::deserialize(json!({ "rollback": fields })).ok();
+    let old = read(json!({ "to": 3, "keep_secrets": false }));
+    assert!(matches!(old, Some(Intent::Rollback { to: Some(3), widen_access: false })));
+    let wide = read(json!({ "widen_access": true }));
+    assert!(matches!(wide, Some(Intent::Rollback { to: None, widen_access: true })));
+    assert!(read(json!({ "other": true })).is_none());
 }

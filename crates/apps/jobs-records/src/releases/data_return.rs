@@ -47,8 +47,7 @@ pub struct Returned {
 
 impl Returned {
     pub fn request(&self, application: &str) -> ReleaseRequest {
-        let intent =
-            Intent::Rollback { to: Some(self.to), keep_secrets: true, widen_access: false };
+        let intent = Intent::Rollback { to: Some(self.to), widen_access: false };
         ReleaseRequest {
             application: application.to_owned(),
             id: self.id,

@@ -27,14 +27,11 @@ pub struct ReleaseRequest {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Intent {
     Deploy(Box<Deployment>),
+    #[serde(with = "crate::previous::rollback")]
     Rollback {
         /// The release. By default, the last change is undone.
         to: Option<u64>,
-        /// Has no effect here. A node of version 0.5 requires it, and rolls the secrets back unless it is set.
-        #[serde(default)]
-        keep_secrets: bool,
         /// Whether removed hosts, closed ports and looser rate limits return.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         widen_access: bool,
     },
     /// Sets variables of a job, or with `None` removes them.

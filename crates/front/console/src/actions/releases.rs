@@ -39,11 +39,7 @@ pub(super) async fn roll_back(call: Call) -> Outcome {
         )];
         return Ok(Receipt { notices, ..Receipt::for_release(application, number) });
     }
-    call.submit(
-        application,
-        Intent::Rollback { to: Some(to), keep_secrets: true, widen_access: false },
-    )
-    .await
+    call.submit(application, Intent::Rollback { to: Some(to), widen_access: false }).await
 }
 
 pub(super) async fn cancel(call: Call) -> Outcome {

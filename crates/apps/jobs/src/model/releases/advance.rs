@@ -62,11 +62,7 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
         && run.state == RunState::Failed
         && run.undoes_failure
     {
-        let intent = Intent::Rollback {
-            to: target.fallback_release(),
-            keep_secrets: false,
-            widen_access: false,
-        };
+        let intent = Intent::Rollback { to: target.fallback_release(), widen_access: false };
         let application = application.to_owned();
         let id = run.undo_id();
         let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };

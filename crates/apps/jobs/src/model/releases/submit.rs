@@ -127,7 +127,7 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
-            Intent::Rollback { to, widen_access, .. } => {
+            Intent::Rollback { to, widen_access } => {
                 let wanted = self.rollback(*to, *widen_access)?;
                 if let Some(Wanted { kind: ReleaseKind::Rollback(goal), .. }) = &wanted {
                     self.submission.plan.destination = Some(self.destination(*goal, to.is_some()));

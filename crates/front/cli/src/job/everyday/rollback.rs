@@ -205,8 +205,7 @@ impl RollbackArgs {
 
     async fn roll_back(&self, finder: &Finder, application: &str, to: Option<u64>) -> CliResult {
         let application = finder.whole(application);
-        let intent =
-            |widen_access| releases::Intent::Rollback { to, keep_secrets: true, widen_access };
+        let intent = |widen_access| releases::Intent::Rollback { to, widen_access };
 
         // The narrow plan fails if the release cannot serve without a closed port.
         let has_choice = self.may_widen()

@@ -102,7 +102,7 @@ fn changes_by_hand_survive_all_but_a_file_that_names_the_route() {
     finish(&mut world);
     assert_untouched(&world);
 
-    run(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true });
+    run(&mut world, Intent::Rollback { to: Some(1), widen_access: true });
     assert_untouched(&world);
 
     let plan = submit(&mut world, &File { only: Some("web"), ..file(1) }, &of_file());
@@ -125,9 +125,7 @@ fn changes_by_hand_survive_all_but_a_file_that_names_the_route() {
 
 #[test]
 fn target_without_route_edits_keeps_changes_by_hand() {
-    for intent in
-        [set_variable(), Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true }]
-    {
+    for intent in [set_variable(), Intent::Rollback { to: Some(1), widen_access: true }] {
         let mut world = changed_by_hand();
         world.submit(intent);
 
@@ -240,8 +238,7 @@ fn route_that_was_moved_by_hand_stays_there() {
     }
 }
 
-const PLAIN_ROLLBACK: Intent =
-    Intent::Rollback { to: None, keep_secrets: false, widen_access: false };
+const PLAIN_ROLLBACK: Intent = Intent::Rollback { to: None, widen_access: false };
 
 #[test]
 fn plain_rollback_succeeds_with_the_narrower_access_and_can_be_completed() {
@@ -254,7 +251,7 @@ fn plain_rollback_succeeds_with_the_narrower_access_and_can_be_completed() {
     assert_eq!(Vec::from_iter(world.routes()), [SITE, "v2.test"]);
     assert_eq!(stored(&world, SITE)["options"], limit);
 
-    run(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true });
+    run(&mut world, Intent::Rollback { to: Some(1), widen_access: true });
     assert_eq!(Vec::from_iter(world.routes()), [SITE, "v1.test"]);
     assert_eq!(stored(&world, SITE)["options"], Value::Null);
 }

@@ -25,7 +25,7 @@ use synod_client::Change;
 use synod_operations::model::backup::has_kept_running;
 use world::{File, SHOP, TYPO, World, file, secret};
 
-const ROLLBACK: Intent = Intent::Rollback { to: None, keep_secrets: false, widen_access: true };
+const ROLLBACK: Intent = Intent::Rollback { to: None, widen_access: true };
 
 fn deployed(files: &[File]) -> World {
     let mut world = World::new();

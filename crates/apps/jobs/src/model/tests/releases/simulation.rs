@@ -122,9 +122,7 @@ fn simulate(seed: u64) {
                 Some((Some(last.clone()), Intent::Cancel))
             }
             3 => Some((Some(last.clone()), Intent::Cancel)),
-            4 => {
-                Some((None, Intent::Rollback { to: None, keep_secrets: false, widen_access: true }))
-            }
+            4 => Some((None, Intent::Rollback { to: None, widen_access: true })),
             5 if rng.one_in(2) => Some((None, Intent::Cancel)),
             _ => None,
         };
@@ -173,7 +171,7 @@ fn simulate(seed: u64) {
         is_either || unfinished_release(&world.view, SHOP, world.now).is_some(),
         "unreported: {run:#?}"
     );
-    world.submit(Intent::Rollback { to: Some(good), keep_secrets: false, widen_access: true });
+    world.submit(Intent::Rollback { to: Some(good), widen_access: true });
     world.settle();
     assert_whole(&world);
     assert_eq!(world.running(), lasting_commands(&release(&world, good)));

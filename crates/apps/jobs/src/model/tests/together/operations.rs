@@ -39,7 +39,7 @@ const fn row(name: &'static str, class: Class, start: fn(&mut World) -> Started)
 pub const OPERATIONS: &[Operation] = &[
     row("deploy", Command, |world| world.deploy(Web::Good)),
     row("rollback", Command, |world| {
-        world.request(Intent::Rollback { to: None, keep_secrets: false, widen_access: false })
+        world.request(Intent::Rollback { to: None, widen_access: false })
     }),
     row("rollback-data", Command, World::roll_back_with_data),
     row("restart", Command, |world| world.request(Intent::Restart(vec![WORKER.into()]))),
