@@ -261,6 +261,7 @@ pub fn describe_response(response: &Response<Bytes>) -> (ErrorKind, String) {
     let code = get("Code");
     let message = get("Message");
     let kind = match status {
+        StatusCode::BAD_REQUEST if !is_transient(response) => ErrorKind::InvalidInput,
         StatusCode::NOT_FOUND => ErrorKind::NotFound,
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => ErrorKind::PermissionDenied,
         StatusCode::PRECONDITION_FAILED => ErrorKind::InvalidData,

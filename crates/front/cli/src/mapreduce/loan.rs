@@ -57,7 +57,10 @@ fn choose_account(own: &S3Client, loan: &Loan, url: &S3Url) -> Result<S3Account,
     match S3Client::open(lent.clone())?.find(url) {
         Ok(_) => Ok(lent),
         // Some stores call a long access key a bad request.
-        Err(e) if e.kind() == ErrorKind::PermissionDenied || own.nodes(url).is_none() => {
+        Err(e)
+            if e.kind() == ErrorKind::PermissionDenied
+                || matches!(own.is_synod(url), Ok(false)) =>
+        {
             Ok(account.clone())
         }
         Err(e) => Err(format!("cannot check the job's key pair: {e}")),

@@ -42,10 +42,15 @@ fn find_spark_submit() -> Result<PathBuf, JobError> {
 
 /// Returns a key pair that ends with the job, if the job's buckets are in Synod's object store.
 async fn lend_key(connect: &ConnectArgs, job: &PreparedJob) -> Result<Option<TaskKey>, JobError> {
-    let store = job.s3.as_ref().zip(any_url(&job.plan));
-    let Some((buckets, _)) = store.filter(|(buckets, url)| buckets.nodes(url).is_some()) else {
+    let Some((buckets, url)) = job.s3.as_ref().zip(any_url(&job.plan)) else { return Ok(None) };
+    let is_synod = buckets.is_synod(&url).map_err(|e| {
+        JobError::Io(format!(
+            "nothing was run, because the store did not say whether it lends key pairs to Spark's workers: {e}"
+        ))
+    })?;
+    if !is_synod {
         return Ok(None);
-    };
+    }
 
     let refusal = |reason: String| {
         JobError::Settings(format!(
