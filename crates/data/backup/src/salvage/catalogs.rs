@@ -44,7 +44,7 @@ impl Catalog {
         let read = |name: &str| unless_damaged(present.read_mutable(&self.path(name)));
 
         // A running database may have gone on since the listing.
-        let reach = read(MARKS)?.as_deref().map(Reach::of);
+        let reach = read(MARKS)?.map(|marks| Reach::of(&self.path(MARKS), &marks)).transpose()?;
         if reach.as_ref().is_some_and(|reach| *reach > self.reach) {
             return Ok(Vec::new());
         }
@@ -96,7 +96,7 @@ impl Remains {
             }
 
             let Some(marks) = self.open(target, name, version)? else { continue };
-            let reach = Reach::of(&marks);
+            let reach = Reach::of(name, &marks)?;
             if catalog.marks.is_none() || reach > catalog.reach {
                 catalog.reach = reach;
                 catalog.marks = Some(marks);
