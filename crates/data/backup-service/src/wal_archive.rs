@@ -35,8 +35,6 @@ use synod_kv_state::KeyPermission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const PATH: &str = "/synod-archive";
-/// The variable of `deploy/postgres.yaml` that has `POSTGRES_ARCHIVE_DAYS`.
-const DAYS_VARIABLE: &str = "ARCHIVE_DAYS";
 /// A database that runs the previous version's `deploy/postgres.yaml` sends no tails without this answer.
 const ENROLLED: &str = r#"{"append_only":true}"#;
 /// The most requests that use the target at once, in all and for one application. Each may hold
@@ -124,9 +122,8 @@ impl Gateway {
         let record = lag::database(self.keyspace.handle(), service).map_err(BackupError::Local)?;
         let record = record.ok_or_else(|| BackupError::Local(format!("{service} is gone")))?;
 
-        // A value that cannot be read keeps everything.
-        let days = record.job.env.get(DAYS_VARIABLE);
-        Ok(days.map_or(0, |days| days.trim().parse().unwrap_or(u32::MAX)))
+        // A deployment refuses a value that cannot be read. One that is already stored keeps everything.
+        Ok(record.job.archive_days().map_or(u32::MAX, Option::unwrap_or_default))
     }
 
     /// Refuses the series of an earlier service with this name, which may have been another team's. A

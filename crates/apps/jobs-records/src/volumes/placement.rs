@@ -337,6 +337,9 @@ pub fn volumes_on(
 pub fn admit(view: &JobSnapshot, job: &Job) -> Result<(), String> {
     view.admit_host_resources(job)?;
     check_postgres_major(view, job)?;
+    if job.archives_wal() {
+        job.archive_days()?;
+    }
     if job.schedule.as_ref().is_some_and(crate::Schedule::lacks_zone_rules) {
         return Err("the rules of the schedule's time zone are missing".into());
     }

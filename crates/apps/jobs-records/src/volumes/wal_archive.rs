@@ -5,6 +5,10 @@ use synod_kv_coordination::MOMENT_COPY_COMMAND;
 
 /// The script of `deploy/postgres.yaml` that archives and replays.
 pub const WAL_ARCHIVE_SCRIPT: &str = "/etc/patroni/pgbackrest.py";
+/// The variable of that file that has `POSTGRES_ARCHIVE_DAYS`.
+const DAYS_VARIABLE: &str = "ARCHIVE_DAYS";
+/// The most days that pgBackRest accepts.
+const DAYS_MAX: u32 = 9_999_999;
 /// The exit code of that file's containers while their data is not replayed, and so has had no client.
 const REPLAY_FAILED: i32 = 65;
 
@@ -23,7 +27,18 @@ impl Job {
         self.uses_etcd() && mounts.any(|mount| mount.path == WAL_ARCHIVE_SCRIPT)
     }
 
-    /// Returns whether this is a [copy](Job::copy_at) of a database.
+    /// Returns how many days back a restore from the WAL archive must reach, if the spec says.
+    pub fn archive_days(&self) -> Result<Option<u32>, String> {
+        let Some(text) = self.env.get(DAYS_VARIABLE) else { return Ok(None) };
+        match text.trim().parse::<u32>() {
+            Ok(days @ 1..=DAYS_MAX) => Ok(Some(days)),
+            _ => Err(format!(
+                "POSTGRES_ARCHIVE_DAYS is {text:?}: set it to a whole number of days, such as 7"
+            )),
+        }
+    }
+
+    /// Returns whether this is a database's copy at a past moment.
     pub fn is_moment_copy(&self) -> bool {
         self.command == MOMENT_COPY_COMMAND
     }
@@ -66,5 +81,17 @@ mod tests {
         assert_eq!(after(1, 11, true), None);
         assert_eq!(after(REPLAY_FAILED, 9, true), None);
         assert_eq!(after(REPLAY_FAILED, 11, false), None);
+    }
+
+    #[test]
+    fn archive_days_are_a_positive_number() {
+        let days = |text: &str| {
+            let env = [(DAYS_VARIABLE.to_owned(), text.to_owned())].into();
+            Job { env, ..Job::default() }.archive_days().ok()
+        };
+
+        assert_eq!(Job::default().archive_days(), Ok(None));
+        assert_eq!(days(" 14"), Some(Some(14)));
+        assert_eq!(["", "7d", "1.5", "-1", "0", "10000000"].map(days), [None; 6]);
     }
 }
