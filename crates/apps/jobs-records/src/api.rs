@@ -172,7 +172,7 @@ pub struct GetRequest {
 
 #[derive(Serialize, Deserialize)]
 pub struct GetResponse {
-    /// See [`JobSnapshot::status_json`].
+    /// See `status_json` in `synod-jobs-rules`.
     pub status: Value,
     /// The revision of the job's record.
     pub revision: i64,
@@ -191,7 +191,7 @@ pub struct ListRequest {
 
 #[derive(Serialize, Deserialize)]
 pub struct ListResponse {
-    /// See [`JobSnapshot::status_json`].
+    /// See `status_json` in `synod-jobs-rules`.
     pub jobs: Vec<Value>,
     /// The value of `after` for the next page, if there may be one.
     pub next: Option<String>,

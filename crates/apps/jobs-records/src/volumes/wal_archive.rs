@@ -49,7 +49,7 @@ impl Job {
     }
 }
 
-/// Returns whether only a [copy](Job::copy_at) mounts a volume. If another service has taken the
+/// Returns whether only a [copy](Job::is_moment_copy) mounts a volume. If another service has taken the
 /// volume over, its data is there to stay.
 pub fn is_moment_copy_volume(view: &JobSnapshot, name: &str) -> bool {
     let jobs = view.jobs.values().map(|stored| &stored.record.job);

@@ -2,6 +2,8 @@
 //!
 //! The newest authentic ones would not do. Anybody can upload old ones again, and a database whose archive
 //! was deleted writes empty ones. So the choice follows from their content, which only the key can make.
+//!
+//! Unreadable marks may reach furthest, so they are chosen, and only the restore of their series fails.
 
 use super::{Remains, bucket_of};
 use crate::bucket::Version;
@@ -16,7 +18,8 @@ const SKEW_MS: u64 = 3_600_000;
 /// The contents of the two files of a series that together reach furthest.
 pub(super) struct Catalog {
     root: String,
-    reach: Reach,
+    /// `None` if the marks are unreadable.
+    reach: Option<Reach>,
     marks: Option<Vec<u8>>,
     bases: Option<Vec<u8>>,
 }
@@ -43,14 +46,16 @@ impl Catalog {
     pub fn outdated_files(&self, present: &Repository) -> Result<Vec<(String, &[u8])>> {
         let read = |name: &str| unless_damaged(present.read_mutable(&self.path(name)));
 
-        // A running database may have gone on since the listing.
-        let reach = read(MARKS)?.map(|marks| Reach::of(&self.path(MARKS), &marks)).transpose()?;
-        if reach.as_ref().is_some_and(|reach| *reach > self.reach) {
-            return Ok(Vec::new());
-        }
+        let Some(own) = &self.reach else { return Ok(Vec::new()) };
 
-        let has_marks = reach.is_some_and(|reach| reach == self.reach);
-        let has_bases = read(BACKUP_INFO)?.is_some_and(|bases| lists_base(&bases, &self.reach));
+        // A running database may have gone on since the listing.
+        let has_marks = match read(MARKS)?.as_deref().map(Reach::of) {
+            Some(Some(reach)) if reach <= *own => reach == *own,
+            Some(_) => return Ok(Vec::new()),
+            None => false,
+        };
+
+        let has_bases = read(BACKUP_INFO)?.is_some_and(|bases| lists_base(&bases, own));
         let is_current = |path: &str| if path.ends_with(MARKS) { has_marks } else { has_bases };
         Ok(self.files().filter(|(path, _)| !is_current(path)).collect())
     }
@@ -86,18 +91,20 @@ impl Remains {
     }
 
     fn catalog(&self, target: &Target, root: &str) -> Result<Catalog> {
-        let mut catalog =
-            Catalog { root: root.to_owned(), reach: Reach::default(), marks: None, bases: None };
+        let reach = Some(Reach::default());
+        let mut catalog = Catalog { root: root.to_owned(), reach, marks: None, bases: None };
 
         for (name, version) in self.contents(&catalog.path(MARKS)) {
+            let Some(furthest) = &catalog.reach else { break };
+
             // No version knows of a moment after it was written.
-            if version.time_ms.saturating_add(SKEW_MS) < catalog.reach.time_ms {
+            if version.time_ms.saturating_add(SKEW_MS) < furthest.time_ms {
                 break;
             }
 
             let Some(marks) = self.open(target, name, version)? else { continue };
-            let reach = Reach::of(name, &marks)?;
-            if catalog.marks.is_none() || reach > catalog.reach {
+            let reach = Reach::of(&marks);
+            if catalog.marks.is_none() || reach.as_ref().is_none_or(|reach| reach > furthest) {
                 catalog.reach = reach;
                 catalog.marks = Some(marks);
             }
@@ -105,7 +112,7 @@ impl Remains {
 
         for (name, version) in self.contents(&catalog.path(BACKUP_INFO)) {
             let Some(bases) = self.open(target, name, version)? else { continue };
-            if lists_base(&bases, &catalog.reach) {
+            if catalog.reach.as_ref().is_none_or(|reach| lists_base(&bases, reach)) {
                 catalog.bases = Some(bases);
                 break;
             }

@@ -76,6 +76,18 @@ fn marks_that_the_database_has_emptied_hide_no_moment() {
 }
 
 #[test]
+fn repair_keeps_marks_that_it_cannot_read() {
+    let (store, archive, series) = archive_with_tails(true);
+    series.put("marks.json", b"of a newer version".to_vec()).unwrap();
+    assert!(archive.windows().is_err());
+
+    Repair::begin(store.target(), key()).unwrap().run(0).unwrap();
+
+    let (_, pieces) = series.read("marks.json").unwrap();
+    assert_eq!(Vec::from_iter(pieces.flat_map(Result::unwrap)), b"of a newer version");
+}
+
+#[test]
 fn forged_segment_after_the_last_stops_no_replay() {
     let (store, _, series) = archive_with_tails(true);
     store.state().change(&format!("{}/{}", series.root(), segment(1, 3)), Some("forged".into()));

@@ -96,17 +96,11 @@ fn stored_content(stored: &[u8]) -> &[u8] {
 }
 
 impl Reach {
-    /// Reads the marks, as they are stored at `path`.
-    pub fn of(path: &str, stored: &[u8]) -> Result<Reach> {
-        let marks = serde_json::from_slice::<BTreeMap<String, Mark>>(stored_content(stored));
-        let marks = marks.map_err(|e| {
-            BackupError::Unsupported(format!(
-                "{path} is authentic, but unreadable ({e}): use the version of Synod that wrote it"
-            ))
-        })?;
-
+    /// Reads the marks, as they are stored. Returns `None` if they are unreadable.
+    pub fn of(stored: &[u8]) -> Option<Reach> {
+        let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(stored_content(stored))?;
         let all = marks.into_iter().map(|(label, mark)| Reach::new(label, mark));
-        Ok(all.max().unwrap_or_default())
+        Some(all.max().unwrap_or_default())
     }
 
     fn new(label: String, mark: Mark) -> Reach {

@@ -84,7 +84,7 @@ pub fn due_fallback(view: &JobSnapshot, job: &Job, seed: u32) -> Option<(u32, u6
     own_volumes_of(&view.volumes, job, seed).next()?.fallback_after(&run.end, run.at_ms)
 }
 
-/// Returns whether an earlier run has created the volume of a [copy](Job::copy_at), with the owner
+/// Returns whether an earlier run has created the volume of a [copy](copy_at), with the owner
 /// and the source of `record`. Fails if anything else has one of the copy's names.
 pub fn has_begun_copy(
     jobs: &JobTable,
