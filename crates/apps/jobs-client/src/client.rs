@@ -191,15 +191,6 @@ impl JobClient {
         self.client.mirror(keys::ROOT)
     }
 
-    /// Returns a refusal without the words with which [`JobError::Denied`] begins too.
-    fn reason_of_denial(message: &str) -> &str {
-        match message.split_once("permission denied") {
-            Some((_, "")) => "none of the user's roles allows this request",
-            Some((_, rest)) => rest.strip_prefix(": ").unwrap_or(message),
-            None => message,
-        }
-    }
-
     /// Runs the scheduler for a job without writing anything.
     pub async fn plan(&self, job: &Job) -> Result<DryRun, JobError> {
         self.call::<methods::Plan>(&PlanRequest { job: job.clone() }).await
@@ -422,6 +413,15 @@ impl JobClient {
     /// Looks up an image through a node.
     pub async fn image(&self, name: &str) -> Result<ImageResponse, JobError> {
         self.call::<methods::Image>(&ImageRequest { name: name.into() }).await
+    }
+}
+
+/// Returns a refusal without the words with which [`JobError::Denied`] begins too.
+fn reason_of_denial(message: &str) -> &str {
+    match message.split_once("permission denied") {
+        Some((_, "")) => "none of the user's roles allows this request",
+        Some((_, rest)) => rest.strip_prefix(": ").unwrap_or(message),
+        None => message,
     }
 }
 

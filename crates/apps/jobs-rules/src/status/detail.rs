@@ -91,7 +91,7 @@ pub fn task_status(view: &JobSnapshot, job: &JobRecord, number: u32, now_ms: u64
 }
 
 /// Returns the tail of a failed task's stderr, or an empty string if it did not fail.
-pub fn stderr_tail(view: &JobSnapshot, job: &str, number: u32) -> &str {
+pub fn stderr_tail<'a>(view: &'a JobSnapshot, job: &str, number: u32) -> &'a str {
     let Some(task) = view.task(job, number) else { return "" };
     match (&task.state, &task.backoff) {
         (TaskState::Ended { end, stderr, .. }, _) if !end.is_success() => stderr,
