@@ -15,6 +15,9 @@ pub enum Level {
     Version(Part),
 }
 
+/// Names the binary that the tests with clusters run.
+const PROGRAM_VARIABLE: &str = "TEST_PROGRAM";
+
 /// Test targets with real processes, or with other products.
 const DEEP_TARGETS: [&str; 3] = ["cluster", "peers", "scenarios"];
 
@@ -99,31 +102,42 @@ pub fn gate(args: &[&str]) -> Result<(), String> {
     let journeys = scenarios::list(&root, &synod_of(&tests)?)?;
     run_stage(select(&journeys, &filters, |level| level == Level::Gate)?)?;
 
-    let mut selection = vec![OPTIMIZED, "--workspace"];
-    selection.extend(searches::TARGETS.iter().flat_map(|name| ["--test", name]));
-    tests.extend(discover(&root, &selection)?);
+    tests.extend(build_searches(&root)?);
     run_stage(select(&tests, &filters, |level| level == Level::Gate)?)?;
 
     if count == 0 { Err("no test matches".into()) } else { Ok(()) }
 }
 
-/// `cargo xtask test --all`: every test that is not left to `cargo xtask qualify`, from one build.
+/// `cargo xtask test --all`: every test that is not left to `cargo xtask qualify`.
 pub fn all(args: &[&str]) -> Result<(), String> {
     let root = root();
     let (runner, filters) = parse(args)?;
     let mut tests = select(&build_all(&root)?, &[], |level| !matches!(level, Level::Version(_)))?;
     tests.extend(on_other_protocols(&tests));
     tests.retain(|test| test.matches(&filters));
+    if tests.is_empty() {
+        return Err("no test matches".into());
+    }
 
     let mut env = ALL_ENV.to_vec();
     env.retain(|(name, _)| std::env::var_os(name).is_none());
-    let outcome = run_with_peers(Runner { env: &env, ..runner }, &tests);
-    if !filters.is_empty() {
-        return outcome;
+    let runner = Runner { env: &env, ..runner };
+
+    // Tests without a cluster keep every core busy, so no cluster could start beside them.
+    let (clusters, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::starts_clusters);
+    let mut outcomes = Vec::new();
+    if !others.is_empty() {
+        outcomes.push(fetch_peers(&root, &others).and_then(|()| runner.run(&others)));
+    }
+    if !clusters.is_empty() {
+        outcomes.push(run_with_peers(runner, &clusters));
+    }
+    if filters.is_empty() {
+        outcomes.push(run(&root, "cargo", &["test", "--locked", "--workspace", "--doc"]));
     }
 
-    let examples = run(&root, "cargo", &["test", OPTIMIZED, "--locked", "--workspace", "--doc"]);
-    outcome.and(examples)
+    let errors: Vec<String> = outcomes.into_iter().filter_map(Result::err).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
 
 fn on_other_protocols(tests: &[Test]) -> Vec<Test> {
@@ -171,15 +185,13 @@ pub fn select(
 
 /// Builds the workspace's unit tests and the wanted test targets, and lists their tests. The
 /// targets of `qualify` are left out. Clippy checks that they compile.
-fn build(
-    root: &Path,
-    flags: &[&str],
-    is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<Test>, String> {
+fn build(root: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Test>, String> {
     let mut targets = test_targets(root)?;
-    targets.retain(|name| is_wanted(name) && !qualify::has_target(name));
+    targets.retain(|name| {
+        is_wanted(name) && !qualify::has_target(name) && !searches::TARGETS.contains(&&**name)
+    });
 
-    let mut selection = [flags, &["--workspace", "--lib", "--bins"]].concat();
+    let mut selection = vec!["--workspace", "--lib", "--bins"];
     selection.extend(targets.iter().flat_map(|name| ["--test", name.as_str()]));
     let tests = discover(root, &selection)?;
 
@@ -200,19 +212,26 @@ fn build(
 fn prepare_quick(root: &Path) -> Result<Vec<Test>, String> {
     tidy::run(root)?;
     peers::quick(root)?;
-    build(root, &[], |target| target != "peers" && !searches::TARGETS.contains(&target))
+    build(root, |target| target != "peers")
 }
 
-/// Makes the build of `--all`, and lists its tests and the scenarios.
+fn build_searches(root: &Path) -> Result<Vec<Test>, String> {
+    let mut selection = vec![OPTIMIZED, "--workspace"];
+    selection.extend(searches::TARGETS.iter().flat_map(|name| ["--test", name]));
+    discover(root, &selection)
+}
+
+/// Makes the gate's builds and the optimised binary, and lists all tests and the scenarios.
 pub fn build_all(root: &Path) -> Result<Vec<Test>, String> {
-    let mut tests = build(root, &[OPTIMIZED], |_| true)?;
-    tests.extend(scenarios::list(root, &synod_of(&tests)?)?);
+    let mut tests = build(root, |_| true)?;
+    tests.extend(build_searches(root)?);
+    tests.extend(scenarios::list(root, &optimized_binary(root)?)?);
     Ok(tests)
 }
 
-/// Returns the binary under test: `TEST_PROGRAM`, or the one that was built with these tests.
+/// Returns the gate's binary: `TEST_PROGRAM`, or the one that was built with these tests.
 fn synod_of(tests: &[Test]) -> Result<PathBuf, String> {
-    if let Some(program) = std::env::var_os("TEST_PROGRAM") {
+    if let Some(program) = std::env::var_os(PROGRAM_VARIABLE) {
         return Ok(program.into());
     }
 
@@ -220,35 +239,44 @@ fn synod_of(tests: &[Test]) -> Result<PathBuf, String> {
     Ok(test.ok_or("there is no cluster test")?.synod())
 }
 
-/// Fetches and builds the other programs that the tests need, and runs the tests.
-pub fn run_with_peers(runner: Runner, tests: &[Test]) -> Result<(), String> {
-    let root = root();
+/// Returns `TEST_PROGRAM`, or builds the binary that `cargo install` would. Hundreds of clusters
+/// save more CPU time with it than the build takes.
+pub fn optimized_binary(root: &Path) -> Result<PathBuf, String> {
+    if let Some(program) = std::env::var_os(PROGRAM_VARIABLE) {
+        return Ok(program.into());
+    }
+
+    run(root, "cargo", &["build", "--release", "--locked", "--package", "synod"])?;
+    let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    Ok(root.join(target).join("release/synod"))
+}
+
+/// Fetches the other programs that the tests need.
+fn fetch_peers(root: &Path, tests: &[Test]) -> Result<(), String> {
     // The tour uses none of the other products, which take long to fetch.
     let needs_few = |test: &Test| {
         matches!(Level::of(test), Ok(Level::Quick | Level::Gate)) || test.name.starts_with("tour::")
     };
     if tests.iter().all(needs_few) {
-        peers::quick(&root)?;
-    } else {
-        peers::fetch(&root)?;
-        peers::docker(&root)?;
+        return peers::quick(root);
     }
+
+    peers::fetch(root)?;
+    peers::docker(root)
+}
+
+/// Fetches and builds the programs that tests with clusters need, and runs the tests.
+pub fn run_with_peers(runner: Runner, tests: &[Test]) -> Result<(), String> {
+    let root = root();
+    fetch_peers(&root, tests)?;
 
     let mut binaries = previous_release::for_tests(&root, tests)?;
     binaries.extend(client::for_tests(&root, tests)?);
+    binaries.push((PROGRAM_VARIABLE, optimized_binary(&root)?.display().to_string()));
     let mut env = runner.env.to_vec();
     env.extend(binaries.iter().map(|(variable, binary)| (*variable, binary.as_str())));
 
     Runner { env: &env, waits_for_cpu: true, ..runner }.run(tests)
-}
-
-/// Builds the binary of `--all`, and returns a copy without symbols, which would double the time for
-/// packaging and installing it.
-pub fn debug_binary(root: &Path) -> Result<PathBuf, String> {
-    let built = synod_of(&discover(root, &[OPTIMIZED, "--workspace", "--test", "cluster"])?)?;
-    let stripped = crate::package::output_dir(root)?.join("synod-debug");
-    run(root, "strip", &[&built.to_string_lossy(), "-o", &stripped.to_string_lossy()])?;
-    Ok(stripped)
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ cargo xtask <command>
 
   test [FILTERS]   the quick tests, with one end-to-end test for each subsystem
   verify [FILTERS] the gate: format, linters, clippy, the quick tests, a user's whole way, and the long searches
-  test --all [FILTERS]  everything, from one build: also real processes, real clients and the scenarios
+  test --all [FILTERS]  everything: also real clients, faults and the scenarios, on the optimised binary
                    FILTERS are words of a test's crate, target or name, `--skip WORD`, `--nocapture` (show
                    the output of passed tests) and `--strict` (a skipped test fails)
   qualify [PART [WORDS]]  the checks for a version, which take hours: see docs/internals/qualifying.md

@@ -185,7 +185,7 @@ fn planted(root: &Path, filters: &[&str]) -> Result<(), String> {
 fn debian(root: &Path, filters: &[&str]) -> Result<(), String> {
     let program = match std::env::var_os(PROGRAM_ENV) {
         Some(program) => root.join(program),
-        None => levels::debug_binary(root)?,
+        None => levels::optimized_binary(root)?,
     };
     package::run(root, &["deb", "--binary", &program.to_string_lossy()])?;
     peers::quick(root)?;

@@ -12,10 +12,9 @@ pub fn run(args: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     peers::docker(&root)?;
-    let named = binary_option(args).map(PathBuf::from);
-    let binary = match named.or_else(|| std::env::var_os("TEST_PROGRAM").map(PathBuf::from)) {
-        Some(binary) => binary,
-        None => levels::debug_binary(&root)?,
+    let binary = match binary_option(args) {
+        Some(binary) => PathBuf::from(binary),
+        None => levels::optimized_binary(&root)?,
     };
     python(&root, &binary, args)
 }

@@ -88,7 +88,7 @@ impl Test {
         Test { protocol: Some(protocol), ..self.clone() }
     }
 
-    pub(super) fn starts_clusters(&self) -> bool {
+    pub fn starts_clusters(&self) -> bool {
         self.target == "cluster" || self.scenario().is_some()
     }
 

@@ -6,8 +6,9 @@
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const MARK_ENV: &str = "TEST_PROCESS_FAMILY";
 
@@ -52,9 +53,25 @@ impl ProcessFamily {
 
     /// Returns the live members by process ID. `root` counts even as a zombie, which shows no mark.
     pub fn members(&self, root: Option<i32>) -> BTreeMap<i32, ProcessStat> {
-        let all = processes().filter_map(|pid| Some((pid, ProcessStat::read(pid)?)));
-        let (mut members, mut others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            all.partition(|(pid, _)| root == Some(*pid) || self.has_mark(*pid));
+        self.members_in(&ProcessTable::read(), root)
+    }
+
+    /// Returns the members as they were at most `age` ago. All tests share one search.
+    pub fn recent_members(&self, root: i32, age: Duration) -> BTreeMap<i32, ProcessStat> {
+        static RECENT: Mutex<Option<(Instant, ProcessTable)>> = Mutex::new(None);
+        let mut recent = RECENT.lock().expect("the runner does not panic");
+
+        recent.take_if(|(read_at, _)| read_at.elapsed() >= age);
+        let (_, table) = recent.get_or_insert_with(|| (Instant::now(), ProcessTable::read()));
+        self.members_in(table, Some(root))
+    }
+
+    fn members_in(&self, table: &ProcessTable, root: Option<i32>) -> BTreeMap<i32, ProcessStat> {
+        let (mut members, mut others) = (BTreeMap::new(), BTreeMap::new());
+        for (pid, stat, mark) in &table.0 {
+            let is_member = root == Some(*pid) || mark.as_ref() == Some(&self.mark);
+            if is_member { &mut members } else { &mut others }.insert(*pid, *stat);
+        }
 
         loop {
             let children = others.extract_if(.., |_, stat| members.contains_key(&stat.parent));
@@ -80,16 +97,23 @@ impl ProcessFamily {
         }
         stopped.into_iter().for_each(|pid| signal(pid, Signal::KILL));
     }
+}
 
-    fn has_mark(&self, pid: i32) -> bool {
-        std::fs::read(format!("/proc/{pid}/environ"))
-            .is_ok_and(|all| all.split(|byte| *byte == 0).any(|one| one == self.mark.as_bytes()))
+/// The ID, the times and the mark of each process.
+struct ProcessTable(Vec<(i32, ProcessStat, Option<String>)>);
+
+impl ProcessTable {
+    fn read() -> Self {
+        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        Self(pids.filter_map(|pid| Some((pid, ProcessStat::read(pid)?, mark_of(pid)))).collect())
     }
 }
 
-fn processes() -> impl Iterator<Item = i32> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+fn mark_of(pid: i32) -> Option<String> {
+    let variables = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
+    let variables = String::from_utf8_lossy(&variables);
+    variables.split('\0').find(|variable| variable.starts_with(MARK_ENV)).map(str::to_owned)
 }
 
 fn signal(pid: i32, signal: Signal) {

@@ -15,6 +15,7 @@ pub use discover::{
     ALL_TARGETS, OPTIMIZED, Test, check_schedule, discover, packages_with_feature, test_targets,
 };
 
+use admission::Admission;
 use costs::{Cost, Costs};
 use cpu_meter::CpuMeter;
 use discover::Program;
@@ -29,6 +30,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 const COSTLIEST_LISTED: usize = 10;
+/// How many tests may run at once for each core, if they also wait for spare CPU time.
+const WAITING_TESTS_PER_CORE: usize = 8;
+/// Keeps the output of each test that has failed, until it passes.
+const FAILURES_DIR: &str = "target/test-failures";
 /// A test that runs this long is reported at this interval, so that a hang is visible.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -61,7 +66,7 @@ impl Runner<'_> {
             return Err("no test matches".into());
         }
         let started = Instant::now();
-        let jobs = jobs()?;
+        let jobs = self.jobs()?;
         println!("running {} tests", tests.len());
 
         let recorded = Costs::read(&crate::root()).unwrap_or_else(|error| {
@@ -81,22 +86,19 @@ impl Runner<'_> {
         });
         finished.extend(self.run_pool(&exclusive, 1));
 
-        // A test that was skipped or has failed did not do all of its work.
-        let passed = finished.iter().filter(|test| test.outcome == Outcome::Passed);
-        if let Err(error) = costs_of(passed).record(&crate::root()) {
-            eprintln!("the tests' costs are not recorded: {error}");
-        }
+        record_costs(finished.iter());
         self.summarize(finished, started.elapsed())
     }
 
     fn run_pool<'t>(&self, tests: &[&'t Test], workers: usize) -> Vec<Finished<'t>> {
-        let queue = Mutex::new(tests.iter().copied());
+        let queue = Mutex::new((tests.iter().copied(), Admission::default()));
         let running = AtomicUsize::new(0);
         let next = || {
             let mut queue = queue.lock().expect("the runner does not panic");
-            let test = queue.next()?;
+            let (tests, admission) = &mut *queue;
+            let test = tests.next()?;
             if self.waits_for_cpu && test.starts_clusters() {
-                admission::wait_for_spare_cpu(|| running.load(Ordering::Relaxed) == 0);
+                admission.wait(|| running.load(Ordering::Relaxed) == 0);
             }
             running.fetch_add(1, Ordering::Relaxed);
             Some(test)
@@ -128,7 +130,29 @@ impl Runner<'_> {
             outcome.label(),
             cost.wall.as_secs_f64()
         );
-        Finished { test, outcome, cost }
+        let finished = Finished { test, outcome, cost };
+
+        // A run of clusters is long, and may be interrupted.
+        if test.starts_clusters() {
+            record_costs([&finished].into_iter());
+            if let Err(error) = keep_failure(&finished, &output) {
+                eprintln!("cannot write to {FAILURES_DIR}: {error}");
+            }
+        }
+        finished
+    }
+
+    /// Returns how many tests may run at once, apart from the CPU-bound ones.
+    fn jobs(&self) -> Result<usize, String> {
+        let Ok(text) = std::env::var("TEST_JOBS") else {
+            return Ok(if self.waits_for_cpu {
+                WAITING_TESTS_PER_CORE * cores()
+            } else {
+                cores() + 1
+            });
+        };
+        let jobs = text.parse().ok().filter(|jobs| *jobs > 0);
+        jobs.ok_or_else(|| format!("TEST_JOBS must be a positive number, not {text:?}"))
     }
 
     /// Returns the test's outcome, and what it printed. At the limit, it kills the test's processes.
@@ -231,6 +255,27 @@ fn longest_first<'t>(tests: &'t [Test], recorded: &Costs) -> Vec<&'t Test> {
     tests
 }
 
+fn record_costs<'a>(finished: impl Iterator<Item = &'a Finished<'a>>) {
+    static FILE: Mutex<()> = Mutex::new(());
+    let _locked = FILE.lock().expect("the runner does not panic");
+
+    // A test that was skipped or has failed did not do all of its work.
+    let passed = finished.filter(|test| test.outcome == Outcome::Passed);
+    if let Err(error) = costs_of(passed).record(&crate::root()) {
+        eprintln!("the tests' costs are not recorded: {error}");
+    }
+}
+
+fn keep_failure(finished: &Finished, output: &str) -> std::io::Result<()> {
+    let dir = crate::root().join(FAILURES_DIR);
+    let file = dir.join(format!("{}.log", finished.test).replace([' ', '/'], "_"));
+    match finished.outcome {
+        Outcome::Failed => std::fs::create_dir_all(dir).and_then(|()| std::fs::write(file, output)),
+        Outcome::Passed if file.exists() => std::fs::remove_file(file),
+        _ => Ok(()),
+    }
+}
+
 fn costs_of<'a>(finished: impl Iterator<Item = &'a Finished<'a>>) -> Costs {
     Costs(finished.map(|Finished { test, cost, .. }| (test.to_string(), *cost)).collect())
 }
@@ -254,7 +299,7 @@ fn supervise(
     while waitid(WaitId::Pid(pid), peek)?.is_none() {
         let elapsed = started.elapsed();
         if elapsed > next_sample {
-            meter.sample(family.members(Some(root)));
+            meter.sample(family.recent_members(root, SAMPLE_INTERVAL));
             next_sample = elapsed + SAMPLE_INTERVAL;
         }
         if elapsed > limit {
@@ -291,13 +336,6 @@ fn time_limit(test: &Test) -> Result<Duration, String> {
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// Returns how many tests run at once, apart from the CPU-bound ones.
-fn jobs() -> Result<usize, String> {
-    let Ok(text) = std::env::var("TEST_JOBS") else { return Ok(cores() + 1) };
-    let jobs = text.parse().ok().filter(|jobs| *jobs > 0);
-    jobs.ok_or_else(|| format!("TEST_JOBS must be a positive number, not {text:?}"))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ fn ordinary_user_sees_what_the_page_shows() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let binary = std::env::var_os("SYNOD_PROGRAM")
         .map(|path| root.join(path))
-        .or(option_env!("TEST_PROGRAM").map(PathBuf::from))
+        .or(std::env::var_os("TEST_PROGRAM").map(PathBuf::from))
         .unwrap_or_else(|| Path::new(env!("CARGO_BIN_EXE_xtask")).with_file_name("synod"));
     assert!(binary.exists(), "{} is missing: run `cargo build`", binary.display());
 

@@ -24,7 +24,7 @@ fn pack(release: &Path) -> PathBuf {
     let xtask = Path::new(env!("CARGO_BIN_EXE_xtask"));
     let prebuilt = std::env::var_os("SYNOD_PROGRAM").map(|path| root().join(path));
     let kinds: &[&str] = if prebuilt.is_some() { &["image", "deb"] } else { &["deb"] };
-    let under_test = option_env!("TEST_PROGRAM").map(PathBuf::from);
+    let under_test = std::env::var_os("TEST_PROGRAM").map(PathBuf::from);
     let built = prebuilt.or(under_test).unwrap_or_else(|| xtask.with_file_name("synod"));
     assert!(built.exists(), "{} is missing: run `cargo build`", built.display());
     std::fs::create_dir(release).unwrap();

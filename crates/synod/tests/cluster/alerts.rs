@@ -1,7 +1,7 @@
 //! Alerting on real clusters: built-in rules, user-supplied rules, and the related commands.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::Cluster;
 use common::http::http;
@@ -22,7 +22,7 @@ fn root() -> PathBuf {
 }
 
 fn synod(args: &[&str]) -> Output {
-    Command::new(SYNOD).args(args).output().expect("synod runs")
+    Command::new(synod_binary()).args(args).output().expect("synod runs")
 }
 
 fn promtool(args: &[&str]) -> Output {

@@ -7,7 +7,7 @@ mod target;
 mod volumes;
 
 use crate::common::shell::{foreground_command, text};
-use crate::common::{Cluster, SYNOD, block_on, free_ports, zookeeper};
+use crate::common::{Cluster, block_on, free_ports, synod_binary, zookeeper};
 use crate::restore::{parts, upload_in_parts};
 use crate::storage_client::{Reply, Storage, WITHIN};
 use serde_json::Value;
@@ -28,7 +28,7 @@ const COUNTERS: [&str; 2] = ["/bank/counter", "/orders/counter"];
 type Env<'a> = &'a [(&'a str, &'a str)];
 
 fn synod_with_input(env: Env<'_>, args: &[&str], input: &str) -> Reply {
-    let mut command = foreground_command(SYNOD);
+    let mut command = foreground_command(synod_binary());
     command.args(args).envs(env.iter().copied());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("synod runs");

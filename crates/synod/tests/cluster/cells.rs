@@ -2,7 +2,7 @@
 //! nodes fail.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use common::shell::{run, text, until};
 use common::{Cluster, Mounted, block_on, etcdctl, fault_time, output};
 use std::collections::BTreeSet;
@@ -155,7 +155,7 @@ fn maintenance_commands_select_cell_by_name() {
     let file = temp_dir.path().join("orders.snapshot");
     let file = file.to_str().unwrap();
     let run_synod = |args: &[&str]| {
-        let (ok, out, err) = output(SYNOD.as_ref(), args);
+        let (ok, out, err) = output(synod_binary().as_ref(), args);
         assert!(ok, "{args:?}: {err}");
         out
     };

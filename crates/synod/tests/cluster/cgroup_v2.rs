@@ -1,7 +1,7 @@
 //! Task limits with cgroup v2. Many test machines have v1, so this runs in a user-mode Linux guest
 //! that shares the host's root file system.
 
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -28,7 +28,7 @@ fn cgroup_v2_enforces_task_limits() {
             set("BUSYBOX", &peer("busybox-static/bin/busybox")),
         ])
         .arg(set("PUSH", &source.join("tests/cluster/common/push.py")))
-        .arg(set("PROGRAM", Path::new(SYNOD)))
+        .arg(set("PROGRAM", Path::new(synod_binary())))
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

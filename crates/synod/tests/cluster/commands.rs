@@ -1,7 +1,7 @@
 //! End-to-end tests of the CLI.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::http::http;
 use common::{Cluster, free_ports, output};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use synod_testkit::{Process, scaled, wait_until};
 
 fn synod(args: &[&str]) -> (bool, String, String) {
-    output(Path::new(SYNOD), args)
+    output(Path::new(synod_binary()), args)
 }
 
 /// Runs a client command against a cluster; panics if it fails.
@@ -31,7 +31,7 @@ fn watch_fails_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
     let args = ["watch", "k", "--prefix", "--events", "20", "--endpoints", &endpoints];
-    let watch = Command::new(SYNOD)
+    let watch = Command::new(synod_binary())
         .args(args)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -139,7 +139,7 @@ fn status_reports_lost_quorum_first() {
 
 /// `synod status | head -0` exits without writing to stderr.
 fn closed_stdout_is_quiet(cluster: &Cluster) {
-    let mut child = Command::new(SYNOD)
+    let mut child = Command::new(synod_binary())
         .args(["status", "--endpoints", &cluster.endpoints()])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -231,7 +231,7 @@ fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     let ports = free_ports(2);
     let client = ports[0];
     let peer = ports[1];
-    let mut child = Command::new(SYNOD)
+    let mut child = Command::new(synod_binary())
         .args(["etcd", "--name", "one", "-max-wals=3"])
         .arg("--data-dir")
         .arg(dir.path().join("one"))
@@ -297,7 +297,7 @@ fn connection_errors_name_the_unreachable_endpoint() {
     }
     let register = ["service", "register", "s", "--instance", "i", "--endpoints", &away];
     let log = tempfile::NamedTempFile::new().unwrap();
-    let mut agent = Command::new(SYNOD);
+    let mut agent = Command::new(synod_binary());
     agent.args(register).stdout(Stdio::null()).stderr(log.reopen().unwrap());
     let _agent = Process::spawn(&mut agent);
     let read = || std::fs::read_to_string(log.path()).unwrap();

@@ -2,9 +2,9 @@
 
 mod images;
 
-use crate::common::SYNOD;
 use crate::common::http::try_http;
 use crate::common::shell::{foreground_command, run, synod, text};
+use crate::common::synod_binary;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 use std::fs::File;
@@ -79,7 +79,7 @@ impl Up {
         std::fs::write(dir.path().join("compose.yaml"), COMPOSE_FILE).unwrap();
         let log = File::create(dir.path().join("up.log")).unwrap();
         let process = Process::spawn(
-            foreground_command(SYNOD)
+            foreground_command(synod_binary())
                 .args(["up", "--jobs", "--proxy", "off", "--port-offset", &offset.to_string()])
                 .args(["--", "--job-offer", &format!("ports={first}-{last}")])
                 .env("PATH", format!("{runc}:{}", std::env::var("PATH").unwrap_or_default()))

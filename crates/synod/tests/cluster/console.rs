@@ -3,7 +3,7 @@
 
 use crate::common::http::http_with;
 use crate::common::shell::{run, synod, text, until};
-use crate::common::{Cluster, SYNOD, etcdctl, free_ports, output, peers};
+use crate::common::{Cluster, etcdctl, free_ports, output, peers, synod_binary};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ pub(crate) fn scenario(cluster: &Cluster, script: &str, args: &[&str]) -> String
 pub(crate) fn scenario_at(endpoint: &str, script: &str, args: &[&str]) -> String {
     let mut command = Command::new("python3");
     command.arg("-B").arg(scripts().join(script)).args(args).stderr(Stdio::inherit());
-    command.env("SYNOD", SYNOD).env("SYNOD_ENDPOINTS", endpoint);
+    command.env("SYNOD", synod_binary()).env("SYNOD_ENDPOINTS", endpoint);
     let done = command.output().expect("Python runs");
     assert!(done.status.success(), "{script}: {}", text(&done.stdout));
     text(&done.stdout)

@@ -1,7 +1,7 @@
 //! Runs the scripts in `consul/`, which start their own nodes beside other programs.
 
-use crate::common::SYNOD;
 use crate::common::peers;
+use crate::common::synod_binary;
 use std::path::Path;
 use std::process::Command;
 use synod_testkit::{require_peer, require_root};
@@ -9,7 +9,7 @@ use synod_testkit::{require_peer, require_root};
 fn run(script: &str, scenario: &str) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/consul").join(script);
     let mut python = Command::new("python3");
-    python.arg("-B").arg(script).arg(SYNOD).arg(peers()).arg(scenario);
+    python.arg("-B").arg(script).arg(synod_binary()).arg(peers()).arg(scenario);
     let done = python.output().expect("python3 runs");
     let [out, err] = [&done.stdout, &done.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(done.status.success(), "{out}{err}");

@@ -2,7 +2,7 @@
 //! live cluster.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::Cluster;
 use common::http::http;
@@ -45,7 +45,7 @@ fn metrics_reference_is_up_to_date() {
 
 /// Runs a client command.
 fn run(cluster: &Cluster, args: &[&str]) {
-    let done = Command::new(SYNOD)
+    let done = Command::new(synod_binary())
         .args(args)
         .env("SYNOD_ENDPOINTS", cluster.endpoints())
         .output()

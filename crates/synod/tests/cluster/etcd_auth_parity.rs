@@ -1,7 +1,7 @@
 //! Compares `synod etcd` with real etcd under the same flags: Synod must not allow anything that
 //! etcd denies.
 
-use crate::common::{SYNOD, free_ports, output, peers};
+use crate::common::{free_ports, output, peers, synod_binary};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -154,7 +154,7 @@ impl Server {
 
 #[test]
 fn access_control_matches_etcd_for_same_flags() {
-    let synod = PathBuf::from(SYNOD);
+    let synod = PathBuf::from(synod_binary());
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let make = |args: &[&str]| {

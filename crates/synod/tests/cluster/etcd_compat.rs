@@ -1,7 +1,7 @@
 //! Compatibility of `synod etcd` with scripts, unit files and log parsers written for etcd.
 
 use crate::common::shell::{run, text, until};
-use crate::common::{SYNOD, etcdctls, free_ports, output};
+use crate::common::{etcdctls, free_ports, output, synod_binary};
 use crate::secure::pem;
 use crate::snapshots::Process;
 use serde_json::Value;
@@ -27,7 +27,7 @@ impl Member {
         let members: Vec<String> =
             peers.iter().enumerate().map(|(n, url)| format!("n{n}={url}")).collect();
         let log = dir.join(format!("n{number}.log"));
-        let child = Command::new(SYNOD)
+        let child = Command::new(synod_binary())
             .current_dir(dir)
             .env("SYNOD_PROTOCOL", "zab")
             .args(["etcd", &format!("--name=n{number}"), "--initial-cluster", &members.join(",")])

@@ -12,7 +12,7 @@ mod timeline;
 
 use crate::common::load::Load;
 use crate::common::shell::{run, text, until};
-use crate::common::{Cluster, SYNOD, output};
+use crate::common::{Cluster, output, synod_binary};
 use faults::{DEFAULT_CASES, FAULTS, Fault};
 use harness::Stage;
 use serde_json::Value;
@@ -133,7 +133,7 @@ fn person_diagnoses_faults_from_the_console() {
 #[test]
 fn dead_cluster_is_explained_from_its_data_directory() {
     let mut cluster = Cluster::start(3);
-    let program = Path::new(SYNOD);
+    let program = Path::new(synod_binary());
     let dir = cluster.nodes[1].dir.display().to_string();
     until("the record of all nodes", || {
         output(program, &["explain", "--data-dir", &dir]).1.contains("3 of 3 nodes")

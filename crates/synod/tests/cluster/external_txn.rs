@@ -6,7 +6,7 @@ mod example;
 
 use crate::common::postgres::{Postgres, programs};
 use crate::common::shell::{foreground_command, text, until};
-use crate::common::{Cluster, SYNOD, block_on, fault_time};
+use crate::common::{Cluster, block_on, fault_time, synod_binary};
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -34,7 +34,7 @@ fn number(server: &Postgres, query: &str) -> i64 {
 }
 
 fn resolve(endpoints: &str, name: &str, prefix: &str, at: &str) -> Command {
-    let mut synod = foreground_command(SYNOD);
+    let mut synod = foreground_command(synod_binary());
     synod.args(["txn", "resolve", "--endpoints", endpoints, "--postgres", at, "--name", name]);
     synod.args(["--prefix", prefix]).stdin(Stdio::null());
     synod

@@ -1,7 +1,7 @@
 //! Heartbeat-based failure detection, between nodes and for service agents.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::{Cluster, block_on, output};
 use std::path::Path;
@@ -14,7 +14,7 @@ use synod_testkit::scaled;
 
 fn synod(endpoints: &str, args: &[&str]) -> (bool, String, String) {
     let all_args = [args, &["--endpoints", endpoints]].concat();
-    output(Path::new(SYNOD), &all_args)
+    output(Path::new(synod_binary()), &all_args)
 }
 
 /// Waits until the condition holds, and returns the elapsed time.
@@ -125,7 +125,7 @@ struct Agent(Child);
 impl Agent {
     fn start(endpoints: &str, instance: &str, mode: &str) -> Agent {
         let args = ["service", "register", "web", "--instance", instance, "--mode", mode];
-        let child = Command::new(SYNOD)
+        let child = Command::new(synod_binary())
             .args(args)
             .args(["--ttl", "30", "--endpoints", endpoints])
             .stdout(Stdio::null())

@@ -2,7 +2,7 @@
 //! crashes, and events across leader changes.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 #[path = "../../../client/examples/files.rs"]
 mod example;
@@ -79,7 +79,7 @@ fn file_commands_work() {
                 synod file set a/b fenced --sequencer $SYNOD_SEQUENCER && \
                 synod file list members && synod file get members/me --stat && \
                 echo $SYNOD_SEQUENCER";
-    let bin = std::path::Path::new(SYNOD).parent().unwrap();
+    let bin = std::path::Path::new(synod_binary()).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
     let mut lock = synod(&endpoints, &["lock", "l", "--", "sh", "-c", script]);
     let output = lock.env("PATH", path).env("SYNOD_ENDPOINTS", &endpoints).output().unwrap();

@@ -2,7 +2,7 @@
 //! restart of all voters. No instance on a healthy, reachable worker is lost.
 
 use crate::common::shell::{succeeds, try_synod};
-use crate::common::{Cluster, SYNOD, block_on, free_ports};
+use crate::common::{Cluster, block_on, free_ports, synod_binary};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -41,7 +41,7 @@ impl Fleet {
             let listen = format!("127.0.0.1:{port}");
             let log = File::create(cluster.dir().join(format!("{name}.log"))).unwrap();
             let mut worker = Command::new("unshare");
-            worker.args(["--pid", "--mount-proc", "--kill-child", SYNOD, "worker"]);
+            worker.args(["--pid", "--mount-proc", "--kill-child", synod_binary(), "worker"]);
             worker.args(["--name", &name, "--listen", &listen]);
             worker.args([
                 "--endpoints",

@@ -1,7 +1,7 @@
 //! Jobs on real nodes: placement, status, and rescheduling after node loss.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::{Cluster, output};
 use serde_json::Value;
@@ -13,7 +13,7 @@ use synod_testkit::scaled;
 fn job(cluster: &Cluster, args: &[&str]) -> (bool, String, String) {
     let endpoints = cluster.endpoints();
     let all_args = [&["job", "--endpoints", &endpoints][..], args].concat();
-    output(Path::new(SYNOD), &all_args)
+    output(Path::new(synod_binary()), &all_args)
 }
 
 fn done(cluster: &Cluster, args: &[&str]) -> String {
@@ -109,7 +109,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     for i in 0..3 {
         let endpoint = cluster.endpoint(i);
         let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &endpoint];
-        let reported = output(Path::new(SYNOD), &logs);
+        let reported = output(Path::new(synod_binary()), &logs);
         assert_eq!(reported, (true, "aside\n".into(), String::new()));
         let page = common::http::try_http(&endpoint, "GET", "/synod/job/logs?job=hello", "", b"");
         let page: Value = serde_json::from_str(&page.unwrap().1).unwrap();
@@ -143,7 +143,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     for (script, code, words) in greedy.into_iter().chain(exit_cases) {
         // A script that ends by itself must not race the limit on a busy machine.
         let run_time = if script.contains("sleep") { "6s" } else { "10m" };
-        let run = std::process::Command::new(SYNOD)
+        let run = std::process::Command::new(synod_binary())
             .args(["job", "run", "--endpoints", &cluster.endpoints()])
             .args(["--run-time", run_time, "--memory", "100MiB"])
             .args(["--name", "ends", "--command", "sh", "-c", script])
@@ -216,7 +216,7 @@ fn job_hold_reserves_resources_without_a_job() {
     let script = "echo $CUDA_VISIBLE_DEVICES $SYNOD_TOKEN >$0.new; mv $0.new $0; sleep 600";
     let endpoints = cluster.endpoints();
     let hold = ["job", "hold", "--endpoints", &endpoints, "--cores", "0.1", "--gpus", "1"];
-    let first = std::process::Command::new(SYNOD)
+    let first = std::process::Command::new(synod_binary())
         .args(hold)
         .args(["--ttl", "2", "--owner", "first", "--", "sh", "-c", script])
         .arg(&file)
@@ -392,7 +392,7 @@ fn twenty_non_voting_workers_run_jobs() {
     let ports = common::free_ports(20);
     let start = |(number, port): (usize, &u16)| {
         let log = std::fs::File::create(dir.path().join(format!("{number}.log"))).unwrap();
-        let child = std::process::Command::new(SYNOD)
+        let child = std::process::Command::new(synod_binary())
             .args(["worker", "--endpoints", &cluster.endpoints(), "--name", &format!("w{number}")])
             .args(["--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
             .arg(dir.path().join(number.to_string()))
@@ -409,6 +409,6 @@ fn twenty_non_voting_workers_run_jobs() {
         assert_eq!(done(&cluster, &[&run[..], &hello].concat()), format!("here is w{number}\n"));
     }
     let members =
-        output(Path::new(SYNOD), &["member", "list", "--endpoints", &cluster.endpoints()]);
+        output(Path::new(synod_binary()), &["member", "list", "--endpoints", &cluster.endpoints()]);
     assert_eq!(members.1.lines().count(), 3, "{}", members.1);
 }

@@ -1,7 +1,7 @@
 //! Workers join with a token, get only the permissions their tasks need, and can be revoked.
 
 use crate::common::shell::text;
-use crate::common::{SYNOD, free_ports};
+use crate::common::{free_ports, synod_binary};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, String>, expected: &str) {
 }
 
 fn synod(dir: &std::path::Path, line: &str) -> Command {
-    let mut command = Command::new(SYNOD);
+    let mut command = Command::new(synod_binary());
     command.args(line.split_whitespace()).current_dir(dir).stdin(Stdio::null());
     command
 }

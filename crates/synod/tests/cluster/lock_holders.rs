@@ -2,7 +2,7 @@
 //! terminal or its lock key, the command never keeps running without the lock.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::Cluster;
 use common::shell::{foreground_command, run, synod, text, until};
@@ -86,7 +86,7 @@ impl Bench {
 
     /// Runs a shell script on a pseudo-terminal. Writes to its stdin act as typed input.
     fn spawn_in_pty(&self, script: &str) -> Process {
-        let bin = Path::new(SYNOD).parent().unwrap();
+        let bin = Path::new(synod_binary()).parent().unwrap();
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
         // The timeout bounds every wait for a line of output.
         let mut command = foreground_command("timeout");
@@ -168,7 +168,7 @@ fn each_descendant_gets_sigterm_once() {
         let lock = ["lock", "outer", "--", "sh", "-c", &script];
         let mut hold = b.hold(&lock, &log);
         let path = std::env::var("PATH").unwrap_or_default();
-        let bin = Path::new(SYNOD).parent().unwrap();
+        let bin = Path::new(synod_binary()).parent().unwrap();
         hold.env("PATH", format!("{}:{path}", bin.display()));
         hold.env("SYNOD_ENDPOINTS", &b.endpoints).env("WORK", work);
         let mut holder = Process(hold.spawn().unwrap());
@@ -236,7 +236,7 @@ fn agent_running_as_pid_1_reaps_zombies() {
                 while :; do sleep 1; done";
     let mut command = foreground_command("unshare");
     command.args(["--pid", "--fork", "--mount-proc", "--kill-child"]);
-    command.args([SYNOD, "service", "register", "--endpoints", &b.endpoints]);
+    command.args([synod_binary(), "service", "register", "--endpoints", &b.endpoints]);
     command.args(["web", "--", "sh", "-c", work]).env("LOG", b.log("work"));
     let unshare = Process(command.stderr(Stdio::null()).spawn().expect("unshare, as root"));
     number(&b.log("work"));

@@ -2,7 +2,7 @@
 //! interoperability.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 #[path = "../../../client/examples/locks.rs"]
 mod example;
@@ -156,7 +156,7 @@ exit 3
 "#;
 
 fn writer(endpoints: &str, log: &Path) -> Command {
-    let bin = Path::new(SYNOD).parent().unwrap();
+    let bin = Path::new(synod_binary()).parent().unwrap();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = synod(endpoints, &["lock", "jobs", "--ttl", "2", "--", "sh", "-c", WRITER]);
     command
@@ -181,7 +181,7 @@ fn nightly_job_runs_once_per_night() {
     let script = page.split("```sh\n#!/bin/sh\n").nth(1).and_then(|rest| rest.split("```").next());
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("once-a-day"), script.unwrap()).unwrap();
-    let program = Path::new(SYNOD).parent().expect("the path has a parent");
+    let program = Path::new(synod_binary()).parent().expect("the path has a parent");
     let path = format!("{}:{}", program.display(), std::env::var("PATH").unwrap());
     let night = || {
         let start = || {

@@ -1,7 +1,7 @@
 //! `synod job nodes` and the console with 500 made-up workers.
 
 use crate::common::shell::{fails_with, succeeds, text};
-use crate::common::{Cluster, SYNOD};
+use crate::common::{Cluster, synod_binary};
 use crate::console::{require_browser, scenario};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -86,7 +86,7 @@ fn job_nodes_summarizes_filters_and_pages_500_workers() {
     require_program("script", "apt-get install bsdutils");
     let mut terminal = Command::new("script");
     terminal.args(["-qec", "\"$SYNOD\" job nodes", "/dev/null"]);
-    let screen = terminal.env("SYNOD", SYNOD).env("SYNOD_ENDPOINTS", &endpoints).output();
+    let screen = terminal.env("SYNOD", synod_binary()).env("SYNOD_ENDPOINTS", &endpoints).output();
     let screen = text(&screen.expect("script runs").stdout);
     let lines: Vec<&str> = screen.lines().map(str::trim_end).collect();
     println!("{screen}");

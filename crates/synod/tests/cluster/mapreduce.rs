@@ -2,7 +2,7 @@
 //! with `cat | mapper | sort | reducer`.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use crate::jobs::Worker;
 use crate::objects::{Aws, url};
@@ -140,7 +140,7 @@ pub fn command(dir: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) ->
     std::fs::write(dir.join("sum.sh"), SUM).unwrap();
     let spark = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/spark/bin");
     let path = format!("{}:{}", spark.display(), std::env::var("PATH").unwrap_or_default());
-    let mut command = Command::new(SYNOD);
+    let mut command = Command::new(synod_binary());
     command.args(["mapreduce", "run"]).arg(file).args(["--on", on]).env("PATH", path);
     command
 }
@@ -262,7 +262,7 @@ fn workers_run_as_another_user() {
     std::fs::create_dir(&worker_dir).unwrap();
     chown(&worker_dir, Some(NOBODY), Some(NOBODY)).unwrap();
     let listen = format!("127.0.0.1:{}", common::free_ports(1)[0]);
-    let mut worker = Command::new(SYNOD);
+    let mut worker = Command::new(synod_binary());
     worker.args(["worker", "--name", "w", "--listen", &listen, "--data-dir"]).arg(&worker_dir);
     worker.args(endpoints).uid(NOBODY).gid(NOBODY).current_dir("/");
     let worker = Worker(worker.stderr(Stdio::null()).spawn().unwrap());
@@ -289,8 +289,10 @@ pub fn until_runs(cluster: &Cluster) -> usize {
     let started = Instant::now();
     loop {
         let endpoint = cluster.endpoint(0);
-        let keys =
-            output(Path::new(SYNOD), &["get", "--prefix", "synod/job/", "--endpoints", &endpoint]);
+        let keys = output(
+            Path::new(synod_binary()),
+            &["get", "--prefix", "synod/job/", "--endpoints", &endpoint],
+        );
         let runs = |i: &usize| keys.1.contains(&format!("\"state\":\"running\",\"node\":\"n{i}\""));
         if let Some(busy) = (0..3).find(runs) {
             return busy;
@@ -336,7 +338,7 @@ if __name__ == '__main__':
 fn mrjob_runs_jobs_through_hadoop_cli() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
-    std::os::unix::fs::symlink(SYNOD, dir.join("hadoop")).unwrap();
+    std::os::unix::fs::symlink(synod_binary(), dir.join("hadoop")).unwrap();
     let lines: String = (0..2_000).map(|n| format!("w{} all\n", n % 50)).collect();
     for (name, text) in [("words.py", WORDS), ("in.txt", &lines), ("any.jar", "")] {
         std::fs::write(dir.join(name), text).unwrap();

@@ -1,7 +1,7 @@
 //! A MapReduce job's output is unchanged by a slow node, killed nodes and workers, or a corrupt
 //! intermediate file. The run times are printed for comparison.
 
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use crate::jobs::Worker;
 use crate::mapreduce::{Kind, SUM, job_dir, pipeline, run};
 use crate::{common, mapreduce::until_runs};
@@ -98,7 +98,7 @@ fn killed_map_and_reduce_workers_do_not_change_output() {
     let start = |port: u16| {
         let name = format!("w{port}");
         let listen = format!("127.0.0.1:{port}");
-        let mut worker = Command::new(SYNOD);
+        let mut worker = Command::new(synod_binary());
         worker.args(["worker", "--endpoints", &endpoints, "--name", &name, "--listen", &listen]);
         worker.arg("--data-dir").arg(at.join(&name)).stderr(Stdio::null());
         (name, Worker(worker.spawn().unwrap()))

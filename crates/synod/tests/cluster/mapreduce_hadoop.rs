@@ -3,7 +3,7 @@
 //!
 //! With `SYNOD_KINDS=all`, all of them run, also on a cluster and on Spark.
 
-use crate::common::{Cluster, SYNOD, peers};
+use crate::common::{Cluster, peers, synod_binary};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,7 @@ impl Bench {
         let java = format!("java -XX:TieredStopAtLevel=1 -cp {}/hadoop/lib/*:.", peers.display());
         let mut shell = Command::new("sh");
         shell.args(["-c", script]).current_dir(&self.dir).env("LC_ALL", "C.UTF-8");
-        shell.envs([("PATH", &*path), ("JAVA", &java), ("SYNOD", SYNOD)]);
+        shell.envs([("PATH", &*path), ("JAVA", &java), ("SYNOD", synod_binary())]);
         shell.envs([("FILES", "-files course.py"), ("SORTED", SORTED), ("PARTED", PARTITIONER)]);
         shell.env("OWN", own).env("PEERS", peers).env("SYNOD_HDFS", self.dir.join("hdfs"));
         shell.env("SYNOD_ENDPOINTS", self.cluster.endpoints()).output().unwrap()
@@ -119,7 +119,8 @@ fn mrjob_examples_match_hadoop_output() {
     let bench = Bench::new();
     // Synod handles the file commands for Hadoop too, because each JVM start takes seconds.
     let judge = format!(
-        "#!/bin/sh\n[ $1 = jar ] || exec {SYNOD} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n"
+        "#!/bin/sh\n[ $1 = jar ] || exec {} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n",
+        synod_binary()
     );
     std::fs::write(bench.dir.join("judge"), judge).unwrap();
     std::fs::set_permissions(bench.dir.join("judge"), PermissionsExt::from_mode(0o755)).unwrap();

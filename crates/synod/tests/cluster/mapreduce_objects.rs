@@ -1,7 +1,7 @@
 //! Jobs that read the cluster's objects run on the nodes with replicas, and depend on no single
 //! node.
 
-use crate::common::{Cluster, SYNOD, output};
+use crate::common::{Cluster, output, synod_binary};
 use crate::mapreduce::{Kind, SUM, command, pipeline, until_runs};
 use crate::objects::{Aws, url};
 use serde_json::Value;
@@ -14,7 +14,8 @@ const OBJECTS: usize = 12;
 /// Returns the nodes with a replica of an object, using a command that makes each of them read it.
 fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
     let words = ["explain", "object", object, "--output", "json", "--endpoints"];
-    let reported = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
+    let reported =
+        output(Path::new(synod_binary()), &[&words[..], &[&cluster.endpoints()]].concat());
     let reported: Value =
         serde_json::from_str(&reported.1).unwrap_or_else(|_| panic!("{reported:?}"));
     let copies = reported["pieces"][0]["copies"].as_array().unwrap();
@@ -70,7 +71,7 @@ fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     // the first node.
     let object =
         placements.iter().position(|placements| !placements.contains(&"n0".into())).unwrap_or(0);
-    let mut plain_job = signed(Command::new(SYNOD));
+    let mut plain_job = signed(Command::new(synod_binary()));
     plain_job.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);
     let done = plain_job.arg(name(object)).output().unwrap();
     let printed = String::from_utf8_lossy(&done.stdout);

@@ -6,7 +6,7 @@ mod prometheus;
 mod s3;
 mod zookeeper;
 
-use crate::common::{Cluster, SYNOD, free_ports};
+use crate::common::{Cluster, free_ports, synod_binary};
 use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -123,7 +123,7 @@ fn memory_capped_node_enforces_the_limits_of_the_other_apis() {
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
     let mut python = Command::new("python3");
-    python.arg("-B").arg(script).arg(SYNOD).arg(&cap.0).current_dir(dir.path());
+    python.arg("-B").arg(script).arg(synod_binary()).arg(&cap.0).current_dir(dir.path());
     python.env("PORTS", concat_map(8, |_| format!("{} ", free_ports(1)[0])));
     assert!(python.status().expect("Python runs").success());
 }

@@ -1,7 +1,7 @@
 //! Self-monitoring of a real cluster, as seen from each node.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::Cluster;
 use common::http::{http, http_with};
@@ -42,7 +42,7 @@ fn until(cluster: &Cluster, node: usize, query: &str, expected: f64) {
 }
 
 fn synod(cluster: &Cluster, node: usize, args: &[&str]) -> String {
-    let run = Command::new(SYNOD)
+    let run = Command::new(synod_binary())
         .args(args)
         .args(["--endpoints", &cluster.endpoint(node)])
         .output()
@@ -183,7 +183,7 @@ fn blocks_survive_crashes_at_any_time() {
 fn unpack_blocks(data: &std::path::Path) {
     let out = tempfile::tempdir().unwrap();
     let unpack = || {
-        let mut synod = Command::new(SYNOD);
+        let mut synod = Command::new(synod_binary());
         synod.args(["series", "unpack"]).arg(data).arg("--to").arg(out.path());
         synod.output().unwrap()
     };

@@ -1,7 +1,7 @@
 //! Ingested samples survive crashes and a full disk, except for the configured sync interval.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::http::{http, try_http};
 use common::{Cluster, output};
@@ -91,7 +91,7 @@ impl Marks {
 
 /// Pushes samples for a simulated fleet until the node dies.
 fn fleet(address: &str) -> Child {
-    Command::new(SYNOD)
+    Command::new(synod_binary())
         .args(["bench", "series", "--hosts", "50", "--step", "1", "--samples", "5000"])
         .args(["--url", &format!("http://{address}/api/v1/write")])
         .stdout(Stdio::null())

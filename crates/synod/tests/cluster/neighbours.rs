@@ -2,7 +2,7 @@
 
 use crate::applications::{User, start_with_teams, start_with_teams_and};
 use crate::common::shell::{synod, text, until};
-use crate::common::{Cluster, SYNOD, free_ports};
+use crate::common::{Cluster, free_ports, synod_binary};
 use crate::memory_budgets::MemoryCap;
 use serde_json::{Value, json};
 use std::process::{Child, Command, Stdio};
@@ -146,7 +146,7 @@ fn start_worker(cluster: &Cluster, prelude: &str, flags: &[&str]) -> Process {
         "-c",
         &format!("{prelude}; exec \"$@\""),
         "sh",
-        SYNOD,
+        synod_binary(),
         "worker",
         "--name=w1",
         &listen,

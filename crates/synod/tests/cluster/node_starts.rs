@@ -1,7 +1,7 @@
 //! Starting a node the way etcd is started: systemd units, flags and environment variables.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::{free_ports, output};
 use std::io;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
 fn synod(args: &[&str]) -> (bool, String, String) {
-    output(Path::new(SYNOD), args)
+    output(Path::new(synod_binary()), args)
 }
 
 /// A single node, started by `synod server` or `synod etcd`. It is killed on drop.
@@ -29,7 +29,7 @@ impl SingleNode {
         let ports = free_ports(2);
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
-        let mut command = Command::new(SYNOD);
+        let mut command = Command::new(synod_binary());
         command
             .arg(how)
             .arg("--data-dir")

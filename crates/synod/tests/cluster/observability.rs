@@ -1,7 +1,7 @@
 //! Tests the application metrics that Synod records without configuration, job logs, and `synod job
 //! exec`. The scenarios are in `observability/scenarios.py`.
 
-use crate::common::{Cluster, SYNOD, etcdctl, free_ports, peers};
+use crate::common::{Cluster, etcdctl, free_ports, peers, synod_binary};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use synod_testkit::require_peer;
@@ -14,7 +14,7 @@ fn run_scenario(name: &str, peer: Option<PathBuf>) {
     let ports: Vec<String> = free_ports(24).iter().map(u16::to_string).collect();
     let output = Command::new("python3")
         .arg(script)
-        .args([name, SYNOD, &cluster.endpoints(), &ports.join(",")])
+        .args([name, synod_binary(), &cluster.endpoints(), &ports.join(",")])
         .arg(cluster.dir())
         .args(peer)
         .output()

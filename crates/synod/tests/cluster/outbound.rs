@@ -3,7 +3,7 @@
 mod forward_proxy;
 
 use crate::common::shell::{foreground_command, text};
-use crate::common::{Cluster, SYNOD, free_ports};
+use crate::common::{Cluster, free_ports, synod_binary};
 use crate::storage_client::{Storage, WITHIN};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use forward_proxy::{ForwardProxy, LOGIN};
@@ -18,7 +18,7 @@ type Env<'a> = &'a [(&'a str, &'a str)];
 
 /// Builds a command that has `home` as its home and working directory, and inherits no variables.
 fn synod(home: &Path, env: Env<'_>, line: &str) -> Command {
-    let mut command = foreground_command(SYNOD);
+    let mut command = foreground_command(synod_binary());
     command.env_clear().env("HOME", home).current_dir(home).stdin(Stdio::null());
     command.env("AWS_EC2_METADATA_DISABLED", "true").env("SYNOD_STALL_TIMEOUT", "1s");
     command.envs(env.iter().copied()).args(line.split(' '));

@@ -2,7 +2,7 @@
 //! library.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::http::{http, http_with};
 use common::{Cluster, free_ports, output, peers};
@@ -278,7 +278,7 @@ fn query_fans_out_and_warns_about_unreachable_nodes() {
         assert!(started.elapsed() < scaled(WAIT_TIMEOUT), "{answer}");
         std::thread::sleep(Duration::from_millis(100));
     }
-    let reported = Command::new(SYNOD)
+    let reported = Command::new(synod_binary())
         .args(["query", "only_here", "--endpoints", &endpoint])
         .output()
         .expect("synod runs");
@@ -306,7 +306,7 @@ fn push_native(node: &str) {
 
 /// Returns the output of `synod query`.
 fn query_output(node: &str, args: &[&str]) -> String {
-    let run = Command::new(SYNOD)
+    let run = Command::new(synod_binary())
         .args(["query", "--endpoints", node])
         .args(args)
         .output()

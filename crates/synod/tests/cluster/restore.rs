@@ -1,9 +1,9 @@
 //! Restore drills: every object that still has bytes on some disk is readable or recoverable, and cells return.
 
 use crate::common::Cluster;
-use crate::common::SYNOD;
 use crate::common::http::http;
 use crate::common::shell::{foreground_command, text};
+use crate::common::synod_binary;
 use crate::storage_client::{Reply, Storage, WITHIN, digest};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use synod_testkit::wait_for;
 
 fn run(endpoints: &str, args: &[&str]) -> Output {
-    let mut command = foreground_command(SYNOD);
+    let mut command = foreground_command(synod_binary());
     command.args(args).env("SYNOD_ENDPOINTS", endpoints).output().expect("synod runs")
 }
 
@@ -40,7 +40,7 @@ fn restore(cluster: &Cluster, args: &[&str]) -> String {
     let members = (0..cluster.nodes.len()).map(member).collect::<Vec<_>>().join(",");
     let mut notes = String::new();
     for node in &cluster.nodes {
-        let mut command = foreground_command(SYNOD);
+        let mut command = foreground_command(synod_binary());
         command.args(["snapshot", "restore"]).args(args).arg("--data-dir").arg(&node.dir);
         let output = command.args(["--name", &node.name, "--initial-cluster", &members]).output();
         let output = output.expect("synod runs");

@@ -1,7 +1,7 @@
 //! Scale tests: many sessions and locks across a leader failure, and many idle connections.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::http::http;
 use common::{Cluster, block_on};
@@ -163,7 +163,7 @@ fn idle_connections_do_not_exhaust_file_descriptors() {
     let small_limits = ["--max-request-bytes", "262144", "--segment-bytes", "1048576"];
     let mut cluster = Cluster::prepare(1, &small_limits);
     let wrapper = cluster.dir().join("few");
-    let script = format!("#!/bin/sh\nulimit -n 1024\nexec {} \"$@\"\n", SYNOD);
+    let script = format!("#!/bin/sh\nulimit -n 1024\nexec {} \"$@\"\n", synod_binary());
     std::fs::write(&wrapper, script).unwrap();
     std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
     cluster.program = Some(wrapper);

@@ -1,6 +1,6 @@
 //! Third-party clients with TLS and user authentication, against a node secured by a cluster file.
 
-use crate::common::{SYNOD, free_ports, output, peers};
+use crate::common::{free_ports, output, peers, synod_binary};
 use crate::prometheus::{Prometheus, until};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -39,7 +39,7 @@ impl Secure {
         let ports = free_ports(3);
         let url = |port: u16| format!("https://127.0.0.1:{port}");
         let tokens = format!("jwt,sign-method=ES256,priv-key={}", pem("server.key"));
-        let node = Command::new(SYNOD)
+        let node = Command::new(synod_binary())
             .current_dir(dir.path())
             .args(["server", "--data-dir", "data", "--cluster-file", "cluster.pem"])
             .args(["--listen-client-urls", &url(ports[0]), "--listen-peer-urls", &url(ports[1])])
@@ -91,7 +91,7 @@ impl Secure {
 
     /// Runs a command with the cluster file.
     fn run_synod(&self, args: &[&str]) -> (bool, String, String) {
-        let done = Command::new(SYNOD)
+        let done = Command::new(synod_binary())
             .current_dir(self.dir.path())
             .env("SYNOD_CLUSTER_FILE", "cluster.pem")
             .env("SYNOD_ENDPOINTS", &self.address)

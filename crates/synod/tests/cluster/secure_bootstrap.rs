@@ -1,7 +1,7 @@
 //! A new secure cluster requires authentication from the start, whatever the order and timing in
 //! which its nodes start.
 
-use crate::common::{SYNOD, free_ports, output};
+use crate::common::{free_ports, output, synod_binary};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -47,7 +47,7 @@ fn start_one(seed: u64) {
     let dir = nodes.1.path().to_owned();
     let ports = free_ports(6);
     let synod = |args: &[&str]| {
-        let mut command = Command::new(SYNOD);
+        let mut command = Command::new(synod_binary());
         command.current_dir(&dir).args(args).stdin(Stdio::null());
         command
     };
@@ -142,7 +142,7 @@ fn replacing_the_cluster_file_without_pauses_restarts_no_service() {
     let script =
         concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/common/replace_cluster_file.sh");
     let mut bash = Command::new("bash");
-    bash.args([script, SYNOD]).current_dir(dir.path());
+    bash.args([script, synod_binary()]).current_dir(dir.path());
     let status = bash.args(free_ports(7).iter().map(u16::to_string)).status();
     assert!(status.expect("bash runs").success());
 }

@@ -1,7 +1,7 @@
 //! `synod snapshot` with both Synod's and etcd's snapshot files.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::{Cluster, Etcd, block_on, etcdctls, free_ports, output};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use synod_testkit::scaled;
 use tonic::transport::Channel;
 
 fn synod(args: &[&str]) -> (bool, String, String) {
-    output(Path::new(SYNOD), args)
+    output(Path::new(synod_binary()), args)
 }
 
 fn json(args: &[&str]) -> Value {
@@ -60,7 +60,7 @@ fn snapshot_commands_print_consistent_json() {
     assert_eq!(restored["initial_cluster"], "default=http://127.0.0.1:2380");
 
     // With only a name, the restore uses the same defaults as `synod server`.
-    let done = Command::new(SYNOD)
+    let done = Command::new(synod_binary())
         .args(["snapshot", "restore", &file, "--name", "j", "--output", "json"])
         .current_dir(cluster.dir())
         .output()
@@ -141,7 +141,7 @@ fn check_restored_state(file: &str, dir: &str, before: &Value, lease: &str) {
     let restore_flags = ["--data-dir", dir, "--initial-cluster", &format!("default={peer}")];
     let restore = ["snapshot", "restore", file, "--bump-revision", "0"];
     assert_eq!(json(&[&restore[..], &restore_flags].concat())["revision"], status["revision"]);
-    let node = Command::new(SYNOD)
+    let node = Command::new(synod_binary())
         .args(["server", "--listen-http-urls", "", "--listen-peer-urls", &peer])
         .args(["--listen-client-urls", &format!("http://{at}")])
         .args(restore_flags)

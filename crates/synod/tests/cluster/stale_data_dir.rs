@@ -1,7 +1,7 @@
 //! Restores a stale copy of a member's data directory while the other members keep running.
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 
 use common::{Cluster, block_on, output};
 use std::path::Path;
@@ -33,7 +33,7 @@ fn copy(from: &Path, to: &Path) {
 
 fn doctor(cluster: &Cluster, at: usize) -> (bool, String) {
     let endpoint = cluster.endpoint(at);
-    let synod = Path::new(SYNOD);
+    let synod = Path::new(synod_binary());
     let (ok, out, err) = output(synod, &["doctor", "--endpoints", &endpoint]);
     (ok, out + &err)
 }

@@ -278,7 +278,7 @@ fn workers_that_outlive_a_restore_regain_redundancy_and_list_newer_objects() {
     create_bucket(&client);
     (0..OBJECTS).for_each(|number| client.put(&object(number), content(number)).unwrap());
     let backup = |line: &str| {
-        let mut command = std::process::Command::new(crate::common::SYNOD);
+        let mut command = std::process::Command::new(crate::common::synod_binary());
         command.arg("backup").args(line.split(' ')).current_dir(&dir);
         command.env("SYNOD_ENDPOINTS", zones.cluster.endpoints()).env("SYNOD_USER", ROOT[1]);
         let output = command.env("SYNOD_BACKUP_KEY_FILE", "key").output().unwrap();

@@ -3,7 +3,7 @@
 mod versions;
 
 use crate::common;
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use crate::deploy::{SetOnDrop, WEB, load};
 
 use common::http::try_http;
@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use synod_testkit::{Process, skip, wait_until};
 
-const CURRENT: &str = SYNOD;
 /// The variables with the binaries of the previous version, and of the one before it.
 const PREVIOUS: &str = "SYNOD_PREVIOUS";
 const OLDER: &str = "SYNOD_OLDER";
@@ -71,8 +70,11 @@ fn replace_all(cluster: &mut Cluster) {
         cluster.program = None;
         cluster.spawn(i);
         wait_until("the node to be ready", || {
-            output(Path::new(CURRENT), &["status", "--ready", "--endpoints", &cluster.endpoint(i)])
-                .0
+            output(
+                Path::new(synod_binary()),
+                &["status", "--ready", "--endpoints", &cluster.endpoint(i)],
+            )
+            .0
         });
         // Longer than the clients' reconnect backoff, so they use the node before the next one stops.
         std::thread::sleep(Duration::from_secs(1));
@@ -169,7 +171,7 @@ fn rolling_upgrade_from_the_previous_version_loses_no_writes_or_requests() {
         let clients = [(); 3].map(|()| scope.spawn(|| load(&front, "/web/", &stop, &answered)));
         replace_all(&mut cluster);
 
-        install(Path::new(CURRENT), &installed);
+        install(Path::new(synod_binary()), &installed);
         worker.signal("USR2");
         let adopted = || std::fs::read_to_string(&log).unwrap().matches("continues on w").count();
         wait_until("the new worker to adopt both instances", || adopted() == 2);

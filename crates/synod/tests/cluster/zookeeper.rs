@@ -1,7 +1,7 @@
 //! Third-party ZooKeeper applications running against Synod.
 
 use crate::common::shell::{text, until};
-use crate::common::{Cluster, SYNOD, fault_time, free_ports, peers};
+use crate::common::{Cluster, fault_time, free_ports, peers, synod_binary};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -175,7 +175,7 @@ fn random_requests_match_real_zookeeper() {
 fn moves_to_a_new_node(zookeeper: &str) {
     let mut cluster = Cluster::prepare(1, &[]);
     let synod = |args: &[&str]| {
-        let out = Command::new(SYNOD).args(args).output().unwrap();
+        let out = Command::new(synod_binary()).args(args).output().unwrap();
         assert!(out.status.success(), "{args:?}: {}", text(&out.stderr));
         text(&out.stdout)
     };

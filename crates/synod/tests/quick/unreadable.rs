@@ -1,7 +1,7 @@
 //! A record that cannot be decoded, as one that a newer version wrote, does not count as absent.
 
 use crate::common::http::http;
-use crate::common::{Cluster, SYNOD, block_on, output};
+use crate::common::{Cluster, block_on, output, synod_binary};
 use std::path::Path;
 use synod_client::{Change, Client};
 use synod_jobs::model::state::keys;
@@ -27,6 +27,6 @@ fn page_of_an_unreadable_job_is_unavailable_and_not_missing() {
 fn status_of_an_unreadable_job_names_the_cause() {
     let cluster = cluster_with_unreadable_job("web");
     let args = ["job", "status", "web", "--endpoints", &cluster.endpoints()];
-    let (has_succeeded, _, error) = output(Path::new(SYNOD), &args);
+    let (has_succeeded, _, error) = output(Path::new(synod_binary()), &args);
     assert!(!has_succeeded && error.contains("cannot be read"), "{error}");
 }

@@ -3,9 +3,9 @@
 use super::target::{Target, wait_for_text};
 use super::{Site, synod};
 use crate::common::Cluster;
-use crate::common::SYNOD;
 use crate::common::http::http;
 use crate::common::shell::{self, fails_with, succeeds, text, try_synod};
+use crate::common::synod_binary;
 use crate::storage_client::{Reply, Storage, WITHIN};
 use std::path::PathBuf;
 use synod_testkit::wait_for;
@@ -184,7 +184,7 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
         || std::fs::read_to_string(volume_file(&cluster)).is_ok_and(|found| found == rows);
 
     let create = ["backup", "create", "--to", &target.path, "--key-file", &target.key];
-    let mut command = shell::foreground_command(SYNOD);
+    let mut command = shell::foreground_command(synod_binary());
     let output = command.args(create).env("SYNOD_ENDPOINTS", &at).output().expect("synod runs");
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success() && printed.contains("dumped: shop-data/0"), "{printed}");

@@ -132,7 +132,7 @@ fn interrupted_load_commits_nothing() {
     assert_eq!((rows(&at, "db").as_str(), has_clients(&at, "db")), ("newer", true));
 
     std::fs::write(switch(&target, "db.hold"), "").unwrap();
-    let mut recover = shell::foreground_command(crate::common::SYNOD);
+    let mut recover = shell::foreground_command(crate::common::synod_binary());
     recover.args(["backup", "recover", "--volumes", "--replace", "--endpoints", &at]);
     recover.args(["--from", &target.path, "--key-file", &target.key]).stdin(Stdio::null());
     let recover = Process::spawn(&mut recover);

@@ -3,7 +3,7 @@
 
 use super::shell::try_synod;
 use super::{Cluster, free_ports};
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -41,7 +41,7 @@ impl Machine {
         let listen = format!("127.0.0.1:{}", self.ports[0]);
         let offer = format!("cores=4,memory=4GiB,ports={}-{}", self.ports[1], self.ports[PORTS]);
         let mut worker = Command::new("unshare");
-        worker.args(["--pid", "--mount-proc", "--kill-child", SYNOD, "worker"]);
+        worker.args(["--pid", "--mount-proc", "--kill-child", synod_binary(), "worker"]);
         worker.args(["--name", self.name, "--endpoints", &self.endpoints]);
         worker.args(["--listen", &listen, "--job-offer", &offer, "--data-dir"]).arg(&self.dir);
         worker.stdin(Stdio::null()).stderr(log.expect("the log can be opened"));

@@ -27,12 +27,13 @@ use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_testkit::{require_peer, require_root, scaled, wait_until};
 use tonic::transport::{Channel, Endpoint};
 
-/// The binary under test. `TEST_PROGRAM` gives the absolute path of another build of this source,
-/// such as an optimised one.
-pub const SYNOD: &str = match option_env!("TEST_PROGRAM") {
-    Some(program) => program,
-    None => env!("CARGO_BIN_EXE_synod"),
-};
+/// Returns the binary under test. `TEST_PROGRAM` gives the absolute path of another build of this
+/// source, such as an optimised one.
+pub fn synod_binary() -> &'static str {
+    static OTHER: std::sync::LazyLock<Option<String>> =
+        std::sync::LazyLock::new(|| std::env::var("TEST_PROGRAM").ok());
+    OTHER.as_deref().unwrap_or(env!("CARGO_BIN_EXE_synod"))
+}
 
 pub struct Node {
     pub name: String,
@@ -206,7 +207,7 @@ impl Cluster {
         let settings = self.settings.clone();
         let host = self.host(i);
         let advertised = self.peer_url(i);
-        let mut program = self.program.as_deref().unwrap_or(Path::new(SYNOD));
+        let mut program = self.program.as_deref().unwrap_or(Path::new(synod_binary()));
         if self.nodes[i].vars.iter().any(|(name, _)| *name == "LD_PRELOAD") {
             // `TEST_PROGRAM` may be linked statically, and would then ignore the library.
             program = Path::new(env!("CARGO_BIN_EXE_synod"));

@@ -1,6 +1,6 @@
 //! Runs this binary's commands as a shell would.
 
-use crate::common::SYNOD;
+use crate::common::synod_binary;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output, Stdio};
 
@@ -31,7 +31,7 @@ pub fn foreground_command(program: &str) -> Command {
 
 /// Builds a `synod` command with these endpoints and arguments.
 pub fn synod(endpoints: &str, args: &[&str]) -> Command {
-    let mut command = foreground_command(SYNOD);
+    let mut command = foreground_command(synod_binary());
     // Insert before `--`, after which all arguments belong to the child command.
     command.args([args[0], "--endpoints", endpoints]).args(&args[1..]).stdin(Stdio::null());
     command

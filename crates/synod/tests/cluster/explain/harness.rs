@@ -1,7 +1,7 @@
 //! The cluster for fault injection, and the operations that break and repair it.
 
 use crate::common::shell::synod;
-use crate::common::{Cluster, Mounted, SYNOD, block_on, output};
+use crate::common::{Cluster, Mounted, block_on, output, synod_binary};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -161,7 +161,7 @@ impl Stage {
 
     /// Acquires one lock, then the other while holding the first.
     pub fn locks(&mut self, first: &str, then: &str) {
-        let program = SYNOD;
+        let program = synod_binary();
         let inner = ["sh", "-c", "sleep 1; exec \"$@\"", "sh", program, "lock", then, "--", "true"];
         let mut outer =
             synod(&self.cluster.endpoints(), &[&["lock", first, "--"], &inner[..]].concat());
@@ -298,7 +298,7 @@ impl Stage {
     /// Returns the cause and location of the most severe incident, and the full output.
     pub fn diagnosis(&self) -> (String, String, serde_json::Value) {
         let args = ["explain", "--output", "json", "--endpoints", &self.cluster.endpoints()];
-        let (ok, out, err) = output(Path::new(SYNOD), &args);
+        let (ok, out, err) = output(Path::new(synod_binary()), &args);
         assert!(ok, "{out}{err}");
         let found: serde_json::Value = serde_json::from_str(&out).unwrap();
         let text = |name: &str| found["incidents"][0][name].as_str().unwrap_or_default().to_owned();

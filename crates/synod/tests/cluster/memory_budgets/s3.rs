@@ -1,7 +1,7 @@
 //! The limits of S3's API.
 
 use super::{MIB, RequestResult, check, concat_map};
-use crate::common::{Cluster, SYNOD, output};
+use crate::common::{Cluster, output, synod_binary};
 use std::path::{Path, PathBuf};
 use synod_testkit::wait_until;
 
@@ -40,7 +40,7 @@ impl Client<'_> {
 }
 
 fn connect<'a>(node: &Cluster, url: &'a str) -> Client<'a> {
-    let synod = Path::new(SYNOD);
+    let synod = Path::new(synod_binary());
     let key = || output(synod, &["object", "key", "--endpoints", &node.endpoint(0)]);
     wait_until("the key pair exists", || key().0);
     let variables = key().1;

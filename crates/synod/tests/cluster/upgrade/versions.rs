@@ -1,8 +1,9 @@
 //! The cluster's version: when it rises, whom it refuses, and the ways back.
 
-use super::{CURRENT, OLDER, PREVIOUS, release};
+use super::{OLDER, PREVIOUS, release};
 use crate::common::http::http;
 use crate::common::shell::foreground_command;
+use crate::common::synod_binary;
 use crate::common::{Cluster, free_ports, output};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ const DEPLOY: &[&str] =
 fn synod(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
     let endpoints = cluster.endpoints();
     let args = [&args[..1], &["--endpoints", &endpoints], &args[1..]].concat();
-    let (is_success, stdout, stderr) = output(Path::new(CURRENT), &args);
+    let (is_success, stdout, stderr) = output(Path::new(synod_binary()), &args);
     if is_success { Ok(stdout) } else { Err(stderr) }
 }
 
@@ -98,7 +99,7 @@ fn assert_refuses(cluster: &mut Cluster, node: usize, program: &Path, refusal: &
 
 #[test]
 fn new_cluster_has_the_current_version_and_refuses_newer_data() {
-    let current = Path::new(CURRENT);
+    let current = Path::new(synod_binary());
     let mut cluster = start_on(current);
     await_migrations(&cluster);
     assert_eq!(cluster.status(0).unwrap().header.unwrap().revision, 1);
@@ -117,7 +118,7 @@ fn new_cluster_has_the_current_version_and_refuses_newer_data() {
 #[test]
 fn previous_version_may_return_until_the_last_node_is_upgraded() {
     let previous = &PathBuf::from(release(PREVIOUS));
-    let current = Path::new(CURRENT);
+    let current = Path::new(synod_binary());
     let mut cluster = start_on(previous);
     let worker = start_worker(&cluster, "w", previous);
     wait_until("the worker", || has_offer(&cluster, "w"));
@@ -181,7 +182,7 @@ fn previous_version_may_return_until_the_last_node_is_upgraded() {
 #[test]
 fn older_version_upgrades_only_with_all_nodes_stopped() {
     let older = &PathBuf::from(release(OLDER));
-    let current = Path::new(CURRENT);
+    let current = Path::new(synod_binary());
     let mut cluster = start_on(older);
     synod(&cluster, &["put", "kept", "yes"]).unwrap();
 
