@@ -8,7 +8,7 @@ const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/front/console/pages/console.js";
-const PROGRAMS: [&str; 26] = [
+const PROGRAMS: [&str; 23] = [
     "crates/front/cli/src/mapreduce/buckets.py",
     "crates/front/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
@@ -21,10 +21,7 @@ const PROGRAMS: [&str; 26] = [
     "crates/synod/tests/cluster/common/trees.py",
     "crates/synod/tests/cluster/common/wire.py",
     "crates/synod/tests/cluster/console",
-    "crates/synod/tests/cluster/consul",
     "crates/synod/tests/cluster/hadoop/course.py",
-    "crates/synod/tests/cluster/memory_budgets",
-    "crates/synod/tests/cluster/observability",
     "crates/synod/tests/reference",
     "crates/synod/tests/scenarios",
     "examples",

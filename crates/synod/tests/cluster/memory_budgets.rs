@@ -6,12 +6,11 @@ mod prometheus;
 mod s3;
 mod zookeeper;
 
-use crate::common::{Cluster, free_ports, synod_binary};
+use crate::common::{Cluster, free_ports};
 use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_testkit::{require_root, scaled, skip};
 
@@ -60,7 +59,8 @@ thread_local! {
     static REFUSALS: RefCell<Vec<(Duration, String)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Returns the time within which a request must be refused. `harness.py` reads the same variable.
+/// Returns the time within which a request must be refused. The scenarios of the topic `limits` read
+/// the same variable.
 fn refusal_deadline() -> Duration {
     std::env::var("TEST_REFUSAL_SECONDS").map_or(scaled(Duration::from_secs(1)), |seconds| {
         Duration::from_secs_f64(seconds.parse().expect("TEST_REFUSAL_SECONDS is a number"))
@@ -112,20 +112,6 @@ fn post(node: &Cluster, path: &str, headers: &str, body: &[u8]) -> RequestResult
 /// Concatenates the texts for the numbers below `count`.
 fn concat_map(count: usize, text: impl Fn(usize) -> String) -> String {
     (0..count).map(text).collect::<Vec<_>>().concat()
-}
-
-/// The limits that plain HTTP, DNS, ZooKeeper's protocol and the command line reach. The script starts a
-/// node and a balancer in the control group, and prints each limit that does not hold.
-#[test]
-fn memory_capped_node_enforces_the_limits_of_the_other_apis() {
-    let cap = MemoryCap::new("other", 1 << 30);
-    let dir = tempfile::tempdir().unwrap();
-    let script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/memory_budgets/limits.py");
-    let mut python = Command::new("python3");
-    python.arg("-B").arg(script).arg(synod_binary()).arg(&cap.0).current_dir(dir.path());
-    python.env("PORTS", concat_map(8, |_| format!("{} ", free_ports(1)[0])));
-    assert!(python.status().expect("Python runs").success());
 }
 
 #[test]

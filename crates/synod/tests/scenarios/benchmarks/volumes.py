@@ -11,11 +11,12 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from scenarios.data.increments import BACKUP, SMALL, bytes_read, directory, pauses_ms
 from scenarios.harness.base import main, run, start_cluster, synod
+from scenarios.harness.memory import memory_group, own_group
 
 CASE, FILE_SYSTEM = sys.argv[3:5]
 SIZE = int(sys.argv[5]) if sys.argv[5:] else {"files": 300_000, "busy": 10_000}[CASE]
@@ -40,20 +41,13 @@ while True:
 @contextmanager
 def limited_memory() -> Iterator[None]:
     """Runs this process and its new children in a control group, which also limits their page cache."""
-    groups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    is_v1 = "memory" in groups
-    home = Path(f"/sys/fs/cgroup/memory{groups['memory']}" if is_v1 else f"/sys/fs/cgroup{groups['']}")
-    group = (home if is_v1 else Path("/sys/fs/cgroup")) / f"synod-benchmark-{os.getpid()}"
-    group.mkdir()
-    try:
-        (group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(str(MEMORY_BYTES))
+    home = own_group()
+    with memory_group(MEMORY_BYTES) as group:
         (group / "cgroup.procs").write_text("0")
-        yield
-    finally:
-        (home / "cgroup.procs").write_text("0")
-        for inner, _, _ in os.walk(group, topdown=False):
-            with suppress(OSError):
-                Path(inner).rmdir()
+        try:
+            yield
+        finally:
+            (home / "cgroup.procs").write_text("0")
 
 
 def fill(volume: Path) -> None:

@@ -1,19 +1,21 @@
-"""Compares Synod with a real Consul: differential.py SYNOD PEERS catalog|blocking|export."""
+"""differential.py SYNOD PEERS catalog|blocking|export: compares Synod with a real Consul."""
 
-from __future__ import annotations
+## needs: peers/conda/bin/consul
+## test: random_catalog_operations_match_a_real_consul catalog
+## test: blocking_queries_return_when_consuls_do blocking
+## test: consul_kv_export_and_import_work_in_both_directions export
 
 import json
 import os
 import random
-import subprocess
 import sys
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from urllib.parse import quote
 
-from harness import TIME_SCALE, Machine, Server, wait_for
+from scenarios.consul.servers import CONSUL, Server, expect, start_consul, start_synod
+from scenarios.harness.base import SCALE, main, run
 
 STEPS = int(os.environ.get("SYNOD_STEPS", "300"))
 SEED = int(os.environ.get("SYNOD_SEED", "1"))
@@ -31,7 +33,7 @@ READS = [
     "catalog/service/web",
     "catalog/service/db?tag=a",
     "catalog/node/x",
-    "catalog/node-services/n0",
+    "catalog/node-services/n1",
     "health/service/web",
     "health/service/db?passing",
     "health/service/web?tag=a&tag=b",
@@ -88,7 +90,7 @@ class Side:
 
     def __init__(self, api: Server) -> None:
         self.api = api
-        wait_for("the server is in its catalog", lambda: len(api.get("catalog/service/consul")), 1)
+        expect("the server is in its catalog", lambda: len(api.get("catalog/service/consul")), 1)
         own = api.get("catalog/service/consul")[0]
         self.aliases: dict[str, str] = {own["ID"]: "own ID"}
 
@@ -135,7 +137,7 @@ def catalog(synod: Server, consul: Server) -> None:
         for path in READS:
             result, index = ours.read(path)
             # Consul's agent copies its state to the catalog in the background.
-            deadline = time.monotonic() + 5 * TIME_SCALE
+            deadline = time.monotonic() + 5 * SCALE
             while (expected := theirs.read(path)[0]) != result:
                 assert time.monotonic() < deadline, f"step {step}: {request}\n{path}\nSynod:  {result}\nConsul: {expected}"
                 time.sleep(0.02)
@@ -165,9 +167,9 @@ def blocking(synod: Server, consul: Server) -> None:
             for path, unrelated, related in cases:
                 old = api.call("GET", path)
                 query = pool.submit(api.call, "GET", f"{path}{'&' if '?' in path else '?'}index={old.index}")
-                time.sleep(0.3 * TIME_SCALE)
+                time.sleep(0.3 * SCALE)
                 api.put(*unrelated)
-                time.sleep(0.3 * TIME_SCALE)
+                time.sleep(0.3 * SCALE)
                 assert not query.done(), f"{api}: {path} returned after {unrelated}"
                 api.put(*related)
                 new = query.result()
@@ -180,8 +182,7 @@ def export(synod: Server, consul: Server) -> None:
     """`consul kv export` and `import` move keys from Consul to Synod, and back."""
 
     def kv(api: Server, verb: str, argument: str, text: str = "") -> str:
-        command = [f"{sys.argv[2]}/conda/bin/consul", "kv", verb, f"-http-addr={api.address}", argument]
-        return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True, env={}).stdout
+        return run(CONSUL, "kv", verb, f"-http-addr={api.address}", argument, input=text, env={})
 
     values = {"a": b"text", "dir/": b"", "dir/größe & more?": bytes(range(256)), "large": b"x" * (512 << 10)}
     for flags, (key, value) in enumerate(values.items()):
@@ -192,12 +193,15 @@ def export(synod: Server, consul: Server) -> None:
     copied = kv(synod, "export", "")
     assert copied == original, "Synod exports something else than it has imported"
     consul.call("DELETE", "kv/?recurse")
-    wait_for("Consul is empty", lambda: consul.call("GET", "kv/?recurse").status, 404)
+    expect("Consul is empty", lambda: consul.call("GET", "kv/?recurse").status, 404)
     kv(consul, "import", "-", copied)
     assert kv(consul, "export", "") == original
 
 
-if __name__ == "__main__":
-    with Machine() as machine:
-        scenarios: dict[str, Callable[[Server, Server], None]] = {one.__name__: one for one in (catalog, blocking, export)}
-        scenarios[sys.argv[3]](machine.start_synod(1)[0], machine.start_consul())
+def test() -> None:
+    cases = {case.__name__: case for case in (catalog, blocking, export)}
+    [synod] = start_synod(1).values()
+    cases[sys.argv[3]](synod, start_consul())
+
+
+main(test)

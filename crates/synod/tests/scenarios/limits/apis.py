@@ -1,7 +1,7 @@
-"""Sends the largest legal request and a larger one, for each limit of a table.
+"""apis.py SYNOD PEERS [CASE...]: sends the largest legal request and a larger one, for each limit of a table."""
 
-Usage: PORTS="EIGHT PORTS" limits.py SYNOD CGROUP [SECTION...]
-"""
+## alone
+## test: memory_capped_node_enforces_the_limits_of_the_other_apis
 
 import base64
 import glob
@@ -11,44 +11,40 @@ import os
 import shutil
 import socket
 import struct
-import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Any
 
-from catalog import definitions, instances
-from compose import compose
-from harness import (
+from scenarios.harness.base import SCALE, main
+from scenarios.limits.checks import (
     CLIENT,
     CONSUL,
     DNS,
     FRONT,
     MIB,
     PAGES,
-    SCALE,
     ZOOKEEPER,
+    CappedNode,
     ObjectClient,
-    Processes,
     Refused,
     call,
     check,
+    check_cases,
     connect,
     crc32c,
+    eventually,
     expect,
-    fail,
-    failures,
     field,
     in_parallel,
     receive,
-    refusals,
     request,
     snappy,
     synod,
     up_to,
     varint,
-    wait_for,
 )
 
 MEMORY = "memory budget for requests (512 MiB"
@@ -66,7 +62,7 @@ def h2_frames(stream: socket.socket) -> Iterator[tuple[int, bytes]]:
 
 def connections() -> None:
     flags = ["--max-connections=60", "--max-connections-per-address=40"]
-    with Processes(*flags) as held:
+    with CappedNode(*flags) as held:
 
         def hold(source: str) -> None:
             stream = held.enter_context(connect(CLIENT, source))
@@ -100,7 +96,7 @@ def tolerant(send: Callable[[int], Any], size: int) -> None:
 
 
 def cells() -> None:
-    with Processes() as held:
+    with CappedNode() as held:
         synod("cell", "create", "big", "--prefix", "big/")
 
         def run(*ops: Any) -> bytes:
@@ -121,7 +117,7 @@ def cells() -> None:
         value, other = b64("x" * MIB), {"request_put": {"key": b64("other")}}
         for number in range(180):
             put = {"request_put": {"key": b64(f"big/{number:03}"), "value": value}}
-            wait_for(lambda: run(put, other))
+            eventually(lambda: run(put, other))
         names = itertools.count(1)
 
         def create(count: int) -> None:
@@ -140,7 +136,7 @@ def cells() -> None:
 
 
 def snapshots() -> None:
-    with Processes() as held:
+    with CappedNode() as held:
         value = base64.b64encode(os.urandom(MIB)).decode()
         for number in range(40):
             call(
@@ -156,7 +152,7 @@ def snapshots() -> None:
 
 
 def jobs() -> None:
-    with Processes() as held:
+    with CappedNode() as held:
         names = (f"job{number}" for number in itertools.count())
 
         def run(*args: str, command: tuple[str, ...] = ("true",)) -> None:
@@ -235,11 +231,11 @@ def jobs() -> None:
 
 
 def console() -> None:
-    with Processes("--jobs", "--log-level=debug") as held:
+    with CappedNode("--jobs", "--log-level=debug") as held:
         small = ["--count=13", "--cores=0.05", "--memory=16M"]
         chatty = ["--command", "sh", "-c", "printf %1500000s"]
         synod("job", "run", "--name=chatty", "--detach", *small, *chatty)
-        wait_for(lambda: synod("job", "status", "chatty").split()[1] == "done")
+        eventually(lambda: synod("job", "status", "chatty").split()[1] == "done")
         tails = json.loads(call(CLIENT, "GET", "/synod/job/logs?job=chatty"))
         expect("output in the console", [len(one["stdout"]) <= 4096 for one in tails], [True] * 12)
         run = min(glob.glob(f"{held.dir}/data/jobs/**/chatty.0.*", recursive=True), key=len)
@@ -283,8 +279,8 @@ class ZooKeeper:
 
 
 def zookeeper() -> None:
-    with Processes():
-        client = wait_for(ZooKeeper)
+    with CappedNode():
+        client = eventually(ZooKeeper)
         client.create(["/p"], b"x" * 20_000)
         for first in range(0, 250_000, 5_000):
             client.create([f"/p/{number}" for number in range(first, first + 5_000)])
@@ -300,7 +296,7 @@ def zookeeper() -> None:
 
 
 def consul() -> None:
-    with Processes() as held:
+    with CappedNode() as held:
 
         def put(path: str, body: Any = b"") -> bytes:
             return call(CONSUL, "PUT", f"/v1/{path}", body)
@@ -327,7 +323,7 @@ def consul() -> None:
             )
             held.enter_context(connect(CONSUL)).sendall(H2_PREFACE + b"".join(frames))
 
-        wait_for(lambda: put("kv/first"))
+        eventually(lambda: put("kv/first"))
         in_parallel(lambda n: txn(f"many/{n}-{k}" for k in range(125)), range(800))
         large = up_to(lambda n: put(f"kv/large/{n}", b"x" * (512 << 10)))
         check(
@@ -360,7 +356,7 @@ def consul() -> None:
             block(1)
             return False
 
-        expect("blocking queries", wait_for(is_full), True)
+        expect("blocking queries", eventually(is_full), True)
         put("kv/first")
 
 
@@ -376,13 +372,8 @@ def serve_backend(listener: socket.socket) -> None:
 def balancer() -> None:
     backend = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=serve_backend, args=[backend], daemon=True).start()
-    with Processes() as held:
-        listen = {"endpoints": CLIENT, "listen": FRONT, "pages": PAGES, "dns": DNS}
-        held.start(
-            "proxy",
-            "--register=kept",
-            *(f"--{flag}=127.0.0.1:{port}" for flag, port in listen.items()),
-        )
+    with CappedNode() as held:
+        held.start_balancer()
 
         def register(name: str, number: int, padding: int = 0) -> None:
             address = "127.0.0.1" if name == "web" else f"127.1.{number // 250}.{number % 250 + 1}"
@@ -429,7 +420,7 @@ def balancer() -> None:
             head("")
             return True
 
-        wait_for(register_and_ask)
+        eventually(register_and_ask)
         check(
             (
                 "a head",
@@ -452,7 +443,7 @@ def balancer() -> None:
         streams.close()
         for number in range(30):
             register("many", number)
-        wait_for(lambda: len(ask_once(100)) > 1500)
+        eventually(lambda: len(ask_once(100)) > 1500)
         with socket.socket(type=socket.SOCK_DGRAM) as udp:
             udp.settimeout(10 * SCALE)
             udp.sendto(question(100), ("127.0.0.1", DNS))
@@ -464,9 +455,9 @@ def balancer() -> None:
 
 
 def objects() -> None:
-    with Processes():
+    with CappedNode():
         s3 = ObjectClient()
-        wait_for(lambda: s3.request("PUT", "/box") and s3.request("PUT", "/box/first"))
+        eventually(lambda: s3.request("PUT", "/box") and s3.request("PUT", "/box/first"))
 
         def policy(size: int) -> None:
             rule = {
@@ -529,13 +520,13 @@ def write(*literals: bytes) -> None:
 
 
 def series_counts() -> None:
-    with Processes():
+    with CappedNode():
         batches = up_to(lambda n: write(b"".join(series("m", f"{n}-{k}") for k in range(5000))))
         check(("series, in 5,000s", 39, 40, "200000", batches))
 
 
 def pushes() -> None:
-    with Processes("--monitor-series=1000000"):
+    with CappedNode("--monitor-series=1000000"):
 
         def push(group: str, count: int) -> None:
             call(
@@ -572,7 +563,7 @@ def pushes() -> None:
     empty = {"pushed": 1, "failed": 0, "families": {}}
     text = json.dumps([{"labels": {"job": str(n)}, **empty} for n in range(1, 10_000)])
     stored = {"data/series.pushed": f"synod-pushed-1 {crc32c(text.encode()):08x}\n{text}\n"}
-    with Processes(files=stored):
+    with CappedNode(files=stored):
         check(("pushed groups", 10_000, 10_001, "10000 pushed", lambda n: push(str(n), 1)))
 
 
@@ -595,7 +586,7 @@ def reports() -> None:
             (f"further series of {kind}", 5_000, 5_001, "40000", lambda n: samples(n, "t")),
         )
 
-    with Processes():
+    with CappedNode():
         check_reports("tasks", "synod_task_threads")
         check_reports("requests", "synod_service_request_seconds_sum")
 
@@ -605,7 +596,7 @@ def lists_and_rules() -> None:
         {"record": f"r{n}", "expr": f"count_over_time(vector(1)[{n}s:1s])"} for n in (10, 8_500_000)
     ]
     files = {"rules.yml": json.dumps({"groups": [{"name": "a", "interval": "1s", "rules": rules}]})}
-    with Processes("--monitor-rules=rules.yml", "--monitor-shipped-rules=false", files=files):
+    with CappedNode(f"--monitor-rules={CappedNode.dir}/rules.yml", "--monitor-shipped-rules=false", files=files):
 
         def evaluated() -> Any:
             found = json.loads(call(CLIENT, "GET", "/api/v1/rules"))["data"]["groups"][0]["rules"]
@@ -613,8 +604,8 @@ def lists_and_rules() -> None:
                 MEMORY in rule.get("lastError", "") for rule in found
             ]
 
-        expect("memory of a rule", wait_for(evaluated), [False, True])
-    with Processes():
+        expect("memory of a rule", eventually(evaluated), [False, True])
+    with CappedNode():
         for first in range(0, 3200, 100):
             write(
                 b"".join(
@@ -631,17 +622,7 @@ def lists_and_rules() -> None:
         )
 
 
-SECTIONS = [connections, cells, snapshots, jobs, console, zookeeper, consul, balancer, objects]
-SECTIONS += [series_counts, pushes, reports, lists_and_rules, definitions, instances, compose]
+CASES = [connections, cells, snapshots, jobs, console, zookeeper, consul, balancer, objects]
+CASES += [series_counts, pushes, reports, lists_and_rules]
 
-for section in SECTIONS:
-    if section.__name__ in sys.argv[3:] or not sys.argv[3:]:
-        begun = time.monotonic()
-        try:
-            section()
-        except (Refused, OSError) as error:
-            fail(f"{section.__name__}: {error!r:.1000}")
-        print(f"{section.__name__} took {time.monotonic() - begun:.0f} s", flush=True)
-if refusals:
-    print("the slowest refusal took {:.2f} s: {}".format(*max(refusals)), flush=True)
-sys.exit("\n".join(failures) or None)
+main(lambda: check_cases(*CASES))

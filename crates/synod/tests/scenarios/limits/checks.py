@@ -1,32 +1,36 @@
-"""A node in a control group, clients for it, and the checks that `limits.py` applies."""
+"""A node with 1 GiB of memory, clients that report its refusals, and the check of a limit."""
 
 import hashlib
 import hmac
 import http.client
 import os
+import shutil
 import socket
 import subprocess
-import sys
-import tempfile
 import time
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Callable, Iterable, Optional
+from typing import Any
 from urllib.parse import quote
 
+from scenarios.harness.base import SCALE, SYNOD, Machine, start, wait_for
+from scenarios.harness.cases import run_cases
+from scenarios.harness.memory import memory_group
+
 MIB = 1 << 20
-SYNOD, CGROUP = sys.argv[1:3]
-SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
 #: The target is one second. This time includes building the request, and the node is unoptimised.
 REFUSAL_SECONDS = float(os.environ.get("TEST_REFUSAL_SECONDS", 3 * SCALE))
-CLIENT, PEER, S3, ZOOKEEPER, CONSUL, FRONT, PAGES, DNS = map(int, os.environ["PORTS"].split())
+CLIENT, S3, ZOOKEEPER, CONSUL = 2379, 9000, 2181, 8500
+#: The balancer's ports.
+FRONT, PAGES, DNS = 8080, 8081, 8600
 failures: list[str] = []
 #: The seconds that each refusal took, with the name of its limit.
 refusals: list[tuple[float, str]] = []
 
 
-class Refused(Exception):
+class Refused(AssertionError):
     """The server's refusal of a request."""
 
 
@@ -36,7 +40,7 @@ Limit = tuple[str, int, int, str, Callable[[int], Any]]
 
 
 def fail(reason: str) -> None:
-    print(f"FAILED {reason}", flush=True)
+    print(f"FAILED {reason}")
     failures.append(reason)
 
 
@@ -45,7 +49,7 @@ def connect(port: int, source: str = "127.0.0.1") -> socket.socket:
 
 
 def request(
-    port: int, method: str, path: str, body: Any = b"", headers: Optional[dict[str, str]] = None
+    port: int, method: str, path: str, body: Any = b"", headers: dict[str, str] | None = None
 ) -> http.client.HTTPResponse:
     """Returns a successful response, whose body is not read yet."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=120 * SCALE)
@@ -67,8 +71,8 @@ def call(port: int, method: str, path: str, body: Any = b"", **headers: str) -> 
     return request(port, method, path, body, named).read()
 
 
-def run_synod(*args: str) -> "subprocess.CompletedProcess[str]":
-    command = [SYNOD, "--endpoints", f"127.0.0.1:{CLIENT}", *args]
+def run_synod(*args: str) -> subprocess.CompletedProcess[str]:
+    command = [str(SYNOD), "--endpoints", f"127.0.0.1:{CLIENT}", *args]
     return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
 
 
@@ -79,18 +83,14 @@ def synod(*args: str) -> str:
     return done.stdout
 
 
-def wait_for(attempt: Callable[[], Any]) -> Any:
-    """Returns the first result that is neither a refusal nor `None` nor `False`."""
-    deadline, last = time.monotonic() + 60 * SCALE, None
-    while time.monotonic() < deadline:
-        try:
-            last = attempt()
-            if last is not None and last is not False:
-                return last
-        except (Refused, OSError) as error:
-            last = error
-        time.sleep(0.1)
-    raise Refused(f"waited in vain: {last}")
+def eventually(attempt: Callable[[], Any]) -> Any:
+    """Returns the first result that is neither a refusal nor `None` nor `False`. It may be an empty body."""
+
+    def probe() -> list[Any]:
+        result = attempt()
+        return [] if result is None or result is False else [result]
+
+    return wait_for("a request to be served", probe, 60)[0]
 
 
 def in_parallel(send: Callable[[int], Any], numbers: Iterable[int]) -> None:
@@ -110,37 +110,61 @@ def up_to(add: Callable[[int], Any]) -> Callable[[int], None]:
     return fill
 
 
-class Processes(ExitStack):
-    """A new node with these flags and files, and whatever else a section starts."""
+class CappedNode(ExitStack):
+    """A new node with these flags, and whatever else a case holds. `files` are written below `dir` first."""
 
-    def __init__(self, *flags: str, files: Optional[dict[str, str]] = None) -> None:
+    dir = Path("node")
+
+    def __init__(self, *flags: str, files: dict[str, str] | None = None) -> None:
         super().__init__()
-        self.dir = self.enter_context(tempfile.TemporaryDirectory(dir="."))
-        for name, text in (files or {}).items():
-            Path(self.dir, name).parent.mkdir(exist_ok=True)
-            Path(self.dir, name).write_text(text)
-        ports = dict(client=CLIENT, peer=PEER, s3=S3, zookeeper=ZOOKEEPER, consul=CONSUL)
-        urls = [f"--listen-{api}-urls=http://127.0.0.1:{port}" for api, port in ports.items()]
-        self.start("server", "--data-dir=data", "--listen-http-urls=", *urls, *flags)
-        wait_for(lambda: call(CLIENT, "GET", "/-/ready"))
-        wait_for(serves_others)
+        self.flags, self.files = flags, files or {}
+        self.machine = Machine(1, is_apart=False)
 
-    def start(self, *args: str) -> None:
-        def enter_cgroup() -> None:
-            with open(f"{CGROUP}/cgroup.procs", "w") as procs:
-                procs.write("0")
+    def __enter__(self) -> "CappedNode":
+        try:
+            self._start_node()
+        except BaseException:
+            self.close()
+            raise
+        return self
 
-        log = self.enter_context(open(f"{self.dir}/{args[0]}.log", "w+"))
-        child = subprocess.Popen([SYNOD, *args], cwd=self.dir, stderr=log, preexec_fn=enter_cgroup)
+    def _start_node(self) -> None:
+        self.dir.mkdir()
+        self.callback(shutil.rmtree, self.dir)
+        for name, text in self.files.items():
+            (self.dir / name).parent.mkdir(exist_ok=True)
+            (self.dir / name).write_text(text)
 
-        def stop() -> None:
-            if child.poll() is not None:
-                log.seek(0)
-                fail(f"{args[0]} ended with {child.returncode}: {log.read()[-2000:]}")
-            child.kill()
-            child.wait()
+        group = self.enter_context(memory_group(1 << 30))
+        self.machine.enter = ["sh", "-c", 'echo 0 >"$0" && exec "$@"', str(group / "cgroup.procs")]
+        urls = [f"--listen-{api}-urls=http://127.0.0.1:{port}" for api, port in (("zookeeper", ZOOKEEPER), ("consul", CONSUL))]
+        self.machine.start_node("n1=http://127.0.0.1:2380", [f"--data-dir={self.dir}/data", *urls, *self.flags])
+        self.callback(stop, "the node", self.machine.node)
 
-        self.callback(stop)
+        eventually(lambda: call(CLIENT, "GET", "/-/ready"))
+        eventually(serves_others)
+
+    def start_balancer(self) -> None:
+        """Starts a balancer that shares the node's memory."""
+        ports = {"endpoints": CLIENT, "listen": FRONT, "pages": PAGES, "dns": DNS}
+        flags = (f"--{flag}=127.0.0.1:{port}" for flag, port in ports.items())
+        balancer = start("proxy", *self.machine.enter, SYNOD, "proxy", "--register=kept", *flags)
+        self.callback(stop, "the balancer", balancer)
+
+
+def stop(name: str, process: subprocess.Popen[bytes]) -> None:
+    if process.poll() is not None:
+        fail(f"{name} ended with {process.returncode}")
+    process.kill()
+    process.wait()
+
+
+def check_cases(*cases: Callable[[], None]) -> None:
+    """Runs the cases that the command line names, or all, and reports every limit that did not hold."""
+    run_cases(*cases)
+    if refusals:
+        print("the slowest refusal took {:.2f} s: {}".format(*max(refusals)))
+    assert not failures, "\n".join(failures)
 
 
 def serves_others() -> bytes:
@@ -148,7 +172,7 @@ def serves_others() -> bytes:
 
 
 def expect(name: str, found: Any, wanted: Any) -> None:
-    print(f"checked {name}", flush=True)
+    print(f"checked {name}")
     if found != wanted:
         fail(f"{name}: expected {wanted!r}, found {found!r:.400}")
 
@@ -157,7 +181,7 @@ def check(*limits: Limit, has_node: bool = True) -> None:
     """Checks for each limit that one request is served, that the other is refused quickly,
     and that the node, if there is one, still serves another client."""
     for name, served, refused, text, send in limits:
-        print(f"checking the limit on {name}", flush=True)
+        print(f"checking the limit on {name}")
         try:
             send(served)
         except Refused as why:
@@ -181,7 +205,7 @@ class ObjectClient:
     """Signs S3 requests with the cluster's key pair. A query must be sorted and encoded."""
 
     def __init__(self) -> None:
-        variables = wait_for(lambda: synod("object", "key")).split()
+        variables = eventually(lambda: synod("object", "key")).split()
         self.key, self.secret = (word.split("=")[1] for word in variables if "=" in word)
 
     def _sign(self, now: str, canonical: list[str]) -> str:

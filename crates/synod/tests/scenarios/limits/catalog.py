@@ -1,26 +1,15 @@
 """The limits of Consul's catalog, of registrations at a balancer, and of DNS answers."""
 
+## alone
+## test: catalog_and_dns_answers_keep_their_limits
+
 import json
 import socket
 import struct
 from typing import Any
 
-from harness import (
-    CLIENT,
-    CONSUL,
-    DNS,
-    FRONT,
-    PAGES,
-    SCALE,
-    Processes,
-    call,
-    check,
-    connect,
-    expect,
-    receive,
-    up_to,
-    wait_for,
-)
+from scenarios.harness.base import SCALE, main
+from scenarios.limits.checks import CONSUL, DNS, PAGES, CappedNode, call, check, check_cases, connect, eventually, expect, receive, up_to
 
 A, SRV = 1, 33
 
@@ -34,7 +23,7 @@ def register(padding: int = 0, **fields: Any) -> bytes:
 
 
 def definitions() -> None:
-    with Processes():
+    with CappedNode():
 
         def node(size: int) -> bytes:
             return put("catalog/register", {"Node": "n" * size, "Address": "127.0.0.1"})
@@ -49,7 +38,7 @@ def definitions() -> None:
         def pairs(count: int) -> bytes:
             return register(Meta={f"k{number}": "" for number in range(count)})
 
-        wait_for(register)
+        eventually(register)
         check(
             ("a registration at a node", 256 << 10, (256 << 10) + 1, "413", register),
             ("a definition", 16_000, 16 << 10, "413", lambda n: register(Tags=["t" * n])),
@@ -91,7 +80,7 @@ def records(answer: bytes) -> int:
 
 
 def instances() -> None:
-    with Processes() as held:
+    with CappedNode() as held:
 
         def add(number: int, port: int = CONSUL) -> bytes:
             address = f"127.1.{number // 250}.{number % 250 + 1}"
@@ -101,17 +90,18 @@ def instances() -> None:
         def listed() -> int:
             return len(json.loads(call(PAGES, "GET", "/v1/catalog/service/many")))
 
-        wait_for(lambda: add(0))
+        eventually(lambda: add(0))
         # The node itself is the service `consul`.
         check(("further services of a node", 999, 1_000, "1000 services", up_to(add)))
-        listen = {"endpoints": CLIENT, "listen": FRONT, "pages": PAGES, "dns": DNS}
-        flags = (f"--{flag}=127.0.0.1:{port}" for flag, port in listen.items())
-        held.start("proxy", "--register=kept", *flags)
+        held.start_balancer()
         for number in (1_000, 1_001):
-            wait_for(lambda: add(number, PAGES))
-        wait_for(lambda: listed() == 1_001)
+            eventually(lambda: add(number, PAGES))
+        eventually(lambda: listed() == 1_001)
         expect("instances in an answer", records(ask_by_tcp(A)), 1_000)
         expect("records in the largest answer", 500 < records(ask_by_tcp(SRV)) <= 1_000, True)
         for offered, limit in [(0, 512), (4_096, 1_232)]:
             answer = ask_by_udp(question(A, offered))
             expect(f"an answer of {limit} bytes", records(answer) > 0 and len(answer) <= limit, True)
+
+
+main(lambda: check_cases(definitions, instances))

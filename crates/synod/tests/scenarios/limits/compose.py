@@ -1,11 +1,15 @@
 """The limits of Compose files, which the command line reads."""
 
+## alone
+## test: compose_files_keep_their_limits
+
 import json
 import tempfile
 from pathlib import Path
 from typing import Any
 
-from harness import MIB, Refused, check, run_synod
+from scenarios.harness.base import main
+from scenarios.limits.checks import MIB, Refused, check, check_cases, run_synod
 
 
 def compose() -> None:
@@ -71,3 +75,6 @@ def compose() -> None:
             ("mounts", 64, 65, "at most 64 mounts", mounts),
             has_node=False,
         )
+
+
+main(lambda: check_cases(compose))

@@ -1,0 +1,1 @@
+"""The documented limits, on a node with 1 GiB of memory."""

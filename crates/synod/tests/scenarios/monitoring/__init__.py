@@ -1,0 +1,1 @@
+"""What Synod records about applications, their logs, and commands in their tasks."""
