@@ -14,9 +14,10 @@ const WITHOUT_TESTS: [&str; 2] = ["benchmarks", "harness"];
 const COMMON_NEEDS: [&str; 2] = ["python3", "ip"];
 
 /// The Debian packages of the prerequisites that are not named after theirs.
-const DEBIAN_PACKAGES: [(&str, &str); 11] = [
+const DEBIAN_PACKAGES: [(&str, &str); 12] = [
     ("/usr/lib/postgresql", "postgresql"),
     ("/usr/lib/python3/dist-packages/websockets", "python3-websockets"),
+    ("certutil", "libnss3-tools"),
     ("ip", "iproute2"),
     ("javac", "default-jdk-headless"),
     ("jlink", "default-jdk-headless"),

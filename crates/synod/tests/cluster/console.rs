@@ -31,13 +31,9 @@ pub(crate) fn require_browser() {
 
 /// Runs a scenario against the cluster's first node, and returns its output.
 pub(crate) fn scenario(cluster: &Cluster, script: &str, args: &[&str]) -> String {
-    scenario_at(&cluster.endpoint(0), script, args)
-}
-
-pub(crate) fn scenario_at(endpoint: &str, script: &str, args: &[&str]) -> String {
     let mut command = Command::new("python3");
     command.arg("-B").arg(scripts().join(script)).args(args).stderr(Stdio::inherit());
-    command.env("SYNOD", synod_binary()).env("SYNOD_ENDPOINTS", endpoint);
+    command.env("SYNOD", synod_binary()).env("SYNOD_ENDPOINTS", cluster.endpoint(0));
     let done = command.output().expect("Python runs");
     assert!(done.status.success(), "{script}: {}", text(&done.stdout));
     text(&done.stdout)

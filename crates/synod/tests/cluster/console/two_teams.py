@@ -8,8 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from browser import synod
-
 #: Its metrics claim to be those of both services. It is healthy until the file $DOWN exists.
 PROGRAM = """
 import http.server, os
@@ -33,6 +31,10 @@ http.server.HTTPServer(("0.0.0.0", int(os.environ["PORT"])), Handler).serve_fore
 SECRETS = {"shop": "swordfish", "blog": "opensesame"}
 
 
+def synod(*args: str, stdin: str = "") -> None:
+    subprocess.run([os.environ["SYNOD"], *args], input=stdin, text=True, check=True, stdout=subprocess.DEVNULL)
+
+
 def add_users() -> None:
     for user in ("ann", "bob", "mon", "new"):
         add_user(user)
@@ -46,8 +48,7 @@ def add_users() -> None:
 
 
 def add_user(name: str, command: str = "add") -> None:
-    words = [os.environ["SYNOD"], "user", command, name]
-    subprocess.run(words, input=f"{name}\n", text=True, check=True, stdout=subprocess.DEVNULL)
+    synod("user", command, name, stdin=f"{name}\n")
 
 
 def deploy(application: str, directory: Path, queue: int, *flags: str) -> None:

@@ -1,24 +1,27 @@
 """Opens every page of the console as four users, with a password and with a certificate, and compares what they see with `rights.txt`.
 
-    rights.py PEER_ADDRESS WORKER_ADDRESS JOB_OFFER
+`SYNOD_REWRITE=1` regenerates that file.
 """
+
+## needs: certutil chromium openssl
+## test: console_rights_match_golden_file_with_a_password_and_with_a_certificate
 
 import json
 import os
 import re
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
-from browser import NODE, TIME_SCALE, Browser, synod, wait_for
-from two_teams import SECRETS, add_user, add_users, deploy
+from cluster.console.browser import Browser, wait_for
+from cluster.console.two_teams import SECRETS, add_user, add_users, deploy
 
-GOLDEN = Path(__file__).with_name("rights.txt")
-URL = NODE.replace("http:", "https:")
+from scenarios.harness.base import SCALE, STOP_AT_EXIT, SYNOD, main, run, start, synod
+
+GOLDEN = Path(__file__).resolve().with_name("rights.txt")
+REWRITES = "SYNOD_REWRITE" in os.environ
+URL = "https://127.0.0.1:2379"
 USERS = ["root", "ann", "mon", "new"]
 #: Pages that the navigation does not always list.
 DETAILS = [
@@ -82,7 +85,7 @@ def visit_all(browser: Browser, user: str, expected: dict[str, str]) -> dict[str
     rows = {}
     for page in sorted({*listed, *DETAILS}):
         browser.run(f"reset(); location.hash = {json.dumps(page)}")
-        row, deadline = f"{user} {page}", time.monotonic() + 10 * TIME_SCALE
+        row, deadline = f"{user} {page}", time.monotonic() + 10 * SCALE
         rows[row] = describe(browser, page)
         while rows[row] != expected.get(row, rows[row]) and time.monotonic() < deadline:
             time.sleep(0.25)
@@ -102,22 +105,19 @@ def home_for(user: str, has_certificate: bool) -> Path:
         lines.append(f"openssl pkcs12 -export -in {user}.pem -inkey {user}.key -out {home}/p12 -passout pass:x")
         lines.append(f"pk12util {store} -i {home}/p12 -W x")
     for line in lines:
-        subprocess.run(line.split(), check=True, stdout=subprocess.DEVNULL)
+        run(*line.split())
     return home.resolve()
 
 
-@contextmanager
-def running(line: str) -> Iterator[None]:
+def start_synod(line: str) -> None:
+    """Starts a server without the variables that make commands root."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("SYNOD")}
-    with Path("log").open("a") as log, subprocess.Popen([os.environ["SYNOD"], *line.split()], stderr=log, env=env) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
+    words = line.split()
+    STOP_AT_EXIT.append(start(words[0], SYNOD, *words, env=env))
 
 
 def create_users() -> None:
-    wait_for("the node", lambda: "root" in synod("user", "list", check=False).split(), state=Path("log").read_text)
+    wait_for("the node", lambda: "root" in synod("user", "list", check=False).split())
     add_user("root", "passwd")
     add_users()
     for user in USERS:
@@ -125,7 +125,7 @@ def create_users() -> None:
 
 
 def create_data() -> None:
-    wait_for("the worker", lambda: "ready" in synod("job", "nodes", check=False), state=Path("log").read_text)
+    wait_for("the worker", lambda: "ready" in synod("job", "nodes", check=False))
     synod("put", "greeting", "hello")
     Path("stored.json").write_text(json.dumps({"title": "Stored board", "panels": []}))
     synod("dashboard", "import", "stored.json", "--name", "stored")
@@ -150,7 +150,7 @@ def scale_own_service(browser: Browser) -> None:
 
 
 def check_rights() -> None:
-    lines = [] if "SYNOD_REWRITE" in os.environ else GOLDEN.read_text().splitlines()
+    lines = [] if REWRITES else GOLDEN.read_text().splitlines()
     expected = {row: seen for row, _, seen in (line.partition(": ") for line in lines)}
     for has_certificate in (False, True):
         rows: dict[str, str] = {}
@@ -168,21 +168,18 @@ def check_rights() -> None:
         scale_own_service(browser)
 
 
-with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
-    os.chdir(temporary)
+def test() -> None:
     synod("cluster-file", "cluster.pem")
-    os.environ.update(SYNOD_CONSOLE=URL, SYNOD_ENDPOINTS=URL, SYNOD_CLUSTER_FILE="cluster.pem")
-    peer = f"https://{sys.argv[1]}"
-    server = f"""server --data-dir data --cluster-file cluster.pem --bcrypt-cost 4 --listen-http-urls= --monitor-shipped-rules=false
-        --listen-client-urls {URL} --listen-peer-urls {peer} --initial-cluster default={peer}"""
-    worker = f"""worker --name w --data-dir worker --listen {sys.argv[2]} --job-offer {sys.argv[3]}
-        --endpoints {URL} --cacert ca.pem --cert root.pem --key root.key --task-user root"""
-    with running(server):
-        create_users()
-        with running(worker):
-            try:
-                create_data()
-                check_rights()
-            finally:
-                for name in SECRETS:
-                    synod("job", "stop", f"{name}-web", check=False)
+    os.environ.update(SYNOD=str(SYNOD), SYNOD_CONSOLE=URL, SYNOD_ENDPOINTS=URL, SYNOD_CLUSTER_FILE="cluster.pem")
+    peer = "https://127.0.0.1:2380"
+    start_synod(f"""server --data-dir data --cluster-file cluster.pem --bcrypt-cost 4 --listen-http-urls= --monitor-shipped-rules=false
+        --listen-client-urls {URL} --listen-peer-urls {peer} --initial-cluster default={peer}""")
+    create_users()
+
+    start_synod(f"""worker --name w --data-dir worker --listen 127.0.0.1:2390 --job-offer ports=21000-21011
+        --endpoints {URL} --cacert ca.pem --cert root.pem --key root.key --task-user root""")
+    create_data()
+    check_rights()
+
+
+main(test)
