@@ -452,6 +452,15 @@ fn add_parameter(path: &mut String, name: &str, value: &str) {
     path.push_str(&format!("{separator}{name}={value}"));
 }
 
+/// Returns a refusal without the words with which [`JobError::Denied`] begins too.
+fn reason_of_denial(message: &str) -> &str {
+    match message.split_once("permission denied") {
+        Some((_, "")) => "none of the user's roles allows this request",
+        Some((_, rest)) => rest.strip_prefix(": ").unwrap_or(message),
+        None => message,
+    }
+}
+
 fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, JobError> {
     if reply.status == 200 {
         return serde_json::from_slice(&reply.body).map_err(|e| {
@@ -467,7 +476,7 @@ fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, J
     let text = String::from_utf8_lossy(&reply.body);
     let message = json["message"].as_str().unwrap_or(text.trim()).to_owned();
     match reply.status {
-        403 => Err(JobError::Denied(message)),
+        403 => Err(JobError::Denied(reason_of_denial(&message).to_owned())),
         _ => Err(JobError::Invalid(message)),
     }
 }
@@ -502,4 +511,22 @@ pub async fn publish_load(
 ) -> Result<(), Error> {
     let put = Change::Put(keys::load(balancer), encode(load), session);
     client.write_if(Vec::new(), vec![put], None).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denial_is_named_once() {
+        let shown = |body: &'static str| {
+            let reply = Reply { status: 403, body: body.into() };
+            decode_reply::<bool>("list", &reply).unwrap_err().to_string()
+        };
+
+        let of_guest = shown(r#"{"message":"synod: permission denied: not yours"}"#);
+        assert_eq!(of_guest, "permission denied: not yours");
+        assert_eq!(shown("not yours"), of_guest);
+        assert_eq!(shown("etcdserver: permission denied").matches("denied").count(), 1);
+    }
 }

@@ -129,7 +129,7 @@ impl<'a> Draft<'a> {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
             Intent::ResetVariables { job, names } => Some(self.reset_variables(job, names)?),
-            Intent::Rollback { to, widen_access, .. } => {
+            Intent::Rollback { to, widen_access } => {
                 let wanted = self.rollback(*to, *widen_access)?;
                 if let Some(Wanted { kind: ReleaseKind::Rollback(goal), .. }) = &wanted {
                     self.submission.plan.destination = Some(self.destination(*goal, to.is_some()));
