@@ -24,7 +24,8 @@ const ENV_FILES: [(&str, &str); 3] = [
 /// Calls `work` with a project in `/shop`. Earlier entries of `disk` hide later ones.
 fn with_input<T>(
     texts: &[&str],
-    (disk, shell): (&[(&str, &str)], &[(&str, &str)]),
+    disk: &[(&str, &str)],
+    shell: &[(&str, &str)],
     work: impl FnOnce(&Input<'_>) -> T,
 ) -> T {
     let files = Files::from_iter(texts.iter().map(|text| ("compose.yaml".into(), (*text).into())));
@@ -45,7 +46,7 @@ fn with_input<T>(
 }
 
 fn read_as(name: &str, texts: &[&str], disk: &[(&str, &str)], shell: &[(&str, &str)]) -> Project {
-    with_input(texts, (disk, shell), |input| {
+    with_input(texts, disk, shell, |input| {
         match outline(input).unwrap().select(Choice { flag: Some(name), ..Choice::default() }) {
             Ok(Selected::One(selection)) => read_environment(input, &selection),
             other => panic!("{other:?}"),
@@ -59,7 +60,7 @@ fn refused(project: &Project) -> Vec<&str> {
 
 #[test]
 fn choice_selects_one_application_or_is_refused() {
-    let outline = with_input(&[FILE], (&[], &[]), outline).unwrap();
+    let outline = with_input(&[FILE], &[], &[], outline).unwrap();
     let select = |application, flag, variable| match outline.select(Choice {
         application,
         flag,
