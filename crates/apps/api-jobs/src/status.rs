@@ -36,7 +36,7 @@ use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
 use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions, without_volumes};
 use synod_jobs_rules::standby::status::{StandbyStatus, standby_copy, standby_statuses};
 use synod_jobs_rules::status::totals::{JobTotals, job_totals};
-use synod_jobs_rules::volumes::status::{VolumeUsage, lost_volumes, volume_usages};
+use synod_jobs_rules::volumes::status::{VolumeUsage, self, volume_usages};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};
@@ -231,7 +231,7 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
     let rest = (!added.is_empty()).then(|| without_volumes(view.clone(), &added));
     let rest = rest.as_ref().unwrap_or(view);
     let original = OriginalNodes::read(handle);
-    let lost = lost_volumes(view).into_iter().take(SIGNALLED_MAX).map(|lost| {
+    let lost = status::lost_volumes(view).into_iter().take(SIGNALLED_MAX).map(|lost| {
         let volume = volume_label(&lost.key);
         let standby = standby_copy(rest, &lost.key);
         let standby = standby.filter(|_| !has_newer_backups(view, &lost.key, &copies));

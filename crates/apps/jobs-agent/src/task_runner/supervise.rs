@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::time::Duration;
 use synod_client::{Change, since_boot_ms};
 use synod_jobs::model::run_outcome::RunOutcome;
-use synod_jobs::model::scheduling::shutdown::{DRAIN_TIMEOUT, is_cause_of};
+use synod_jobs::model::scheduling::shutdown;
 use synod_jobs::model::spec::container_check::ContainerCheck;
 use synod_jobs::model::spec::lifecycle::DRAIN_TIMEOUT;
 use synod_jobs::model::state::keys;
@@ -282,7 +282,7 @@ async fn begin_stop(
     if instance.is_some() {
         // A stopping node cannot wait long.
         let timeout = match command {
-            TaskCommand::Stop(reason) if is_cause_of(reason) => DRAIN_TIMEOUT,
+            TaskCommand::Stop(reason) if shutdown::is_cause_of(reason) => shutdown::DRAIN_TIMEOUT,
             // Its requests will never end.
             TaskCommand::Stop(reason) if *reason == synod_jobs::StopReason::hang() => {
                 SHUTDOWN_DRAIN_TIMEOUT

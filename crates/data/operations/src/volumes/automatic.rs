@@ -103,7 +103,7 @@ impl VolumeSaver<'_> {
         };
         let is_proven = matches!(probed, Some(Ok(_)));
         let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
-            (true, _) if dump_gap(database, job).is_some() => DumpRank::Supplement,
+            (true, _) if dump_gap(*database, job).is_some() => DumpRank::Supplement,
             (true, true) => DumpRank::Preferred,
             (true, false) => DumpRank::Substitute,
             (false, _) if planned.is_recognised => DumpRank::Supplement,
@@ -114,7 +114,7 @@ impl VolumeSaver<'_> {
             }
         };
 
-        let script = dump_script(database, job);
+        let script = dump_script(*database, job);
         Ok(match self.run_script(target, Purpose::AutomaticDump, instance, &script)? {
             Err(reason) if *database == Database::Redis && is_skipped(&reason) => None,
             dump => Some((entry(dump), rank)),
