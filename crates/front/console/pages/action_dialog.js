@@ -111,13 +111,34 @@ export async function follow(query, report) {
 const shell_quote = (word) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /**
+ * Returns a field that takes several lines, but gets no line end by accident, which would become a part of a password.
+ * @param {Record<string, string>} attributes
+ * @param {string} value
+ */
+function draw_textarea(attributes, value) {
+  const field = /** @type {HTMLTextAreaElement} */ (make_with("textarea", { enterkeyhint: "done", ...attributes }));
+  field.value = value;
+
+  field.onkeydown = (event) => {
+    if (event.key !== "Enter" || event.shiftKey || event.isComposing || field.value.includes("\n")) return;
+    event.preventDefault();
+    if (!confirm.disabled) form.requestSubmit();
+  };
+  field.oninput = (event) => {
+    const is_pasted = event instanceof InputEvent && event.inputType.startsWith("insertFrom");
+    if (is_pasted && /^[^\n]*\n+$/.test(field.value)) field.value = field.value.replaceAll("\n", "");
+  };
+  return field;
+}
+
+/**
  * @param {Input} input
  * @param {Params} initial
  */
 function draw_input([name, label, details], initial) {
   if (Array.isArray(details)) return make("label", label, make_with("select", { name }, ...details.map(([value, text]) => make_with("option", { value }, text))));
   const plain = { name, autocomplete: "off", autocapitalize: "off", autocorrect: "off", spellcheck: "false", ...details };
-  return make("label", label, details["rows"] ? Object.assign(make_with("textarea", plain), { value: initial[name] ?? "" }) : make_with("input", { value: initial[name] ?? "", ...plain }));
+  return make("label", label, details["rows"] ? draw_textarea(plain, initial[name] ?? "") : make_with("input", { value: initial[name] ?? "", ...plain }));
 }
 
 /**

@@ -37,8 +37,8 @@ define({
     label: "Set variable",
     question: ({ name, key }) => `Set ${key ?? "a variable"} of ${name}?`,
     effect: NEW_RELEASE,
-    // The field of a hidden value starts empty, and confirming it so must not blank the variable.
-    inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(key && !value ? { required: "" } : {}) }]],
+    // The field of a hidden value starts empty, and so does that of a name that may exist. Confirming it so must not blank the variable.
+    inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(value ? {} : { required: "" }) }]],
     commands: (params) => [["env", target_of(params), `${params["key"] || "NAME"}=${params["value"] ?? ""}`]],
   },
   "unset-variable": {
@@ -73,7 +73,7 @@ define({
  * @param {string} shown its value, which must not be written back if it is masked
  */
 export function set_variable_button(application, job, key, shown = "") {
-  const value = /\(hidden\)|\*\*\*/.test(shown) ? "" : shown;
+  const value = /\(hidden[:)]|\*\*\*/.test(shown) ? "" : shown;
   return application === "default" ? "" : button("set-variable", job, key ? { application, key, value } : { application }, key ? "Change" : "Add variable");
 }
 
