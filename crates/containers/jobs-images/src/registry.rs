@@ -1,5 +1,6 @@
 //! Pulls images from the cluster's object store.
 
+mod blobs;
 mod copies;
 mod push;
 

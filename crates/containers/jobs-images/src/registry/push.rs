@@ -4,20 +4,17 @@
 //! CA.
 
 use super::Registry;
+use super::blobs::Uploader;
 use super::copies::copy_name;
 use crate::Archive;
-use ring::digest::{Context, SHA256, digest};
+use ring::digest::{SHA256, digest};
 use serde::Deserialize;
-use serde_json::{Value, json};
-use std::fs::{self, File};
+use serde_json::json;
+use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use synod_oci::{Digest, MEDIA_TYPES};
-use synod_s3_client::Repository;
+use synod_oci::{Digest, MEDIA_TYPES, Manifest};
 use synod_s3_records::inventory::Provenance;
-
-const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
-const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// An entry of the `manifest.json` that `docker save` and `podman save` write.
 #[derive(Deserialize)]
@@ -79,44 +76,6 @@ impl SavedImage {
     }
 }
 
-/// Returns a file's digest and size, and the suffix of a layer's media type for its compression.
-fn describe(path: &Path) -> io::Result<(Digest, u64, &'static str)> {
-    let mut file = File::open(path)?;
-    let mut sum = Context::new(&SHA256);
-    let mut buffer = vec![0; 256 << 10];
-    let mut size = 0;
-    let mut suffix = "";
-    loop {
-        let count = file.read(&mut buffer)?;
-        if count == 0 {
-            return Ok((Digest::from_sha256(sum.finish().as_ref()), size, suffix));
-        }
-        match buffer[..count] {
-            [0x1f, 0x8b, ..] if size == 0 => suffix = "+gzip",
-            [0x28, 0xb5, 0x2f, 0xfd, ..] if size == 0 => suffix = "+zstd",
-            _ => {}
-        }
-        sum.update(&buffer[..count]);
-        size += count as u64;
-    }
-}
-
-/// Uploads a file unless the registry has it, and returns its descriptor.
-async fn upload_file(
-    repository: &Repository,
-    path: &Path,
-    media_type: &str,
-    on_blob: &dyn Fn(u64),
-) -> Result<Value, String> {
-    let failed = |e: io::Error| format!("{}: {e}", path.display());
-    let (digest, size, suffix) = describe(path).map_err(failed)?;
-    if !repository.has_blob(&digest).await? {
-        on_blob(size);
-        repository.upload(&digest, File::open(path).map_err(failed)?).await?;
-    }
-    Ok(json!({ "mediaType": format!("{media_type}{suffix}"), "digest": digest, "size": size }))
-}
-
 impl Registry {
     /// Returns the repository of an application's mounted content. The application's role may
     /// write there.
@@ -160,17 +119,40 @@ impl Registry {
         on_blob: &dyn Fn(u64),
     ) -> Result<Digest, String> {
         let (name, tag) = copy_name(&self.parse_reference(name)?);
-        let repository = Repository::new(self.s3.account(), &name)?;
-        let config = upload_file(&repository, &image.config, CONFIG_TYPE, on_blob).await?;
+        let repository = self.repository(&name)?;
+        let mut uploader = Uploader::new(self, &name, &repository, on_blob);
+        let config = uploader.config(&image.config).await?;
         let mut layers = Vec::new();
         for layer in &image.layers {
-            layers.push(upload_file(&repository, layer, LAYER_TYPE, on_blob).await?);
+            layers.push(uploader.layer(layer).await?);
         }
+
         let media_type = MEDIA_TYPES[1];
         let manifest = json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });
         let text = manifest.to_string();
         let pushed = Digest::from_sha256(digest(&SHA256, text.as_bytes()).as_ref());
         repository.put_manifest(&tag, media_type, text.into(), provenance).await?;
         Ok(pushed)
+    }
+
+    /// Stores an image of the registry under another name too, without transferring its blobs.
+    pub async fn push_alias(
+        &self,
+        name: &str,
+        provenance: &Provenance,
+        (original, digest): (&str, &Digest),
+    ) -> Result<(), String> {
+        let (source, _) = self.stored_name(original)?;
+        let (media_type, text) = self.repository(&source)?.read_manifest(digest).await?;
+        let manifest = Manifest::parse(&media_type, &text)?;
+
+        let (name, tag) = self.stored_name(name)?;
+        let repository = self.repository(&name)?;
+        for blob in manifest.required_blobs() {
+            if !repository.mount(&blob.digest, &source).await? {
+                return Err(format!("{source} no longer has the blob {}", blob.digest));
+            }
+        }
+        repository.put_manifest(&tag, &media_type, text, provenance).await
     }
 }

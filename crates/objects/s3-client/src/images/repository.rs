@@ -100,10 +100,22 @@ impl Repository {
     /// Starts an upload, and returns its path.
     async fn start_upload(&self) -> Result<String, String> {
         let request = self.request(Method::POST, "blobs/uploads/");
-        let started = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
-        let id = header(&started, LOCATION).rsplit('/').next().unwrap_or_default();
-        let path = format!("blobs/uploads/{id}");
-        check_success(started).await.map(|()| path)
+        upload_path(self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?).await
+    }
+
+    /// Adds a blob of the repository `from` without its content. Returns `false` unless that repository
+    /// has the blob, and the account may read it there.
+    pub async fn mount(&self, digest: &Digest, from: &str) -> Result<bool, String> {
+        let request =
+            self.request(Method::POST, &format!("blobs/uploads/?mount={digest}&from={from}"));
+        let response = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
+        if response.status().as_u16() == 201 {
+            return Ok(true);
+        }
+
+        // The registry has begun an upload instead.
+        let request = self.request(Method::DELETE, &upload_path(response).await?);
+        self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await.map(|_| false)
     }
 
     /// Checks that the registry accepts an upload, and stores nothing.
@@ -201,7 +213,7 @@ impl Repository {
     }
 
     /// Returns a manifest's media type and text.
-    async fn read_manifest(&self, digest: &Digest) -> Result<(String, Bytes), String> {
+    pub async fn read_manifest(&self, digest: &Digest) -> Result<(String, Bytes), String> {
         let request = self.request(Method::GET, &format!("manifests/{digest}"));
         let response = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
         if !response.status().is_success() {
@@ -257,6 +269,12 @@ impl Repository {
         let body = body.ok_or("the list of images is too long")?;
         serde_json::from_slice(&body).map_err(|e| format!("cannot read the list of images: {e}"))
     }
+}
+
+async fn upload_path(started: Response<Incoming>) -> Result<String, String> {
+    let id = header(&started, LOCATION).rsplit('/').next().unwrap_or_default();
+    let path = format!("blobs/uploads/{id}");
+    check_success(started).await.map(|()| path)
 }
 
 async fn check_success(response: Response<Incoming>) -> Result<(), String> {

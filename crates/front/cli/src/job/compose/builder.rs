@@ -38,6 +38,8 @@ pub(super) struct Builder<'a> {
     engine: OnceCell<Option<&'static str>>,
     /// The images that the engine has built for this deployment.
     built: BTreeSet<String>,
+    /// By inputs: the name and the digest of the image that this deployment has uploaded.
+    uploaded: BTreeMap<Digest, (String, Digest)>,
 }
 
 /// Returns whether an image has a digest, or a tag with a number. Tags such as `main` follow commits.
@@ -53,6 +55,7 @@ impl<'a> Builder<'a> {
             inputs: InputReader::new(architectures),
             engine: OnceCell::new(),
             built: BTreeSet::new(),
+            uploaded: BTreeMap::new(),
         }
     }
 
@@ -121,9 +124,21 @@ impl<'a> Builder<'a> {
         let after = self.inputs.fresh().read(project, name);
         let is_stable = after.is_some_and(|after| after.digest == inputs.digest);
         let bases = self.local_bases(&inputs, settings);
-        let provenance =
-            Provenance::Built { inputs: inputs.digest.ok().filter(|_| is_stable), bases };
-        build::upload(engine, registry, (name, target), &provenance).await.map(Outcome::Stored)
+        let inputs = inputs.digest.ok().filter(|_| is_stable);
+        let provenance = Provenance::Built { inputs: inputs.clone(), bases };
+
+        // Services that share a `build` section get one image, even from an engine without a cache.
+        if let Some((original, digest)) =
+            inputs.as_ref().and_then(|inputs| self.uploaded.get(inputs))
+        {
+            registry.push_alias(target, &provenance, (original, digest)).await?;
+            note(&format!("{name} has the same inputs as {original}, and shares its image"));
+            return Ok(Outcome::Stored(digest.clone()));
+        }
+
+        let digest = build::upload(engine, registry, (name, target), &provenance).await?;
+        self.uploaded.extend(inputs.map(|inputs| (inputs, (target.to_owned(), digest.clone()))));
+        Ok(Outcome::Stored(digest))
     }
 
     fn is_current(&self, stored: &Provenance, inputs: &Inputs, settings: &Build) -> bool {
