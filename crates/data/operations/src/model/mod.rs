@@ -5,4 +5,5 @@
 pub mod backup;
 pub mod flush;
 pub mod postgres_upgrade;
+pub mod pruning;
 pub mod sequence;

@@ -34,6 +34,7 @@ mod terminal_filter;
 mod upload;
 mod variables;
 mod volume_command;
+mod volume_prune;
 mod volume_standby;
 mod volumes;
 

@@ -59,6 +59,8 @@ pub enum VolumeCommand {
         #[arg(short, long)]
         yes: bool,
     },
+    /// Delete the orphans that restores, rollbacks with data and moves have left. Lists them first
+    Prune(super::volume_prune::PruneArgs),
     /// Reattach orphans: the volume directories on a node that was renamed, or whose volumes were
     /// abandoned while it was down. Deletes nothing
     Adopt {
@@ -125,6 +127,9 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 let asks = !forget && Confirmation::of(yes) == Confirmation::Ask;
                 remove(&connect, &jobs, &view, &volume, forget, asks).await
             }
+            VolumeCommand::Prune(args) => {
+                args.run(&connect.reachable_first().await, &jobs, &view).await
+            }
             VolumeCommand::Adopt { node, volume, created, replace, as_primary } => {
                 let orphans = select_orphans(&view, &node, volume.as_deref(), created)?;
                 match as_primary {
@@ -140,7 +145,7 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
 }
 
 /// Returns whether a volume is the one that the user wrote as `NAME` or `NAME/NUMBER`.
-fn is_named(key: &VolumeKey, volume: &str) -> bool {
+pub(super) fn is_named(key: &VolumeKey, volume: &str) -> bool {
     key.0 == volume || label(key) == volume
 }
 
@@ -219,8 +224,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     if !connect.is_json() && orphaned_volumes(view).next().is_some() {
         note(
             "an orphan is data that a volume had before a restore, an import or a move, or the copy of one that was interrupted. `synod volume adopt NODE \
-             VOLUME --created CREATED --replace` goes back to it, and `synod volume remove VOLUME --orphan \
-             CREATED,...` deletes it",
+             VOLUME --created CREATED --replace` goes back to it, and `synod volume prune` deletes those that were replaced",
         );
     }
 }
@@ -393,10 +397,7 @@ async fn remove_orphan(
     let by_ms = check_orphan_removal(view, node, orphan)?;
     let context = &crate::host::context(connect);
     delete_replaced(context, view, node, vec![orphan.clone()], by_ms).await?;
-    // The node reports its orphans every few seconds, and the next command should not list this one.
-    let mut views = watch_views(connect, jobs).await?;
-    let unlisted = views.wait_for(|view| orphaned_volumes(view).all(|one| one != (node, orphan)));
-    let _ = tokio::time::timeout(Duration::from_secs(connect.timeout), unlisted).await;
+    await_unlisted(connect, jobs, &[(node, orphan)]).await?;
     match connect.is_json() {
         true => println!(
             "{}",
@@ -404,6 +405,18 @@ async fn remove_orphan(
         ),
         false => line!("deleted the orphan {created_ms} of {} on {node}", label(&orphan.key())),
     }
+    Ok(())
+}
+
+/// A node reports its orphans every few seconds, and the next command should not list the deleted ones.
+pub(super) async fn await_unlisted(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    deleted: &[(&str, &VolumeId)],
+) -> CliResult {
+    let mut views = watch_views(connect, jobs).await?;
+    let unlisted = views.wait_for(|view| orphaned_volumes(view).all(|one| !deleted.contains(&one)));
+    let _ = tokio::time::timeout(Duration::from_secs(connect.timeout), unlisted).await;
     Ok(())
 }
 
