@@ -5,6 +5,7 @@
 //! - A version that is not known refuses nothing.
 
 use crate::state::snapshot::VolumeTable;
+use crate::volumes::orphans::orphaned_volumes;
 use crate::volumes::sequence_state::Directory;
 use crate::{ImageReference, Job, JobSnapshot, PinnedImage, VolumeId, VolumeMount};
 use serde::{Deserialize, Serialize};
@@ -98,10 +99,22 @@ impl Job {
     }
 }
 
-fn misfit(job: &Job, runs: u32, copied: u32) -> String {
+fn misfit(view: &JobSnapshot, job: &Job, runs: u32, copied: u32) -> String {
     let service = &job.name;
     let application = job.application_name();
+    let former = job.postgres_mount().and_then(|mount| former_major(&view.volumes, &mount.name));
+    let can_undo = former.is_some_and(|FormerMajor { major, directory, .. }| {
+        *major == copied
+            && orphaned_volumes(view)
+                .any(|(node, id)| node == directory.node && *id == directory.id)
+    });
+
     let way = match copied < runs {
+        true if !can_undo => format!(
+            "put {copied} back in the file, set {MAJOR_VARIABLE}=off in the service's environment, run {}, and \
+             repeat this command. That loses what was written since the upgrade",
+            synod_advice::deploy_application(application).flag("--detach")
+        ),
         true => format!(
             "put {copied} back in the file, run {}, restore, and upgrade again",
             synod_advice::deploy_undo_upgrade(application)
@@ -201,9 +214,20 @@ pub fn check_postgres_copy(
 
     let live = postgres_data(view, &job.name).map(|(major, _)| major);
     match live.into_iter().chain(job.postgres_major()).find(|runs| *runs != copied) {
-        Some(runs) => Err(misfit(job, runs, copied)),
+        Some(runs) => Err(misfit(view, job, runs, copied)),
         None => Ok(()),
     }
+}
+
+/// Returns the volume of a database that has been upgraded since a backup, whose files it cannot read.
+pub fn upgraded_since<'a>(
+    view: &'a JobSnapshot,
+    saved: &JobSnapshot,
+    service: &str,
+) -> Option<&'a VolumeMount> {
+    let (runs, mount) = postgres_data(view, service)?;
+    let (copied, earlier) = postgres_data(saved, service)?;
+    (copied < runs && earlier.name == mount.name).then_some(mount)
 }
 
 /// Fails if a database cannot replay the WAL of this version.
@@ -212,7 +236,7 @@ pub fn check_postgres_archive(view: &JobSnapshot, job: &Job, archived: u32) -> R
     let verified =
         |(_, mount): &(u32, &VolumeMount)| former_major(&view.volumes, &mount.name).is_some();
     match postgres_data(view, &job.name).filter(verified) {
-        Some((runs, _)) if runs != archived => Err(misfit(job, runs, archived)),
+        Some((runs, _)) if runs != archived => Err(misfit(view, job, runs, archived)),
         _ => Ok(()),
     }
 }
@@ -228,7 +252,7 @@ pub fn check_postgres_orphan(view: &JobSnapshot, orphan: &VolumeId) -> Result<()
             && mount.name == orphan.name
             && runs != former.major
         {
-            return Err(misfit(&stored.record.job, runs, former.major));
+            return Err(misfit(view, &stored.record.job, runs, former.major));
         }
     }
     Ok(())

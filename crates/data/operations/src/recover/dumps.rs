@@ -10,12 +10,14 @@ use crate::sequence::Earlier;
 use crate::summary::describe_copy;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::{Duration, Instant};
-use synod_backup::{Manifest, VolumeCopy};
+use synod_backup::{InstanceVolumes, Manifest, VolumeCopy};
 use synod_base::printable;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::load::{next_load_step, volume_condition};
 use synod_jobs_records::volumes::orphans::describe_namesake_orphans;
-use synod_jobs_records::volumes::postgres_major::check_postgres_copy;
+use synod_jobs_records::volumes::postgres_major::{
+    check_postgres_copy, postgres_data, upgraded_since,
+};
 use synod_jobs_records::{
     Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey, volume_label,
 };
@@ -89,6 +91,8 @@ pub(super) struct Plan<'a> {
     pub(super) counts: Counts,
     /// The volumes to which an earlier attempt may have given their data.
     settled: Vec<VolumeKey>,
+    /// The lost volumes that take this dump, because their last files are of an earlier PostgreSQL.
+    pub(super) substitutes: BTreeMap<VolumeKey, VolumeCopy<'a>>,
 }
 
 impl<'a> Plan<'a> {
@@ -124,6 +128,7 @@ impl<'a> Plan<'a> {
                 ..Counts::default()
             },
             settled: earlier.settled,
+            substitutes: BTreeMap::new(),
         };
 
         // Only the restore of a whole database rolls forward, and that loads no dump.
@@ -151,6 +156,11 @@ impl<'a> Plan<'a> {
                 plan.fail(&format!("database {}", job.name), &reason);
             }
         }
+        for job in &services {
+            if let Err(reason) = plan.substitute_dump(job) {
+                plan.fail(&volumes_label(job, 0), &reason);
+            }
+        }
         files::plan(&mut plan, &services);
         for job in services.iter().filter(|job| job.owns_volumes()) {
             // Whoever replaces a volume by name wants the backup, and not the data of earlier restores.
@@ -174,6 +184,45 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(plan)
+    }
+
+    /// Chooses the dump for a database that was lost after an upgrade, and before its next backup.
+    fn substitute_dump(&mut self, job: &Job) -> OpResult {
+        let Some((_, mount)) = postgres_data(&self.view, &job.name) else { return Ok(()) };
+        let key = mount.key(0);
+        let is_lost = !volume_condition(&self.view, &job.name, &key).has_data();
+        let Some(files) = files::last_copy(self, &key).filter(|_| is_lost && self.includes(&key))
+        else {
+            return Ok(());
+        };
+
+        let backup = files.backup;
+        let is_dump = |volumes: &InstanceVolumes| {
+            !volumes.is_files
+                && volumes.service == job.name
+                && volumes.instance == 0
+                && volumes.has(&key.0)
+        };
+        let Some((volumes, dump)) = backup.dumps().find(|(volumes, _)| is_dump(volumes)) else {
+            return Ok(());
+        };
+
+        self.read_saved(backup)?;
+        if upgraded_since(&self.view, &self.saved[backup.id.as_str()], &job.name).is_some() {
+            self.lines.push(format!(
+                "{} was upgraded after backup {}, and cannot read its files, so it gets the dump",
+                job.name, backup.id
+            ));
+            self.substitutes.insert(key, VolumeCopy { backup, volumes, dump });
+        }
+        Ok(())
+    }
+
+    fn read_saved(&mut self, backup: &'a Manifest) -> OpResult {
+        if let Entry::Vacant(slot) = self.saved.entry(&backup.id) {
+            slot.insert(Saved::read(self.recovery.context, self.recovery.repository, backup)?.jobs);
+        }
+        Ok(())
     }
 
     pub(super) fn includes(&self, key: &VolumeKey) -> bool {
@@ -207,6 +256,9 @@ impl<'a> Plan<'a> {
     /// counts only if the same service wrote it.
     fn find_copy(&self, job: &Job, instance: u32) -> Option<VolumeCopy<'a>> {
         let copy_of = |key: VolumeKey| {
+            if let Some(dump) = self.substitutes.get(&key) {
+                return Some(*dump);
+            }
             let record = self.view.volumes.get(&key).map(|stored| &stored.record);
             let created_ms = record.map(|record| record.data_id());
             let copy = self.recovery.history.last_copy(&key.0, instance, created_ms)?;
@@ -224,12 +276,8 @@ impl<'a> Plan<'a> {
 
     /// Checks that the volumes of a copy belonged to the application that is to get them.
     pub(super) fn check_copy(&mut self, job: &Job, copy: &VolumeCopy<'a>) -> OpResult {
-        let saved = match self.saved.entry(&copy.backup.id) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(slot) => slot.insert(
-                Saved::read(self.recovery.context, self.recovery.repository, copy.backup)?.jobs,
-            ),
-        };
+        self.read_saved(copy.backup)?;
+        let saved = &self.saved[copy.backup.id.as_str()];
 
         let has_data = |name: &String| {
             volume_condition(&self.view, &job.name, &(name.clone(), copy.volumes.instance))
@@ -237,7 +285,11 @@ impl<'a> Plan<'a> {
         };
         let is_kept = !self.recovery.replace && copy.volumes.names.iter().all(has_data);
         if copy.volumes.is_files && !is_kept {
-            check_postgres_copy(&self.view, job, saved, &copy.volumes.names)?;
+            let mut names = copy.volumes.names.clone();
+            names.retain(|name| {
+                !self.substitutes.contains_key(&(name.clone(), copy.volumes.instance))
+            });
+            check_postgres_copy(&self.view, job, saved, &names)?;
         }
 
         if copy.volumes.service.is_empty() {

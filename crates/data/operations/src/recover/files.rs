@@ -35,7 +35,8 @@ pub(super) struct Restore<'a> {
 /// Returns a volume's last copy, if that consists of files.
 pub(super) fn last_copy<'a>(plan: &Plan<'a>, key: &VolumeKey) -> Option<VolumeCopy<'a>> {
     let data_id = plan.view.volumes.get(key).map(|stored| stored.record.data_id());
-    plan.recovery.history.last_copy(&key.0, key.1, data_id).filter(|copy| copy.volumes.is_files)
+    let copy = plan.recovery.history.last_copy(&key.0, key.1, data_id);
+    copy.filter(|copy| copy.volumes.is_files && !plan.substitutes.contains_key(key))
 }
 
 /// Plans the restores for the volumes that these jobs mount.

@@ -3,6 +3,8 @@
 ## needs: peers/deb/runc
 ## test: postgres_changes_its_major_version_with_every_row single migrated interrupted
 ##   needs: peers/postgres18-env
+## test: postgres_that_is_lost_after_its_upgrade_loads_the_earlier_dump lost
+##   needs: peers/postgres18-env
 ## test: replicated_postgres_archives_its_wal_after_a_major_upgrade replicated
 ##   needs: peers/postgres14-env
 
@@ -24,7 +26,7 @@ from scenarios.data.replicas import ARCHIVE, VOLUME, machine_of, primary
 from scenarios.data.volumes import refused
 from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import after
-from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.cases import attempt, paste, run_cases
 from scenarios.harness.judge import build_images
 
 [POSTGRES] = build_images("postgres")
@@ -225,6 +227,27 @@ def interrupted() -> None:
     synod("deploy", "compose.yaml", "--down")
 
 
+def lost() -> None:
+    """The machine has both the old and the new data, and the only backup is from before the upgrade."""
+    news = Application("news", 15)
+    synod("backup", "create")
+    synod(*news.deployment(18, HOME), UPGRADE)
+
+    volumes = map(json.loads, synod("volume", "list", "--output=json").splitlines())
+    node = next(volume["node"] for volume in volumes if volume["volume"] == "news_rows")
+    [machine] = [one for one in MACHINES if one.name == node]
+    machine.lose()
+    os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one.address}:2379" for one in MACHINES if one is not machine)
+
+    def advice() -> str | None:
+        found = re.search(r"`synod volume recover [^`]*`", " ".join(attempt("explain")[1].split()))
+        return found[0] if found else None
+
+    assert paste(wait_for("the advice", advice, 120)) == 1
+    news.assert_serves(18)
+    assert news.sql("SELECT min(id), pg_has_role('writer', 'staff', 'member') FROM rows") == "1|t"
+
+
 def archived_moment() -> str:
     """Returns a moment that follows a base backup of the current data, whose end is rounded up."""
     for _ in range(2):
@@ -297,7 +320,7 @@ def test() -> None:
         machine.server = ["env", *variables, *machine.server]
 
     push(POSTGRES, "client", 15)
-    run_cases(single, migrated, interrupted, replicated)
+    run_cases(single, migrated, interrupted, replicated, lost)
 
 
 main(test)

@@ -57,6 +57,15 @@ DO $$BEGIN FOR attempt IN 1..30 LOOP
 END LOOP; END$$
 END
 }
+# From version 16 on, a role's grantor must administer it. Only the dumps of those versions say INHERIT.
+read_dump() {
+    script=
+    [ "$(cut -d. -f1 "$PGDATA/PG_VERSION")" -lt 16 ] || script='1,/^\\connect /{
+/ INHERIT /!s/^\(GRANT .*\) GRANTED BY .*;$/\1;/
+}'
+    # A pipe hides the failure of its first command, and half a dump must not count as loaded.
+    if [ -n "$script" ]; then sed "$script"; else cat; fi || printf '\n\\.\nSELECT 1/0;\n'
+}
 # The dump drops the database `postgres`, to which the workers of these extensions keep reconnecting.
 load_beside_workers() {
     # An earlier load may have been interrupted.
@@ -67,7 +76,7 @@ load_beside_workers() {
     [ -z "$other" ] || (export PGDATABASE="$other" && sql -c "$(close_database)" -c "$(await_launcher_exit)" </dev/null)
     drop_all
     evict="SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres' AND pid <> pg_backend_pid()"
-    sql -c "$(close_database)" -c "$(await_launcher_exit)" -c "$evict" -f - postgres
+    read_dump | sql -c "$(close_database)" -c "$(await_launcher_exit)" -c "$evict" -f - postgres
     sql -c "$(allow_connections true)" template1 </dev/null
     set_cron_jobs DEFAULT
 }
@@ -78,7 +87,7 @@ load() {
     *pg_cron* | *pg_net* | *_bgw*) load_beside_workers ;;
     *)
         drop_all
-        sql postgres
+        read_dump | sql postgres
         ;;
     esac
 }

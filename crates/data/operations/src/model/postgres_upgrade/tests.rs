@@ -2,7 +2,7 @@ use super::*;
 use std::collections::BTreeSet;
 use synod_jobs_records::volumes::postgres_major::{
     check_postgres_archive, check_postgres_copy, check_postgres_major, check_postgres_orphan,
-    major_changes,
+    major_changes, upgraded_since,
 };
 use synod_jobs_records::{JobRecord, PinnedImage, Stored, VolumeMount};
 
@@ -96,6 +96,16 @@ fn data_from_before_an_upgrade_is_refused() {
     assert!(check_postgres_orphan(&view, &id).is_err());
     assert!(check_postgres_archive(&view, &job, 16).is_err());
     assert!(check_postgres_copy(&view, &job, &saved, &volumes).is_err());
+    assert!(
+        upgraded_since(&view, &saved, "db").is_some()
+            && upgraded_since(&saved, &view, "db").is_none()
+    );
+
+    // An undo needs the old data's machine.
+    let lost = JobSnapshot { offers: Default::default(), ..view.clone() };
+    let advice = check_postgres_copy(&lost, &job, &saved, &volumes).unwrap_err();
+    assert!(advice.contains("=off") && !advice.contains("--undo"), "{advice}");
+
     assert!(check_postgres_copy(&view, &saved.jobs["db"].record.job, &saved, &volumes).is_err());
 
     assert_eq!(major_changes(&view.volumes), BTreeSet::from([("rows".to_owned(), 9)]));
