@@ -1,5 +1,6 @@
 //! An entry of a history, and its description.
 
+use crate::releases::access::MAINTENANCE;
 use crate::spec::private::HIDDEN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,6 +78,7 @@ pub enum Verb {
     RolledBack,
     Requested,
     Cancelled,
+    Succeeded,
     Failed,
     Moved,
     Restored,
@@ -151,6 +153,10 @@ impl Entry {
         Entry { application: application.into(), kind, name: name.into(), verb, ..Entry::default() }
     }
 
+    fn maintenance(&self) -> Option<&Setting> {
+        self.settings.iter().find(|setting| self.kind == Kind::Route && setting.name == MAINTENANCE)
+    }
+
     /// Describes the change, without its author and settings.
     pub fn summary(&self) -> String {
         let noun = match self.kind {
@@ -175,10 +181,15 @@ impl Entry {
             Verb::RolledBack => "was rolled back",
             Verb::Requested => "was requested",
             Verb::Cancelled => "was cancelled",
+            Verb::Succeeded => "has succeeded",
             Verb::Failed => "has failed",
             Verb::Moved => "was moved",
-            Verb::Restored => "got other data",
-            Verb::Changed => "was changed",
+            Verb::Restored => "was restored",
+            Verb::Changed => match self.maintenance() {
+                Some(Setting { before: None, .. }) => "was put into maintenance",
+                Some(Setting { after: None, .. }) => "was taken out of maintenance",
+                _ => "was changed",
+            },
         };
 
         let reason =
@@ -190,7 +201,14 @@ impl Entry {
     /// Describes each setting that has changed.
     pub fn details(&self) -> Vec<String> {
         let rest = (self.omitted > 0).then(|| format!("and {} more", self.omitted));
-        self.settings.iter().map(Setting::to_string).chain(rest).collect()
+        let describe = |setting: &Setting| match &setting.after {
+            _ if self.maintenance() != Some(setting) => setting.to_string(),
+            Some(seconds) => {
+                format!("maintenance: on, and visitors are told to retry after {seconds} s")
+            }
+            None => "maintenance: off".to_owned(),
+        };
+        self.settings.iter().map(describe).chain(rest).collect()
     }
 
     /// Returns `by AUTHOR at TIME`.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 pub const ALLOW: &str = "allow";
 pub const BASIC_AUTH: &str = "basic_auth";
 pub const AUTH_PATHS: &str = "basic_auth_paths";
-const MAINTENANCE: &str = "maintenance_s";
+pub(crate) const MAINTENANCE: &str = "maintenance_s";
 /// The networks that pass maintenance. Unlike the other lists, an absent one admits nobody.
 pub const STAFF: &str = "maintenance_allow";
 const RATE_LIMIT: &str = "rate_limit";

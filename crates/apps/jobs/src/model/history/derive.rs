@@ -5,11 +5,11 @@ use super::store::{
     application_in, application_of_job, close, get, insert, scan, service_of_route,
 };
 use super::tenure::{self, Sides, Write};
-use super::{Author, Entry, Kind, Verb};
+use super::{Author, Entry, History, Kind, Verb};
 use crate::releases::Target;
 use crate::state::keys::{self, Key};
 use crate::state::records::decode;
-use crate::volumes::operations::{ACTIVE, Command, Operation};
+use crate::volumes::operations::{ACTIVE, Command, ENDED, Operation, State};
 use crate::{
     DEFAULT_APPLICATION, Grant, JobError, JobRecord, PendingLoad, Preemptor, ReadRange, StopReason,
     TRIAL_VARIABLE, VolumeRecord,
@@ -27,6 +27,9 @@ pub const CERTIFICATES: &str = "synod/acme/host/";
 /// The prefix of the files that are as deep as `APPLICATION/secrets/NAME`.
 const SECRET_FILES: &str = "synod/file/node/03/";
 
+/// How far the clocks of two members may differ, ms.
+const CLOCK_MARGIN_MS: u64 = 60_000;
+
 /// The prefixes of which all keys are tracked.
 pub const TRACKED_PREFIXES: &[&str] = &[
     keys::JOBS,
@@ -37,6 +40,7 @@ pub const TRACKED_PREFIXES: &[&str] = &[
     ROUTES,
     CERTIFICATES,
     ACTIVE,
+    ENDED,
 ];
 
 /// Returns the application and the name of the secret at a key.
@@ -225,6 +229,7 @@ impl Commit<'_> {
             Some(Key::PendingLoad(name, number)) => load(&keys::label(&(name, number)), sides),
             Some(Key::Application(name)) => limits(&name, sides),
             _ if text.starts_with(ACTIVE) => return operation(self.read, key, sides),
+            _ if text.starts_with(ENDED) => return outcome(self.read, key, sides),
             _ => None,
         };
         Ok(Vec::from_iter(entry))
@@ -380,13 +385,23 @@ impl Commit<'_> {
 
     fn volume(&self, label: &str, sides: &Sides) -> Option<Entry> {
         let records = readable::<VolumeRecord>(sides);
+        let [earlier_failover, failover] =
+            records.each_ref().map(|side| Some(side.as_ref()?.last_failover.as_ref()?.at_ms));
+        let is_failover = failover > earlier_failover;
+
         let verb = match &records {
             // The node deletes the record after the removal that someone has asked for.
             [Some(old), None] if old.removing => return None,
             // A first placement follows from its service's entry.
             [None, _] if self.author.is_synod => return None,
             [Some(old), Some(new)] if new.removing && !old.removing => Verb::Removed,
+            // A restore after the loss of a machine changes the node too.
+            [Some(old), Some(new)] if new.replaced_ms > old.replaced_ms && !is_failover => {
+                Verb::Restored
+            }
             [Some(old), Some(new)] if old.node != new.node => Verb::Moved,
+            // An upgrade of PostgreSQL converts the data.
+            [Some(old), Some(new)] if old.former_major != new.former_major => Verb::Changed,
             [Some(old), Some(new)] if old.created_ms != new.created_ms => Verb::Restored,
             [Some(old), Some(new)] if old.loaded_from != new.loaded_from => Verb::Restored,
             [Some(_), Some(_)] => return None,
@@ -398,12 +413,10 @@ impl Commit<'_> {
             let backup = Some(&record.loaded_from).filter(|backup| !backup.is_empty());
             json!({ "machine": record.node, "backup": backup })
         };
-        let [earlier_failover, failover] =
-            records.each_ref().map(|side| Some(side.as_ref()?.last_failover.as_ref()?.at_ms));
         let application = records.iter().flatten().next()?.application_name();
         Some(Entry {
             settings: settings::of_plain(records.each_ref().map(outline)),
-            reason: (failover > earlier_failover).then(|| "a failover to its standby".into()),
+            reason: is_failover.then(|| "a failover to its standby".into()),
             ..Entry::new(application, Kind::Volume, label, verb)
         })
     }
@@ -499,6 +512,46 @@ fn operation(read: ReadRange<'_>, key: &[u8], sides: &Sides) -> Result<Vec<Entry
     }
 
     Ok(applications.iter().map(|name| Entry::new(name, Kind::Operation, &title, verb)).collect())
+}
+
+/// Describes the end of an operation, in the histories that have its request.
+fn outcome(read: ReadRange<'_>, key: &[u8], sides: &Sides) -> Result<Vec<Entry>, JobError> {
+    let [None, Some(after)] = sides else { return Ok(Vec::new()) };
+    let ended = Operation::decode(ENDED, key, after);
+    let (verb, reason) = match ended.status.state {
+        _ if ended.request.is_read_only() => return Ok(Vec::new()),
+        State::Succeeded => (Verb::Succeeded, None),
+        // The error may quote a program, or name another team's volumes.
+        State::Failed => {
+            let details = synod_advice::backup_operation(&ended.request.id);
+            (Verb::Failed, Some(format!("{details} says why")))
+        }
+        _ => return Ok(Vec::new()),
+    };
+
+    let mut applications = BTreeSet::from_iter(application_of_operation(read, &ended)?);
+    if applications.is_empty() && recovers_many(&ended.request.command) {
+        // The volumes have left the node that the request names.
+        let volumes = scan(read, keys::VOLUMES, 0)?.into_values();
+        let records = volumes.filter_map(|stored| decode::<VolumeRecord>(&stored.value));
+        applications.extend(records.map(|record| record.application_name().to_owned()));
+    }
+
+    let title = shorten(&ended.request.title());
+    let is_request = |entry: &Entry| {
+        (entry.kind, entry.verb) == (Kind::Operation, Verb::Requested)
+            && entry.name == title
+            && entry.at_ms + CLOCK_MARGIN_MS >= ended.submitted_ms
+    };
+
+    let mut entries = Vec::new();
+    for application in applications {
+        if History::read(read, &application)?.0.iter().any(is_request) {
+            let entry = Entry::new(&application, Kind::Operation, &title, verb);
+            entries.push(Entry { reason: reason.clone(), ..entry });
+        }
+    }
+    Ok(entries)
 }
 
 /// Returns the applications whose volumes a recovery of a node, or of the whole cluster, looks at.

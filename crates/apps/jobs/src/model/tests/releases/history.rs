@@ -502,6 +502,53 @@ fn recovery_of_a_node_names_its_requester_where_it_has_volumes() {
 }
 
 #[test]
+fn maintenance_and_restore_have_the_words_that_users_search_for() {
+    let mut world = deployed();
+    let has = |world: &World, summary: &str| {
+        history(world).0.iter().any(|entry| entry.summary() == summary)
+    };
+
+    set_route(&mut world, json!({ "maintenance_s": 300 }));
+    set_route(&mut world, json!({}));
+    assert!(has(&world, "route shop.test was put into maintenance"));
+    assert!(has(&world, "route shop.test was taken out of maintenance"));
+    assert!(
+        !history(&world).0.iter().any(|entry| entry.details().concat().contains("maintenance_s"))
+    );
+
+    let key = place_volume(&mut world, "lost");
+    let restored = VolumeRecord {
+        application: SHOP.into(),
+        node: "heir".into(),
+        replaced_ms: 5,
+        ..VolumeRecord::default()
+    };
+    put(&mut world, &key, json!(restored).to_string());
+    assert!(has(&world, "volume shop_data/0 was restored"));
+}
+
+#[test]
+fn operation_has_its_outcome_but_not_its_error() {
+    for (result, expected) in [(Ok(()), "has succeeded"), (Err("sesame".to_owned()), "has failed")]
+    {
+        let mut world = deployed();
+        let request = json!({ "id": "1", "kind": operations::Kind::VolumeRecover, "options": { "node": "lost" } });
+        let mut operation =
+            Operation::new(serde_json::from_value(request).unwrap(), None, false, 1);
+        place_volume(&mut world, "lost");
+        put(&mut world, &operation.active_key(), json!(operation).to_string());
+        place_volume(&mut world, "heir");
+
+        operation.end(result, 2);
+        put(&mut world, &operation.key(operations::ENDED), json!(operation).to_string());
+
+        let summaries = Vec::from_iter(history(&world).0.iter().map(Entry::summary)).join("\n");
+        assert!(summaries.contains(&format!("volume recover lost {expected}")), "{summaries}");
+        assert!(!summaries.contains("sesame"));
+    }
+}
+
+#[test]
 fn volume_that_makes_way_for_a_load_is_not_listed_as_removed() {
     for (begins_load, expected) in [(true, Verb::Changed), (false, Verb::Removed)] {
         let mut world = deployed();
