@@ -44,7 +44,7 @@ impl Shelf {
         for target in view.targets.values().map(|stored| &stored.record) {
             listed.extend(target.points.taken.iter().map(|point| point.id));
             let now_ms = synod_clock::expiry_time_ms(synod_clock::PROBATION_MAX_MS);
-            let needed = target.pending_point().into_iter().chain(target.protected_point(now_ms));
+            let needed = target.pending_point().into_iter().chain(target.protected_points(now_ms));
             protected.extend(needed.map(|point| point.id));
         }
 

@@ -4,6 +4,7 @@ pub mod access;
 pub mod archive;
 pub mod closed_ports;
 pub mod data_return;
+pub mod first_start;
 pub mod migrations;
 pub mod passwords;
 pub mod points;

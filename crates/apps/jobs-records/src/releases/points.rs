@@ -64,6 +64,9 @@ pub struct RestorePoint {
     pub spared: BTreeSet<String>,
     /// When it began to wait for a volume that it must not lack.
     pub waiting_since_ms: Option<u64>,
+    /// Whether its release only gives other variables or passwords to the code that may migrate.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_same_code: bool,
 }
 
 /// A node's part of a point.
@@ -173,9 +176,11 @@ impl Target {
             || self.points.returned.as_ref().is_some_and(|returned| returned.after >= release)
     }
 
-    /// Returns the point that a node must not evict.
-    pub fn protected_point(&self, now_ms: u64) -> Option<&RestorePoint> {
-        self.points.taken.first().filter(|point| {
+    /// Returns the points that a node must not evict: the newest, and the newest from before new code.
+    pub fn protected_points(&self, now_ms: u64) -> impl Iterator<Item = &RestorePoint> {
+        let taken = &self.points.taken;
+        let before_code = taken.iter().find(|point| !point.has_same_code);
+        taken.first().into_iter().chain(before_code).filter(move |point| {
             self.last_success() < Some(point.before) || now_ms < point.taken_ms + PROTECTION_MS
         })
     }

@@ -159,6 +159,10 @@ impl Application<'_> {
             false => format_failure(view, job, failure),
         }));
 
+        if !lines.is_empty() {
+            lines.extend(login_causes(view, self.name, run));
+        }
+
         let left = run
             .steps
             .iter()
@@ -206,6 +210,13 @@ impl Application<'_> {
     }
 }
 
+/// Names the changes of a release that its databases ignore.
+fn login_causes(view: &JobSnapshot, application: &str, run: &Run) -> Vec<String> {
+    let changed = view.jobs_of(application).filter(|record| run.step(&record.job.name).is_some());
+    let changes = changed.flat_map(|record| view.ignored_changes(&record.job));
+    changes.map(|change| format!("A likely cause: {change}")).collect()
+}
+
 /// Prints each step's progress once.
 struct Reporter<'a> {
     connect: &'a ConnectArgs,
@@ -230,6 +241,12 @@ impl Reporter<'_> {
                 view.task(seeder, 0)
                     .is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
             };
+            if view.healthy_count(record) < view.desired_count(&record.job) {
+                for cause in login_causes(view, record.job.application_name(), run) {
+                    progress.say(format!("{} is not healthy yet. {cause}", step.job));
+                }
+            }
+
             let has_failed = view.failure(record, now_ms()).is_some();
             let seeder = awaited_seeder(view, step, now_ms()).filter(is_working);
             if let Some(seeder) = seeder.filter(|_| has_failed) {

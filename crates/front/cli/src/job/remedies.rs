@@ -9,6 +9,7 @@ use synod_cli_base::{line, note, printable};
 use synod_formats::format_timestamp;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::api::{PauseRequest, RemediesRequest, RemediesResponse, methods};
+use synod_jobs_records::{Fault, Scope};
 
 const RESUME: &str = "`synod application remedies --resume`";
 
@@ -70,6 +71,24 @@ impl RemediesArgs {
         Ok(())
     }
 
+    /// Advises the setting only where it is missing.
+    async fn explain_absence(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
+        let scope = self.name.clone().map_or(Scope::Prefix(String::new()), Scope::Application);
+        let view = with_timeout(connect, jobs.scoped(scope).view()).await?;
+        let specs = view.jobs.values().map(|stored| &stored.record.job);
+        let allowed = Vec::from_iter(specs.flat_map(|job| &job.remedies));
+
+        let hint = if allowed.is_empty() {
+            "; a service allows them with `x-synod.remedies`"
+        } else if allowed.contains(&&Fault::WorseRelease) {
+            ". If a release is worse, `synod release list -p APPLICATION` says why Synod does not roll it back"
+        } else {
+            ""
+        };
+        note(&format!("found no remedy that you may see{hint}"));
+        Ok(())
+    }
+
     pub(super) async fn run(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         if self.pause || self.resume {
             return self.set_switch(connect, jobs).await;
@@ -85,7 +104,7 @@ impl RemediesArgs {
             )));
         }
         if report.remedies.is_empty() {
-            note("found no remedy that you may see; a service allows them with `x-synod.remedies`");
+            self.explain_absence(connect, jobs).await?;
         }
 
         for remedy in &report.remedies {

@@ -98,6 +98,9 @@ impl fmt::Display for Regression {
 pub struct Assessment {
     pub release: u64,
     pub compared_with: u64,
+    /// Why Synod does not roll a worse release back, although a service has that remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
     /// The time whose measurements stand for that release.
     pub baseline_ms: Range<u64>,
     /// When the leader saw that this release had succeeded.
@@ -178,11 +181,14 @@ pub fn remedy_if_worse(
     }
 
     let before = assessment.compared_with;
+    let refusal = assessment.obstacle.as_ref().map_or(String::new(), |obstacle| {
+        format!("Synod does not roll the release back by itself, because {obstacle}; ")
+    });
     Some(match run.returns_to {
         // Someone had a reason to leave the release before.
         Some(_) => "this release is itself a rollback: check that its code fits the data, or deploy a corrected release".to_owned(),
         None => format!(
-            "deploy a corrected release, or return to release {before} with {}",
+            "{refusal}deploy a corrected release, or return to release {before} with {}",
             rollback_advice(&jobs.offers, &jobs.targets, application, before)
         ),
     })

@@ -39,8 +39,8 @@ mod turns;
 pub mod verdict;
 
 use synod_jobs_records::releases::{
-    access, archive, closed_ports, data_return, passwords, progress, record, request, secrets,
-    standing, status,
+    access, archive, closed_ports, data_return, first_start, passwords, progress, record, request,
+    secrets, standing, status,
 };
 
 pub use access::{RouteNote, compare_options};

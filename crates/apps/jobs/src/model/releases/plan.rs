@@ -1,6 +1,7 @@
 //! Compares a release with what the cluster runs, and makes the checks that its steps will make.
 
 use super::advance::{change_of, prepare_step};
+use super::first_start::changes_only_login;
 use super::progress::serves;
 use super::record::{Baseline, FailurePolicy, fingerprint, size_of, sized};
 use super::reruns::must_rerun;
@@ -8,7 +9,7 @@ use super::room::{check_room, store, vacate};
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::turns::describe_waits;
-use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
+use super::{Action, Content, FailureAction, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
 use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -131,6 +132,14 @@ impl Draft<'_> {
         let among_selected = order(services, |job| wanted.selected.contains(job));
         let is_deployment = wanted.kind == ReleaseKind::Deployment;
         let migrations = self.migrations(wanted)?;
+
+        // A rollback keeps the current passwords, or returns those that fit its data.
+        let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
+        let covered =
+            services.iter().filter(|one| !is_rollback && wanted.covered.contains(&one.job));
+        let ignored = Vec::from_iter(covered.flat_map(|one| view.ignored_changes(&one.spec)));
+        ignored.iter().for_each(|change| self.notice(format!("warning: {change}")));
+
         let mut specs = Vec::new();
         for (service, stored) in services
             .iter()
@@ -187,6 +196,15 @@ impl Draft<'_> {
             step.spec = Some(stored.spec.clone());
             step.policy = FailurePolicy::of(service, live, &migrations);
             self.announce_policy(step, &spec, wanted);
+
+            // A service that cannot log in would otherwise count as migrating, and wait for ever.
+            if !step.policy.follows_migration
+                && live.is_some_and(|live| {
+                    !live.rollout.in_progress && changes_only_login(&live.job, &spec, &ignored)
+                })
+            {
+                step.policy.action.get_or_insert(FailureAction::Rollback);
+            }
 
             self.submission.plan.steps.push(PlannedStep { job: job.clone(), action, changes });
             specs.extend((action != Action::Unchanged).then_some((action, spec)));

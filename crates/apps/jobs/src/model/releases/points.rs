@@ -6,9 +6,11 @@
 //!   reach, and then fails. Meanwhile it only starts a stopped replicated database, to find its primary.
 //! - Once a risky release has begun, the data no longer counts as that of the last success. A further
 //!   attempt therefore keeps the first point, and takes none, unless that success still serves a day later.
+//! - A release without new code, such as one that changes a password, evicts no point from before new code.
 
 use super::advance::Round;
 use super::migrations::upstream;
+use super::passwords::keep_passwords;
 use super::progress::{has_completed, serves};
 use super::record::fingerprint;
 use super::submit::{Draft, Wanted};
@@ -20,6 +22,7 @@ use synod_formats::format_timestamp;
 
 pub use synod_jobs_records::releases::points::*;
 
+/// The points that are kept for each [`Risk`].
 const POINTS_MAX: usize = 3;
 /// How long a point waits for a volume that is out of reach, ms. That is enough for a failover.
 const REACH_MS: u64 = 60_000;
@@ -56,16 +59,43 @@ fn written_volumes(job: &Job) -> impl Iterator<Item = &String> {
     job.volumes.iter().filter(|mount| !job.is_read_only(mount)).map(|mount| &mount.name)
 }
 
+/// Why a release may migrate data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Risk {
+    /// The same code runs again with other settings.
+    Settings,
+    Code,
+}
+
+/// Adds a complete point, and drops the oldest of its kind if there are too many.
+fn keep_point(
+    taken: &mut Vec<RestorePoint>,
+    point: RestorePoint,
+    has_succeeded: impl Fn(&RestorePoint) -> bool,
+) {
+    let has_same_code = point.has_same_code;
+    taken.retain(|earlier| !earlier.parts.is_empty());
+    taken.insert(0, point);
+
+    let is_alike = |index: &usize| taken[*index].has_same_code == has_same_code;
+    let alike = Vec::from_iter((0..taken.len()).filter(is_alike));
+    if alike.len() > POINTS_MAX {
+        // After a row of failures and plain rollbacks, only the oldest is certain to be unharmed.
+        let keeps_oldest = !alike.iter().any(|index| has_succeeded(&taken[*index]));
+        taken.remove(alike[POINTS_MAX - usize::from(keeps_oldest)]);
+    }
+}
+
 impl Draft<'_> {
-    /// Returns whether one of a release's steps may migrate data.
-    pub fn is_risky(&self, wanted: &Wanted, steps: &[Step]) -> Result<bool, JobError> {
+    /// Returns why a release's steps may migrate data, if they may.
+    pub(super) fn risk(&self, wanted: &Wanted, steps: &[Step]) -> Result<Option<Risk>, JobError> {
         if matches!(wanted.kind, ReleaseKind::Rollback(_)) {
-            return Ok(false);
+            return Ok(None);
         }
 
         // A change of variables brings no code, unless it takes over the steps of a deployment.
         if wanted.kind != ReleaseKind::Deployment && self.target.pending_point().is_none() {
-            return Ok(false);
+            return Ok(None);
         }
 
         let migrations = self.migrations(wanted)?;
@@ -80,10 +110,27 @@ impl Draft<'_> {
                 || migrations.iter().any(|migration| migration.spec.name == spec.name)
         };
 
-        let changed = steps.iter().filter(|step| step.action != Action::Unchanged);
-        Ok(changed
-            .filter_map(|step| wanted.content.service(&step.job))
-            .any(|service| may_migrate(&service.spec)))
+        let mut risk = None;
+        for step in steps.iter().filter(|step| step.action != Action::Unchanged) {
+            if let Some(service) = wanted.content.service(&step.job)
+                && may_migrate(&service.spec)
+            {
+                risk = risk.max(Some(self.risk_of(step, &service.spec)?));
+            }
+        }
+        Ok(risk)
+    }
+
+    fn risk_of(&self, step: &Step, spec: &Job) -> Result<Risk, JobError> {
+        let Some(live) = self.live(&step.job).filter(|_| step.action == Action::Update) else {
+            return Ok(Risk::Code);
+        };
+
+        // A command may have a password among its arguments.
+        let mut old = live.job.clone();
+        keep_passwords(&mut old, spec)?;
+        let is_same = spec.has_code_of(&old) && spec.release_command == old.release_command;
+        Ok(if is_same { Risk::Settings } else { Risk::Code })
     }
 
     /// Returns the names of the volumes that a risky release leaves alone.
@@ -158,7 +205,13 @@ impl Draft<'_> {
     }
 
     /// Makes a risky release wait for its restore point, and adds that to the plan.
-    pub fn plan_point(&mut self, number: u64, is_skipped: bool, spared: BTreeSet<String>) {
+    pub(super) fn plan_point(
+        &mut self,
+        number: u64,
+        risk: Risk,
+        is_skipped: bool,
+        spared: BTreeSet<String>,
+    ) {
         let view = self.cluster.jobs;
         let Some((release, since)) = self.target.fitting_release() else { return };
         if let Some(first) = self.target.points.taken.first().filter(|point| point.before > since)
@@ -175,6 +228,9 @@ impl Draft<'_> {
                     first.before
                 ),
             };
+
+            // The point now also precedes this release's code.
+            self.target.points.taken[0].has_same_code &= risk == Risk::Settings;
             return self.notice(notice);
         }
 
@@ -189,8 +245,15 @@ impl Draft<'_> {
         // A client chooses the request's ID, and must not reach another application's point with it.
         let seed = format!("{}/{number}/{}", self.archive.application, self.cluster.now_ms);
         let id = synod_base::hash64(&[seed.as_bytes()]) >> 12;
-        let mut point =
-            RestorePoint { id, release, before: number, names, spared, ..RestorePoint::default() };
+        let mut point = RestorePoint {
+            id,
+            release,
+            before: number,
+            names,
+            spared,
+            has_same_code: risk == Risk::Settings,
+            ..RestorePoint::default()
+        };
         point.choose_parts(view);
 
         if !point.parts.is_empty() {
@@ -269,13 +332,7 @@ impl Round<'_> {
         }
 
         point.taken_ms = times.into_iter().min().unwrap_or(now_ms);
-        points.taken.retain(|earlier| !earlier.parts.is_empty());
-        points.taken.insert(0, point);
-        if points.taken.len() > POINTS_MAX {
-            // After a row of failures and plain rollbacks, only the oldest is certain to be unharmed.
-            let keeps_oldest = !points.taken.iter().any(has_succeeded);
-            points.taken.remove(POINTS_MAX - usize::from(keeps_oldest));
-        }
+        keep_point(&mut points.taken, point, has_succeeded);
         Ok(true)
     }
 
@@ -313,5 +370,32 @@ impl Round<'_> {
             is_starting |= run.steps[index].state == StepState::Submitted;
         }
         Ok(is_starting)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is a release: `c` has new code, and `p` a new password. Returns those whose point is kept.
+    fn kept(releases: &str, have_succeeded: bool) -> Vec<u64> {
+        let mut taken = Vec::new();
+        for (before, kind) in (1..).zip(releases.chars()) {
+            let point = RestorePoint {
+                before,
+                has_same_code: kind == 'p',
+                parts: [("a".to_owned(), Vec::new())].into(),
+                ..RestorePoint::default()
+            };
+            keep_point(&mut taken, point, |_| have_succeeded);
+        }
+        taken.iter().rev().map(|point| point.before).collect()
+    }
+
+    #[test]
+    fn point_evicts_only_one_of_its_kind() {
+        assert_eq!(kept("cccppppp", true), [1, 2, 3, 6, 7, 8]);
+        assert_eq!(kept("cpccc", true), [2, 3, 4, 5]);
+        assert_eq!(kept("cpccc", false), [1, 2, 4, 5]);
     }
 }

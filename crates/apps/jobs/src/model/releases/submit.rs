@@ -383,11 +383,12 @@ impl<'a> Draft<'a> {
             .transpose()?;
         number += u64::from(observed.is_some());
 
-        let is_risky = self.is_risky(&wanted, &steps)?;
+        let risk = self.risk(&wanted, &steps)?;
         let spared = self.spared_volumes(&wanted, &steps)?;
+        self.announce_remedy(&wanted, risk.is_some())?;
         self.retire_runs(number, observed);
-        if is_risky {
-            self.plan_point(number, skips_point, spared);
+        if let Some(risk) = risk {
+            self.plan_point(number, risk, skips_point, spared);
         }
 
         let view = self.cluster.jobs;

@@ -10,6 +10,7 @@
 //! - The record and the stored metrics are all that a new leader needs.
 
 mod comparison;
+mod remedy;
 #[cfg(test)]
 mod simulation;
 mod statistics;

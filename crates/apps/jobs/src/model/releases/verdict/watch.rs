@@ -1,11 +1,10 @@
 //! Decides which releases are watched, which times count, and what is stored.
 
 use super::record::is_changed_since;
+use super::remedy::{allows_rollback, obstacle_to_rollback};
 use super::{Assessment, Judgement, Verdict, key, remedy_if_worse};
 use crate::model::releases::record::guarded;
-use crate::model::releases::{
-    Action, Archive, Cluster, ReleaseKind, RunState, Target, rollback_warning,
-};
+use crate::model::releases::{Action, Archive, Cluster, ReleaseKind, RunState, Target};
 use crate::model::scheduling::decide::Transaction;
 use crate::model::state::records::encode;
 use crate::{JobError, JobRecord, JobSnapshot, NodeState, TaskState};
@@ -54,6 +53,13 @@ impl Watch {
             assessment.verdict = judgement.verdict;
             assessment.regressions = judgement.regressions;
             assessment.ended_ms = judgement.is_final.then_some(cluster.now_ms);
+
+            let is_expected =
+                cluster.jobs.jobs_of(&application).any(|one| allows_rollback(&one.job));
+            if assessment.verdict == Verdict::Worse && is_expected {
+                assessment.obstacle = obstacle_to_rollback(cluster, &application, &assessment)
+                    .unwrap_or_else(|error| Some(error.to_string()));
+            }
         }
         if stored.as_ref().is_some_and(|(old, _)| *old == assessment) {
             return None;
@@ -283,57 +289,6 @@ pub fn worse_releases(cluster: Cluster<'_>) -> Vec<WorseRelease> {
 impl WorseRelease {
     /// Returns whether the application lets Synod roll this release back, and no data stands against that.
     pub fn may_roll_back(&self, cluster: Cluster<'_>) -> Result<bool, JobError> {
-        let application = self.application.as_str();
-        let Assessment { release, compared_with, .. } = self.assessment;
-        let Some(stored) = cluster.jobs.targets.get(application) else { return Ok(false) };
-        let target = &stored.record;
-
-        // A release that has failed in between may have run a migration.
-        let is_direct = target.earlier.first().is_some_and(|last| last.number == compared_with);
-        let is_rollback = target.release.as_ref().is_some_and(|run| run.returns_to.is_some());
-        if !is_direct
-            || is_rollback
-            || rollback_warning(cluster.jobs, application, compared_with).is_some()
-        {
-            return Ok(false);
-        }
-
-        let archive = Archive { read: cluster.read, application };
-        let old = archive.whole_release(compared_with)?.content;
-        let new = archive.whole_release(release)?.content;
-
-        // The rollback would start a service that the release has removed, whatever became of its data.
-        let mut lasting = old.services.iter().filter(|service| service.spec.is_lasting());
-        if lasting.any(|service| new.service(&service.job).is_none()) {
-            return Ok(false);
-        }
-
-        let allows = |job: &crate::Job| job.remedies.contains(&crate::Fault::WorseRelease);
-        let mut is_allowed = false;
-        for service in &new.services {
-            let spec = &service.spec;
-            let earlier = old.service(&service.job).map(|earlier| &earlier.spec);
-            if earlier.is_some_and(|earlier| spec.has_instances_of(earlier)) {
-                continue;
-            }
-
-            let has_new_code = earlier.is_none_or(|earlier| !spec.has_code_of(earlier));
-            let is_declared = target.points.settings.services.get(&spec.name) == Some(&true);
-            let has_completed =
-                target.outcomes().any(|outcome| outcome.completed.contains(&spec.name));
-            let may_migrate = !spec.is_lasting()
-                || has_completed
-                || !spec.release_command.is_empty()
-                || has_new_code && (is_declared || spec.writes_data());
-            let is_kept = service.failure_action
-                == Some(crate::model::releases::FailureAction::Pause)
-                || !allows(spec)
-                || cluster.jobs.record(&service.job).is_none_or(|live| !allows(&live.job));
-            if may_migrate || is_kept || spec.restart_risk().is_some() {
-                return Ok(false);
-            }
-            is_allowed = true;
-        }
-        Ok(is_allowed)
+        Ok(obstacle_to_rollback(cluster, &self.application, &self.assessment)?.is_none())
     }
 }

@@ -127,3 +127,33 @@ fn move_to_another_database_keeps_the_routes_and_is_not_undone_by_default() {
     let refusal = world.plan(ROLLBACK).err().unwrap().to_string();
     assert!(refusal.contains("lacks volume replicas") && refusal.contains("--to 1"), "{refusal}");
 }
+
+#[test]
+fn changed_password_is_named_and_leaves_no_client_waiting_for_ever() {
+    let with_password = |world: &World, password: &str| {
+        let mut deployment = with_volume(world, 1, "rows");
+        deployment.services.iter_mut().for_each(|service| service.failure_action = None);
+        spec(&mut deployment, "shop-db").env.insert("POSTGRES_PASSWORD".into(), password.into());
+        for job in ["shop-migrate", "shop-worker"] {
+            spec(&mut deployment, job).env.insert("URL".into(), format!("pg://a:{password}@db"));
+        }
+        deployment
+    };
+    let mut world = deployed();
+    let first = with_password(&world, "sesame");
+    assert!(!deploy(&mut world, first).notices.concat().contains("POSTGRES_PASSWORD"));
+
+    let second = with_password(&world, "xyzzy");
+    let notices = world.submit(Intent::Deploy(second.into())).notices.concat();
+    assert!(notices.contains("shop-db reads POSTGRES_PASSWORD only"), "{notices}");
+    assert!(world.target().pending_point().unwrap().has_same_code);
+
+    let run = world.target().release.as_ref().unwrap();
+    for job in ["shop-db", "shop-worker"] {
+        assert_eq!(
+            run.step(job).unwrap().policy.caution(Some(crate::Caution::Wait)),
+            None,
+            "{job}"
+        );
+    }
+}

@@ -111,3 +111,24 @@ fn time_without_a_machine_is_one_gap() {
     assert_eq!(gaps.len(), 1);
     assert!(gaps[0].contains(&lost_ms) && gaps[0].contains(&world.now), "{gaps:?}");
 }
+
+#[test]
+fn plan_and_verdict_say_why_a_release_with_a_migration_is_not_rolled_back() {
+    let mut world = deployed(&[file(1)]);
+    let mut deployment = file(3).deployment(&world.view);
+    for spec in deployment.services.iter_mut().filter_map(|service| service.spec.as_mut()) {
+        if spec.name == "shop-web" {
+            spec.remedies = [crate::Fault::WorseRelease].into();
+        }
+    }
+    let reason = "by itself, because it runs shop-migrate, which may migrate data";
+
+    let plan = world.submit(crate::model::releases::Intent::Deploy(deployment.into()));
+    assert!(plan.notices.concat().contains(reason), "{:?}", plan.notices);
+
+    world.settle();
+    judge(&mut world, Verdict::Worse);
+    let worse = world.with_cluster(worse_releases).remove(0);
+    assert!(worse.remedy.contains(reason), "{}", worse.remedy);
+    assert!(!world.with_cluster(|cluster| worse.may_roll_back(cluster)).unwrap());
+}
