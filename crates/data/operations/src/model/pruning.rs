@@ -3,9 +3,9 @@
 //! **Invariant**: an orphan goes only if its volume has other usable data. One whose data is known to be
 //! in no other place goes only if the user asks for that too.
 
-use synod_jobs_records::volumes::orphans::check_orphan_removal;
 use synod_jobs_records::volumes::postgres_major::former_major;
 use synod_jobs_records::{JobSnapshot, VolumeId};
+use synod_jobs_rules::volumes::orphans::check_orphan_removal;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Standing {

@@ -10,8 +10,9 @@ use serde_json::json;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::volumes::orphans::{check_orphan_removal, orphaned_volumes};
+use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::{JobSnapshot, VolumeId, volume_label};
+use synod_jobs_rules::volumes::orphans::check_orphan_removal;
 use synod_operations::model::pruning::{Standing, standing};
 use synod_operations::volume_move::delete_replaced;
 
