@@ -25,8 +25,9 @@ mod tests;
 pub use ledger::{Ledger, SCHEMAS, Switch, read_forecasts};
 pub use observation::{InstanceLoad, Observations};
 pub use record::{Evidence, Outcome, Remedy};
+pub use synod_jobs::model::releases::Cluster;
 
-use synod_jobs::model::releases::{Cluster, ReleaseRequest};
+use synod_jobs::model::releases::ReleaseRequest;
 use synod_jobs::model::scheduling::decide::Transaction;
 
 /// One write of the leader.

@@ -3,6 +3,7 @@
 //! The simulations in `synod-jobs` run it together with the scheduler.
 
 pub mod backup;
+pub mod fill;
 pub mod flush;
 pub mod moment_copy;
 pub mod postgres_major;

@@ -3,7 +3,6 @@
 mod balance;
 mod canary;
 pub(crate) mod fake_keyspace;
-pub(crate) mod fault_simulation;
 mod fleet_simulation;
 pub(crate) mod incremental;
 mod lifecycle;
@@ -18,7 +17,6 @@ mod sharing;
 mod standby;
 mod together;
 mod volume;
-mod volume_load;
 
 /// Returns the number of seeds for a random search, which `TEST_SHORT` halves.
 pub(crate) fn seed_count(full: u64) -> u64 {

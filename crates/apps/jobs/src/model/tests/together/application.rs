@@ -2,7 +2,7 @@
 //! `db`, which has three replicas with a volume each.
 
 use crate::model::releases::{Dependency, Deployment, Intent, Service};
-use crate::{Job, PinnedImage, VolumeKey, VolumeMount};
+use crate::{Fault, Job, PinnedImage, VolumeKey, VolumeMount};
 
 pub const SHOP: &str = "shop";
 pub const DB: &str = "shop-db";
@@ -12,7 +12,7 @@ pub const WORKER: &str = "shop-worker";
 pub const FRONT: &str = "front";
 pub const MAX_LOSS_MS: u64 = 45_000;
 const COPY_INTERVAL_MS: u64 = 10_000;
-const CRASH: &str = "crash";
+pub const CRASH: &str = "crash";
 
 /// Returns one of the volumes of `web`.
 pub fn data() -> VolumeKey {
@@ -31,7 +31,7 @@ pub fn is_broken(job: &Job) -> bool {
     job.command[0] == CRASH
 }
 
-fn service(name: &str, version: u64, volumes: &[&str]) -> Job {
+pub fn service(application: &str, name: &str, version: u64, volumes: &[&str]) -> Job {
     let mut job = Job {
         command: vec!["serve".into(), version.to_string()],
         image: Some(PinnedImage { name: "image".into(), digest: None }),
@@ -39,13 +39,14 @@ fn service(name: &str, version: u64, volumes: &[&str]) -> Job {
         min_healthy_ms: Some(1_000),
         ..Job::service(name)
     };
-    job.set_application(SHOP);
+    job.set_application(application);
     job.isolate();
     job
 }
 
 pub fn web(version: u64, kind: Web) -> Job {
-    let mut job = service("web", version, &["data", "logs"]);
+    let mut job = service(SHOP, "web", version, &["data", "logs"]);
+    job.remedies = Fault::ALL.into();
     job.volumes[0].standby_ms = Some(COPY_INTERVAL_MS);
     job.volumes[0].max_loss_ms = (kind != Web::WithoutFailover).then_some(MAX_LOSS_MS);
     if kind == Web::Broken {
@@ -54,12 +55,20 @@ pub fn web(version: u64, kind: Web) -> Job {
     job
 }
 
+pub fn worker(version: u64) -> Job {
+    Job { remedies: Fault::ALL.into(), ..service(SHOP, "worker", version, &[]) }
+}
+
 /// Returns the deployment of the whole application, in which only `web` has a new version.
 pub fn deployment(version: u64, kind: Web) -> Intent {
-    let db = Job { count: 3, ..service("db", 0, &["rows"]) };
+    deployment_of(web(version, kind), worker(0))
+}
+
+pub fn deployment_of(web: Job, worker: Job) -> Intent {
+    let db = Job { count: 3, ..service(SHOP, "db", 0, &["rows"]) };
     let mut services = vec![Service::new(DB.into(), Some(db))];
 
-    for job in [web(version, kind), service("worker", 0, &[])] {
+    for job in [web, worker] {
         let depends_on = vec![Dependency { job: DB.into(), needs_health: true }];
         services.push(Service { depends_on, ..Service::new(job.name.clone(), Some(job)) });
     }

@@ -1,6 +1,5 @@
 //! A model of an operation's process. The plans and the sequence are real, and it does their I/O.
 
-use super::application::SHOP;
 use super::clients::HEALTH_TIMEOUT_S;
 use super::upgrade::Upgrading;
 use super::world::World;
@@ -238,7 +237,9 @@ impl World {
             }
             Command::VolumeRecover(request) => {
                 let is_lost = |key: &&VolumeKey| {
-                    view.volumes[*key].record.node == request.node && is_out_of_reach(view, key)
+                    view.volumes[*key].record.node == request.node
+                        && is_out_of_reach(view, key)
+                        && self.bucket.contains_key(*key)
                 };
                 let Some(key) = open.find(is_lost) else { return Ok(None) };
                 if Some(self.newest_copy_ms(key)) < request.accept_loss_since {
@@ -268,7 +269,8 @@ impl World {
     fn plan_restore(&self, key: &VolumeKey) -> Result<VolumeSwitch, String> {
         let view = &self.store.view;
         let group = volume_group(&view.jobs, &view.volumes, key);
-        let record = VolumeRecord { application: SHOP.into(), ..VolumeRecord::default() };
+        let application = view.volumes[key].record.application.clone();
+        let record = VolumeRecord { application, ..VolumeRecord::default() };
         let records = group.iter().map(|key| (key.clone(), record.clone())).collect();
         plan_replacement(view, &records, &view.jobs_with(&group), self.now_ms)
     }

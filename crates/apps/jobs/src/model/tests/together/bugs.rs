@@ -2,12 +2,14 @@
 
 use super::Rule;
 use super::application::WEB;
+use super::operations::named;
+use super::story::{Moment, Search};
 use super::world::World;
 use crate::JobSnapshot;
 use crate::model::scheduling::decide::Transaction;
 use synod_jobs_rules::standby::failover::FailoverWatch;
 
-/// A bug in what a failover sees, or in how its decisions are carried out.
+/// A bug in what a decision sees, or in how it is carried out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     ShortWait,
@@ -19,6 +21,11 @@ pub enum Bug {
     SwitchesBeforePromotion,
     UnconditionalWrites,
     ForgetsEachRound,
+    UnconditionalRemedies,
+    OverlooksChanges,
+    SkipsLastPass,
+    AdmitsVisitors,
+    AlwaysResumesDocker,
 }
 
 impl Bug {
@@ -51,7 +58,7 @@ impl Bug {
                 let reports = view.offers.values_mut().flat_map(|offer| &mut offer.record.standbys);
                 reports.for_each(|report| report.is_promoted = true);
             }
-            Bug::LeaseCountsFromAnswer | Bug::UnconditionalWrites => {}
+            _ => {}
         }
 
         let mut txns = watch.round(&view, now_ms, monotonic_ms);
@@ -83,12 +90,29 @@ fn failover_bugs_are_found() {
     }
 }
 
+#[test]
+fn bugs_of_remedies_and_adoptions_are_found() {
+    let beginning = Moment::beginning();
+    for (bug, first, second, rule) in [
+        (Bug::UnconditionalRemedies, "hang", "deploy", Rule::NoMeddling),
+        (Bug::UnconditionalRemedies, "hang", "pause-remedies", Rule::NoMeddling),
+        (Bug::OverlooksChanges, "worse-release", "patch", Rule::NoMeddling),
+        (Bug::SkipsLastPass, "adopt", "", Rule::NoLoss),
+        (Bug::AdmitsVisitors, "failed-adoption", "", Rule::NoLoss),
+        (Bug::AlwaysResumesDocker, "adopt", "kill-adoption", Rule::OneWriter),
+    ] {
+        let mut search = Search::default();
+        search.overlap(&beginning.with_bug(bug), &named(first), &named(second));
+
+        let is_found = search.failures.iter().any(|(_, found)| found.rule == rule);
+        assert!(is_found, "{bug:?}: {:?}", search.failures);
+    }
+}
+
 /// Each bug takes a fix out of the real code. The search knows nothing about it.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use super::story::{Moment, Search};
-
     let beginning = Moment::beginning();
     for bug in ["releases: a dependency needs all instances", "failover: a rollout prevents arming"]
     {

@@ -1,5 +1,6 @@
 //! Models of the commands that users run, from their requests to their ends.
 
+use super::adoption::posts;
 use super::application::{SHOP, Web, data, deployment};
 use super::ledger::Consent;
 use super::machine::{Health, Machine};
@@ -12,7 +13,7 @@ use crate::model::volumes::operations::{
 };
 use crate::model::volumes::status::newest_replica_ms;
 use crate::model::volumes::switch::volume_group;
-use crate::{Drain, JobChange, VolumeKey, volume_label};
+use crate::{Drain, Job, JobChange, JobError, VolumeKey, volume_label};
 
 pub const HEALTH_TIMEOUT_S: u64 = 20;
 const BOOT_MS: u64 = 20_000;
@@ -46,20 +47,45 @@ impl World {
         Ok(())
     }
 
-    pub fn request(&mut self, intent: Intent) -> Started {
+    /// Changes one service, without a release.
+    pub fn deploy_job(&mut self, job: Job) -> Started {
+        self.change(&JobChange::Deploy {
+            job: Box::new(job),
+            anyway: true,
+            restart: false,
+            revision: None,
+            take_over: false,
+        })
+    }
+
+    /// Stores a request, and returns its run.
+    pub fn start_run(
+        &mut self,
+        application: &str,
+        intent: Intent,
+    ) -> Result<Option<u64>, JobError> {
         let id = self.store.new_id().unsigned_abs();
-        let request =
-            ReleaseRequest { application: SHOP.into(), id, dry_run: false, intent, seen: None };
+        let application = application.into();
+        let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };
         let submission = self.store.with_cluster(self.now_ms, |cluster| {
-            submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None)).map_err(|e| e.to_string())
+            submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None))
         })?;
 
         for txn in submission.transactions {
             assert!(self.store.write(&txn.conditions, txn.changes));
         }
-        self.clients.extend(submission.plan.run.map(|run| Client::Release(run.id)));
         self.is_busy = true;
+        Ok(submission.plan.run.map(|run| run.id))
+    }
+
+    pub fn request_for(&mut self, application: &str, intent: Intent) -> Started {
+        let run = self.start_run(application, intent).map_err(|e| e.to_string())?;
+        self.clients.extend(run.map(Client::Release));
         Ok(())
+    }
+
+    pub fn request(&mut self, intent: Intent) -> Started {
+        self.request_for(SHOP, intent)
     }
 
     pub fn deploy(&mut self, kind: Web) -> Started {
@@ -68,7 +94,8 @@ impl World {
     }
 
     pub fn run(&self, id: u64) -> Option<&Run> {
-        self.store.view.targets[SHOP].record.runs().find(|run| run.id == id)
+        let targets = self.store.view.targets.values();
+        targets.flat_map(|target| target.record.runs()).find(|run| run.id == id)
     }
 
     pub fn follow(&mut self, client: Client) -> Started {
@@ -114,15 +141,18 @@ impl World {
         )
     }
 
-    /// Recovers the volumes of each node that is down or has lost them.
+    /// Recovers the volumes of each node that is down or has lost them, if they have a copy.
     pub fn recover_all(&mut self) -> Started {
         for node in Vec::from_iter(self.machines.keys().cloned()) {
-            let lost = volume_keys_on(&self.store.view, &node)
-                .into_iter()
-                .filter(|key| !self.can_reach(key));
-            let accept_loss_since = lost.map(|key| self.newest_copy_ms(&key)).min();
+            let mut lost = volume_keys_on(&self.store.view, &node);
+            lost.retain(|key| !self.can_reach(key) && self.bucket.contains_key(key));
+            let accept_loss_since = lost.iter().map(|key| self.newest_copy_ms(key)).min();
 
             if let Some(since_ms) = accept_loss_since {
+                if lost.contains(&posts()) {
+                    self.docker.waive_since(since_ms);
+                }
+
                 let request = VolumeRecover { node, accept_loss_since, ..VolumeRecover::default() };
                 let volumes = self.store.view.volumes.keys().cloned().collect();
                 self.replace(Command::VolumeRecover(request), volumes, since_ms)?;

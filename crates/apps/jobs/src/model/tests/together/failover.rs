@@ -4,9 +4,9 @@ use super::Rule;
 use super::application::{WEB, Web, data, web};
 use super::bugs::Bug;
 use super::world::World;
+use crate::Job;
 use crate::model::volumes::placement::retain_placeable;
 use crate::model::volumes::standby::failover::Obstacle;
-use crate::{Job, JobChange};
 use synod_jobs_rules::standby::failover::FailoverWatch;
 use synod_jobs_rules::standby::status::standby_statuses;
 
@@ -21,10 +21,7 @@ fn after(story: &str) -> World {
 
 /// Changes the record of `web` at once.
 fn update(world: &mut World, kind: Web) {
-    let job = Box::new(web(1, kind));
-    let change =
-        JobChange::Deploy { job, anyway: true, restart: false, revision: None, take_over: false };
-    world.change(&change).unwrap();
+    world.deploy_job(web(1, kind)).unwrap();
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! The leader's loops around the real decisions. A decision is written one tick after it is made, so
 //! anything can happen in between.
 
-use super::application::SHOP;
 use super::bugs::Bug;
+use super::remedies::RemedyWrite;
 use super::world::World;
-use crate::JobEvent;
 use crate::model::releases::{Advance, Unrestricted, abandon, advance, submit};
 use crate::model::scheduling::decide::{Transaction, decide};
 use crate::model::scheduling::node_upkeep::node_upkeep;
@@ -12,6 +11,7 @@ use crate::model::scheduling::rebalance::{SETTLE_MS, rebalance, withdraw_failed_
 use crate::model::state::keys;
 use crate::model::state::node_state::RecordChange;
 use crate::model::state::records::encode;
+use crate::{JobEvent, JobSnapshot};
 use synod_jobs_rules::standby::failover::FailoverWatch;
 use synod_jobs_rules::standby::upkeep::standby_upkeep;
 
@@ -24,7 +24,10 @@ pub struct Leader {
     pub in_flight: Vec<Transaction>,
     /// The writes for standbys, and those that are held up. None arrives before `late_until_ms`.
     pub slow: Vec<Transaction>,
+    pub remedies: Vec<RemedyWrite>,
     pub late_until_ms: u64,
+    /// What the scheduler sees instead of the current keys.
+    pub stale_view: Option<JobSnapshot>,
     pub last_round_ms: u64,
     offers: usize,
 }
@@ -61,17 +64,17 @@ impl World {
             }
         }
 
-        self.leader.in_flight.extend(decide(&self.store.view, self.now_ms));
-        self.leader.in_flight.extend(self.advance_release().unwrap_or_default());
+        let view = &self.store.view;
+        let mut txns = decide(self.leader.stale_view.as_ref().unwrap_or(view), self.now_ms);
+        for (application, target) in &view.targets {
+            if target.record.needs_leader() {
+                txns.extend(self.advance_release(application).unwrap_or_default());
+            }
+        }
+        self.leader.in_flight.extend(txns);
 
-        self.leader.in_flight.extend(withdraw_failed_move(&self.store.view, self.now_ms));
-
-        // Nothing has to settle first, so that the moves fall among the other operations.
-        self.leader.in_flight.extend(rebalance(
-            &self.store.view,
-            &|_| false,
-            self.now_ms + SETTLE_MS,
-        ));
+        self.balance();
+        self.tend_remedies();
 
         let offers = self.store.view.offers.len();
         let has_loss = std::mem::replace(&mut self.leader.offers, offers) > offers;
@@ -81,16 +84,29 @@ impl World {
         }
     }
 
-    fn advance_release(&self) -> Option<Vec<Transaction>> {
-        self.store.view.targets.get(SHOP).filter(|target| target.record.needs_leader())?;
+    fn balance(&mut self) {
+        let view = &self.store.view;
+        self.leader.in_flight.extend(withdraw_failed_move(view, self.now_ms));
 
-        match self.store.with_cluster(self.now_ms, |cluster| advance(cluster, SHOP)).transpose()? {
+        // A round is costly, so it is left out while only instances with volumes have siblings.
+        let mut jobs = view.jobs.values().map(|stored| &stored.record.job);
+        if jobs.any(|job| job.is_service && job.count > 1 && job.volumes.is_empty()) {
+            // Nothing has to settle first, so that the moves fall among the other operations.
+            self.leader.in_flight.extend(rebalance(view, &|_| false, self.now_ms + SETTLE_MS));
+        }
+    }
+
+    fn advance_release(&self, application: &str) -> Option<Vec<Transaction>> {
+        let next = self.store.with_cluster(self.now_ms, |cluster| advance(cluster, application));
+        match next.transpose()? {
             Ok(Advance::Commit(txn) | Advance::Finish(_, txn)) => Some(vec![txn]),
             Ok(Advance::Undo(request)) => self.store.with_cluster(self.now_ms, |cluster| {
                 let submitted = submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None));
                 Some(submitted.expect("the release of a rollback with data").transactions)
             }),
-            Err(error) => abandon(&self.store.view, SHOP, &error.to_string()).map(|txn| vec![txn]),
+            Err(error) => {
+                abandon(&self.store.view, application, &error.to_string()).map(|txn| vec![txn])
+            }
         }
     }
 

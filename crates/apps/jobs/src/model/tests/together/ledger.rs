@@ -3,6 +3,7 @@
 use super::application::MAX_LOSS_MS;
 use super::bugs::Bug;
 use super::machine::{Data, Health};
+use super::remedies::Symptom;
 use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::volumes::orphans::is_assigned;
@@ -40,6 +41,17 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    pub fn acknowledged(&self, key: &VolumeKey) -> &[u64] {
+        self.accounts.get(key).map_or(&[], |account| &account.acknowledged)
+    }
+
+    /// Notes which directory a volume has, and which writes its user expects there.
+    pub fn reset(&mut self, key: &VolumeKey, record: &VolumeRecord, acknowledged: Data) {
+        let id = VolumeId::new(key, record);
+        let account = Account { record: record.clone(), id, acknowledged, is_destroyed: false };
+        self.accounts.insert(key.clone(), account);
+    }
+
     pub fn note_loss_of_all_disks(&mut self) {
         self.accounts.values_mut().for_each(|account| account.is_destroyed = true);
         self.orphans.clear();
@@ -53,6 +65,7 @@ impl World {
     pub fn serve(&mut self) -> Checked {
         let now_ms = self.now_ms;
         let counts_from_answer = self.bug == Some(Bug::LeaseCountsFromAnswer);
+        let admits_visitors = self.bug == Some(Bug::AdmitsVisitors);
 
         for machine in self.machines.values_mut().filter(|machine| machine.health != Health::Frozen)
         {
@@ -62,7 +75,12 @@ impl World {
                 {
                     *lease_ms = LEASE_MS + if counts_from_answer { now_ms } else { sent_ms };
                 }
-                if !process.is_serving || process.lease_ms.is_some_and(|ms| ms <= now_ms) {
+                if !process.is_serving
+                    || process.is_closed && !admits_visitors
+                    || process.symptom == Some(Symptom::Hang)
+                    || process.outcome.is_some()
+                    || process.lease_ms.is_some_and(|ms| ms <= now_ms)
+                {
                     continue;
                 }
 
@@ -92,6 +110,8 @@ impl World {
         for (key, stored) in &self.store.view.volumes {
             let record = &stored.record;
             match self.ledger.accounts.get(key) {
+                // It has no clients until its load has succeeded.
+                _ if self.store.view.pending_loads.contains_key(key) => {}
                 Some(Account { id, acknowledged, is_destroyed, record: known })
                     if id.created_ms == record.created_ms && known.node == record.node =>
                 {

@@ -3,19 +3,21 @@
 use super::application::{SHOP, is_broken};
 use super::copies::StandbyCopy;
 use super::points::PointPart;
+use super::remedies::Symptom;
 use super::store::Store;
 use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
 use crate::model::scheduling::shutdown::stop_reason;
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
+use crate::model::state::runs::{grants_of, rebind, run_name};
 use crate::{
     JobSnapshot, NodeOffer, NodeRecord, NodeState, RunEnd, StopReason, TaskRecord, TaskState,
     VolumeId, VolumeRecord, VolumeSize,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
-use synod_jobs_placement::{IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
+use synod_jobs_placement::{Allocation, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 
 pub const SESSION_TTL_MS: u64 = 6_000;
 const DISK_BYTES: u64 = 100 << 30;
@@ -23,7 +25,7 @@ const DISK_BYTES: u64 = 100 << 30;
 /// The contents of a directory: the times of the writes that it has, in order.
 pub type Data = Vec<u64>;
 /// A grant's token, job and task. The grants of one transaction share a token.
-type RunId = (i64, String, u32);
+pub type RunId = (i64, String, u32);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Health {
@@ -35,16 +37,34 @@ pub enum Health {
     Dead,
 }
 
+/// How a new agent takes over the runs of the one before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Takeover {
+    InTime,
+    /// The old session expires after the new agent has read its grants.
+    TooLate,
+    /// A bug: it keeps all processes, without their grants.
+    Blind,
+}
+
 #[derive(Clone)]
 pub struct Process {
     pub job: String,
     pub task: u32,
     pub directories: Vec<VolumeId>,
+    pub allocation: Allocation,
     /// The end of its lease, if it has a fence.
     pub lease_ms: Option<u64>,
     /// The start of a successful read of its grant, whose answer is on its way.
     pub renewal_ms: Option<u64>,
     pub is_serving: bool,
+    /// Whether it turns visitors away, because its application is closed.
+    pub is_closed: bool,
+    pub symptom: Option<Symptom>,
+    /// How it has ended, until the agent reports that.
+    pub outcome: Option<RunOutcome>,
+    /// Whether it gets no clients until a dump is loaded.
+    awaits_load: bool,
     is_broken: bool,
     since_ms: u64,
     version: u64,
@@ -63,10 +83,25 @@ pub struct Machine {
     pub is_full: bool,
     /// Whether a process without a fence goes on after it has lost its grant.
     pub is_slow_to_stop: bool,
+    /// Whether its agent renews the session, and does nothing else.
+    pub is_lagging: bool,
     /// Whether its offer may be out of date although no key has changed.
     pub has_news: bool,
     pub heard_ms: u64,
     seen_changes: u64,
+}
+
+pub fn ended(end: RunEnd) -> RunOutcome {
+    RunOutcome::Ended { end, stderr: String::new() }
+}
+
+fn is_closed(view: &JobSnapshot, job: &str) -> bool {
+    let target = view.record(job).and_then(|live| view.targets.get(live.job.application_name()));
+    target.is_some_and(|target| target.record.is_closed)
+}
+
+fn is_unloaded(view: &JobSnapshot, directories: &[VolumeId]) -> bool {
+    view.pending_loads.keys().any(|key| directories.iter().any(|id| id.key() == *key))
 }
 
 impl Machine {
@@ -96,7 +131,7 @@ impl Machine {
 
     pub fn shut_down(&mut self, store: &mut Store, now_ms: u64) {
         for run in &Vec::from_iter(self.processes.keys().cloned()) {
-            self.end(store, run, RunEnd::Stopped, Some(stop_reason()), now_ms);
+            self.end(store, run, ended(RunEnd::Stopped), Some(stop_reason()), now_ms);
         }
 
         if let Some(session) = self.session.take() {
@@ -108,6 +143,32 @@ impl Machine {
         self.strike(Health::Dead);
     }
 
+    /// Starts an agent with a new session, to which it binds the grants of the processes that it finds.
+    pub fn restart_agent(&mut self, store: &mut Store, now_ms: u64, takeover: Takeover) {
+        self.strike(Health::Up);
+        self.heard_ms = now_ms;
+        let Some(old) = self.session else { return };
+
+        let session = *self.session.insert(store.new_id());
+        self.announce(store, session, now_ms);
+
+        let runs = self.processes.keys().map(|(token, job, task)| run_name(job, *task, *token));
+        let runs = BTreeSet::from_iter(runs);
+        let found = grants_of(&store.keys.entries, &self.name, &runs);
+        let writes = Vec::from_iter(found.map(|(_, key, grant)| rebind(key, grant, session)));
+
+        if takeover != Takeover::InTime {
+            store.end_session(old);
+        }
+        for (condition, change) in writes {
+            store.write(&[condition], vec![change]);
+        }
+        store.end_session(old);
+
+        self.is_slow_to_stop |= takeover == Takeover::Blind;
+        self.run_agent(store, now_ms);
+    }
+
     pub fn run_agent(&mut self, store: &mut Store, now_ms: u64) {
         if !self.is_up() {
             let has_expired = now_ms >= self.heard_ms + SESSION_TTL_MS;
@@ -117,6 +178,9 @@ impl Machine {
             return;
         }
         self.heard_ms = now_ms;
+        if self.is_lagging {
+            return;
+        }
 
         let own = store.view.grants.iter().filter(|((node, ..), _)| *node == self.name);
         let grants = Vec::from_iter(own.map(|((_, job, task), grant)| {
@@ -132,12 +196,21 @@ impl Machine {
         for (ref run, stop_reason) in grants {
             match self.processes.get_mut(run) {
                 None => self.start(store, run, now_ms),
-                Some(process) if process.is_broken || stop_reason.is_some() => {
-                    self.end(store, run, RunEnd::Exited { code: 1 }, stop_reason, now_ms);
+                Some(process)
+                    if process.is_broken || process.outcome.is_some() || stop_reason.is_some() =>
+                {
+                    let outcome = process.outcome.take();
+                    let outcome = outcome.unwrap_or_else(|| ended(RunEnd::Exited { code: 1 }));
+                    self.end(store, run, outcome, stop_reason, now_ms);
                 }
                 Some(process) => {
+                    let view = &store.view;
                     process.renewal_ms = Some(now_ms);
-                    if !std::mem::replace(&mut process.is_serving, true) {
+                    process.is_closed = process.is_closed && is_closed(view, &process.job);
+                    process.awaits_load =
+                        process.awaits_load && is_unloaded(view, &process.directories);
+
+                    if !process.awaits_load && !std::mem::replace(&mut process.is_serving, true) {
                         self.report_running(store, run, Some(now_ms));
                     }
                 }
@@ -166,19 +239,24 @@ impl Machine {
         }
 
         let process = Process {
+            is_closed: is_closed(view, &job),
             job,
             task,
             directories: directories.clone(),
+            allocation: grant.extras.to_allocation(grant.cores_milli, grant.memory),
             lease_ms: spec.has_failover().then_some(0),
             renewal_ms: None,
             is_serving: false,
+            symptom: None,
+            outcome: None,
+            awaits_load: is_unloaded(view, &directories),
             is_broken: is_broken(spec),
             since_ms: now_ms,
             version: grant.version,
         };
         self.processes.insert(run.clone(), process);
         if is_outdated || stop_reason.is_some() {
-            return self.end(store, run, RunEnd::NodeLost, stop_reason, now_ms);
+            return self.end(store, run, ended(RunEnd::NodeLost), stop_reason, now_ms);
         }
 
         for id in directories {
@@ -189,26 +267,27 @@ impl Machine {
                 self.disk.insert(id, Data::new());
             } else if !self.disk.contains_key(&id) {
                 let end = RunEnd::NotStarted { error: "its data is missing".into() };
-                return self.end(store, run, end, None, now_ms);
+                return self.end(store, run, ended(end), None, now_ms);
             }
         }
         self.report_running(store, run, None);
     }
 
     fn report_running(&self, store: &mut Store, run: &RunId, healthy_ms: Option<u64>) {
-        let Process { ref job, task, since_ms, .. } = self.processes[run];
+        let Process { ref job, task, since_ms, awaits_load, .. } = self.processes[run];
         let node = self.name.clone();
         let state = TaskState::Running { node, address: String::new(), token: run.0, since_ms };
 
         let record = TaskRecord::transition(store.view.task(job, task), state);
-        store.put(keys::task(job, task), encode(&TaskRecord { healthy_ms, ..record }), 0);
+        let record = TaskRecord { healthy_ms, accepts_load: awaits_load, ..record };
+        store.put(keys::task(job, task), encode(&record), 0);
     }
 
     fn end(
         &mut self,
         store: &mut Store,
         run: &RunId,
-        end: RunEnd,
+        outcome: RunOutcome,
         stop_reason: Option<StopReason>,
         at_ms: u64,
     ) {
@@ -216,7 +295,6 @@ impl Machine {
         let node = self.name.clone();
         let info = RunInfo { node, address: String::new(), token: run.0, since_ms, at_ms, version };
         let policy = RestartPolicy::of(&store.view.jobs[&job].record.job, task);
-        let outcome = RunOutcome::Ended { end, stderr: String::new() };
         let (_, record) =
             task_record(outcome, stop_reason, store.view.task(&job, task), policy, info);
 
@@ -254,10 +332,16 @@ impl Machine {
 
         let has_new_state = stored.is_none_or(|stored| stored.state() != self.offer.state());
         let session = *self.session.get_or_insert_with(|| store.new_id());
-        store.put(keys::offer(&self.name), encode(&self.offer), session);
-        if has_new_state {
-            let record = NodeRecord::new(&self.offer, session, now_ms);
-            store.put(keys::node(&self.name), encode(&record), 0);
+        match has_new_state {
+            true => self.announce(store, session, now_ms),
+            false => store.put(keys::offer(&self.name), encode(&self.offer), session),
         }
+    }
+
+    /// Writes the offer, and the node's record.
+    fn announce(&self, store: &mut Store, session: i64, now_ms: u64) {
+        let record = NodeRecord::new(&self.offer, session, now_ms);
+        store.put(keys::offer(&self.name), encode(&self.offer), session);
+        store.put(keys::node(&self.name), encode(&record), 0);
     }
 }

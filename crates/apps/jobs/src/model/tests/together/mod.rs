@@ -1,14 +1,18 @@
-//! Runs the scheduler, rebalancing, releases, standbys, drains and stored operations together, and starts each
-//! operation at each step of each other. See `docs/internals/operations-simulation.md`.
+//! Runs the scheduler, rebalancing, releases, standbys, drains, remedies, adoptions and stored operations
+//! together, and starts each operation at each step of each other. See
+//! `docs/internals/operations-simulation.md`.
 //!
 //! The decisions are the real ones. Machines, disks, the bucket and the users' commands are models. No check
 //! knows which operations a story has.
 
+mod adoption;
 mod application;
 mod attempt;
+mod batch;
 mod bugs;
 mod clients;
 mod copies;
+mod dumps;
 mod failover;
 mod leader;
 mod ledger;
@@ -17,13 +21,14 @@ mod operations;
 mod points;
 mod progress;
 mod queue;
+mod remedies;
 mod searches;
 pub(super) mod store;
 mod story;
 mod upgrade;
 pub(super) mod world;
 
-use operations::{Class, OPERATIONS};
+use operations::{Class, OPERATIONS, named};
 use story::{Moment, Search};
 use world::World;
 
@@ -35,6 +40,14 @@ enum Rule {
     OneWriter,
     /// No version that a rollback with data has undone gets the restored data.
     RightCode,
+    /// A remedy yields to what people do, undoes nothing but a worse release, and gives no data other code.
+    NoMeddling,
+    /// No cores, GPUs, ports or licences are in use twice, and no task runs twice at once.
+    NoOveruse,
+    /// Each run of a schedule is submitted once, and only its own exit ends a task for good.
+    EachRun,
+    /// An instance with a volume keeps its node and its ports, and has a machine of its own.
+    SamePlace,
     /// What the cluster says about a wait or an end is true.
     TrueReason,
     /// An operation ends, or has a reason to wait and a way out. Without faults, the application serves and
@@ -80,10 +93,7 @@ fn rebalancing_overlaps_with_every_operation() {
     assert_eq!(std::collections::BTreeSet::from_iter(nodes.map(|key| &key.0)).len(), 3);
 
     let mut search = Search::default();
-    let crowd = OPERATIONS.iter().find(|operation| operation.name == "crowd").unwrap();
-    for moment in search.steps(&Moment::beginning(), crowd) {
-        searches::paired().into_iter().for_each(|second| search.finish(&moment, second));
-    }
+    search.overlap(&Moment::beginning(), &named("crowd"), &searches::paired());
     search.assert_passed();
 }
 

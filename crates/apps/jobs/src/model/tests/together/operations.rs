@@ -1,11 +1,13 @@
 //! Everything that can begin at any moment. To add an operation, add a row: the searches pair it with all
 //! others, and the general checks apply.
 
-use super::application::{DB, FRONT, SHOP, WEB, WORKER, Web, data};
+use super::adoption::File;
+use super::application::{DB, FRONT, WEB, WORKER, Web, data};
 use super::clients::{Client, Started};
 use super::leader::Leader;
-use super::machine::{Health, Machine};
+use super::machine::{Health, Machine, Takeover};
 use super::queue::Queue;
+use super::remedies::Symptom;
 use super::world::World;
 use crate::model::releases::Intent;
 use crate::model::scheduling::decide::decide;
@@ -14,7 +16,6 @@ use crate::model::state::records::encode;
 use crate::model::volumes::standby::is_out_of_reach;
 use crate::{Job, JobChange};
 use Class::{Command, Fault, Variant};
-use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Class {
@@ -51,6 +52,7 @@ pub const OPERATIONS: &[Operation] = &[
     row("drain", Command, |world| world.evacuate(world.home())),
     row("reboot", Command, |world| world.reboot(world.home())),
     row("new-leader", Command, new_leader),
+    row("adopt", Command, |world| world.adopt(File::Sound)),
     // It fails a release that was planned with the old image.
     row("upgrade-db", Fault, World::upgrade_database),
     row("new-member", Fault, new_member),
@@ -62,6 +64,18 @@ pub const OPERATIONS: &[Operation] = &[
     row("no-bucket", Fault, |world| set(&mut world.is_bucket_down)),
     row("failed-release", Fault, |world| world.deploy(Web::Broken)),
     row("rebuild", Fault, rebuild),
+    row("hang", Fault, |world| world.afflict(&[WEB], Symptom::Hang)),
+    row("worse-release", Fault, World::deploy_worse),
+    row("leak", Variant, |world| world.afflict(&[WEB, WORKER], Symptom::Leak)),
+    row("pause-remedies", Variant, |world| world.pause_remedies(true)),
+    row("patch", Variant, patch),
+    row("stop", Variant, |world| world.request(Intent::Stop(Some(vec![WORKER.into()])))),
+    row("failed-adoption", Variant, |world| world.adopt(File::Broken)),
+    row("kill-adoption", Variant, World::kill_adoption),
+    row("start-docker", Variant, World::start_docker),
+    row("deploy-blog", Variant, World::deploy_blog),
+    row("stop-blog", Variant, World::stop_blog),
+    row("new-agent", Variant, new_agent),
     row("unfence", Variant, |world| world.deploy(Web::WithoutFailover)),
     row("restart-db", Variant, |world| world.request(Intent::Restart(vec![DB.into()]))),
     row("move-afar", Variant, |world| world.move_volume(&data(), bystander(world)?, None)),
@@ -79,6 +93,15 @@ pub const OPERATIONS: &[Operation] = &[
     row("crowd", Variant, crowd),
 ];
 
+/// Returns the operations with these names, which spaces divide.
+pub fn named(names: &str) -> Vec<&'static Operation> {
+    let find = |name| {
+        let found = OPERATIONS.iter().find(|operation| operation.name == name);
+        found.unwrap_or_else(|| panic!("{name} is no operation"))
+    };
+    names.split_whitespace().map(find).collect()
+}
+
 impl Operation {
     pub fn start(&self, world: &mut World) -> Started {
         let changes = world.store.changes;
@@ -92,7 +115,7 @@ impl Operation {
     }
 }
 
-fn require(is_possible: bool) -> Started {
+pub fn require(is_possible: bool) -> Started {
     if is_possible { Ok(()) } else { Err("it would change nothing".into()) }
 }
 
@@ -113,14 +136,20 @@ fn bystander(world: &World) -> Result<String, String> {
 
 fn scale(world: &mut World) -> Started {
     let live = &world.store.view.jobs[WORKER].record.job;
-    let job = Box::new(Job { count: live.count % 2 + 1, ..live.clone() });
-    world.change(&JobChange::Deploy {
-        job,
-        anyway: true,
-        restart: false,
-        revision: None,
-        take_over: false,
-    })
+    world.deploy_job(Job { count: live.count % 2 + 1, ..live.clone() })
+}
+
+/// Gives `worker` other code, without a release.
+fn patch(world: &mut World) -> Started {
+    let command = vec!["patched".into(), world.store.new_id().to_string()];
+    world.deploy_job(Job { command, ..world.store.view.jobs[WORKER].record.job.clone() })
+}
+
+fn new_agent(world: &mut World) -> Started {
+    let machine = world.machines.get_mut(&world.home()).unwrap();
+    require(machine.is_up())?;
+    machine.restart_agent(&mut world.store, world.now_ms, Takeover::InTime);
+    Ok(())
 }
 
 /// Deploys three replicas as if the machine of `web` were the only one, so that two of them have to move.
@@ -214,17 +243,17 @@ fn discard(world: &mut World, key: String) -> Started {
 
 /// Replaces all machines with empty ones, and gives them a backup of the keys at this moment.
 fn rebuild(world: &mut World) -> Started {
-    let sessions =
-        BTreeSet::from_iter(world.store.keys.entries.values().map(|entry| entry.session));
-    sessions.range(1..).for_each(|session| world.store.end_session(*session));
-
-    let mut target = serde_json::json!(world.store.view.targets[SHOP].record);
-    target["is_restored"] = true.into();
-    world.store.put(keys::target(SHOP), encode(&target), 0);
+    world.store.restore(world.store.keys.clone());
+    for (application, stored) in world.store.view.targets.clone() {
+        let mut target = serde_json::json!(stored.record);
+        target["is_restored"] = true.into();
+        world.store.put(keys::target(&application), encode(&target), 0);
+    }
 
     world.machines.values_mut().for_each(|machine| *machine = Machine::new(&machine.name));
     world.ledger.note_loss_of_all_disks();
     world.queue = Queue::default();
     world.clients.clear();
+    world.cut_off_adoption();
     new_leader(world)
 }

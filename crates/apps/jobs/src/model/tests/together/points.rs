@@ -23,7 +23,7 @@ pub struct PointPart {
 }
 
 impl World {
-    fn target(&self) -> &Target {
+    pub fn target(&self) -> &Target {
         &self.store.view.targets[SHOP].record
     }
 
@@ -32,7 +32,10 @@ impl World {
     }
 
     pub fn take_points(&mut self) {
-        let Some(point) = self.target().pending_point().cloned() else { return };
+        let target = self.store.view.targets.get(SHOP);
+        let Some(point) = target.and_then(|target| target.record.pending_point()).cloned() else {
+            return;
+        };
         for (node, part) in &point.parts {
             let machine = &self.machines[node];
             if !machine.is_up() || machine.points.contains_key(&point.id) {
@@ -111,7 +114,7 @@ impl World {
         self.ledger.undone_versions = version + 1..self.store.new_id().unsigned_abs();
 
         // Another application goes on meanwhile.
-        let is_idle = self.store.view.grants.keys().all(|key| key.1 == super::application::FRONT);
+        let is_idle = self.store.view.grants.keys().all(|key| !key.1.starts_with(SHOP));
         ensure(is_idle, Rule::RightCode, || "a task runs during the switch".into())
     }
 }

@@ -1,13 +1,14 @@
 //! The checks of progress: whatever does not happen has a reason, and that reason is true. The cluster gives
 //! its reasons from its records, and the checks compare them with the machines.
 
-use super::application::{MAX_LOSS_MS, SHOP, WEB, data, is_broken};
+use super::adoption::BLOG;
+use super::application::{MAX_LOSS_MS, WEB, data, is_broken};
 use super::clients::Client;
 use super::leader::ROUND_MS;
 use super::machine::{Machine, SESSION_TTL_MS};
 use super::world::World;
 use super::{Checked, Rule, ensure};
-use crate::model::releases::{Action, Intent, Run, StepState};
+use crate::model::releases::{Action, Intent, StepState};
 use crate::model::volumes::sequence_state::SequenceState;
 use crate::model::volumes::standby::failover::Obstacle;
 use crate::model::volumes::switch::volume_group;
@@ -71,7 +72,11 @@ impl World {
         ensure(is_true, Rule::TrueReason, || format!("{name} is called pending, but could run"))
     }
 
-    fn check_run(&self, run: &Run) -> Checked {
+    pub fn check_run(&self, id: u64) -> Checked {
+        let mut targets = self.store.view.targets.iter();
+        let found = targets.find(|(_, target)| target.record.runs().any(|run| run.id == id));
+        let Some(((application, _), run)) = found.zip(self.run(id)) else { return Ok(()) };
+
         let is_open =
             |state: &StepState| matches!(state, StepState::Submitted | StepState::Healthy);
         let open = Vec::from_iter(run.steps.iter().filter(|step| is_open(&step.state)));
@@ -89,8 +94,11 @@ impl World {
         }
 
         let mut after = self.clone();
-        let has_way_out = after.request(Intent::Cancel).is_ok()
-            && after.store.view.targets[SHOP].record.runs().all(|run| !run.state.is_active());
+        let has_way_out = after.request_for(application, Intent::Cancel).is_ok()
+            && after.store.view.targets[application]
+                .record
+                .runs()
+                .all(|run| !run.state.is_active());
         ensure(has_way_out, Rule::Progress, || format!("{} cannot be cancelled", run.kind))
     }
 
@@ -181,12 +189,13 @@ impl World {
     pub fn check_waits(&self) -> Checked {
         for client in &self.clients {
             match client {
-                Client::Release(id) => self.run(*id).map_or(Ok(()), |run| self.check_run(run))?,
+                Client::Release(id) => self.check_run(*id)?,
                 Client::Drain(node) => self.check_drain(node)?,
                 _ => ensure(false, Rule::Progress, || format!("{client:?} does not end"))?,
             }
         }
 
+        self.check_adoption_wait()?;
         self.check_instances(|job, task| is_broken(job) || self.lacks_machine(job, task))?;
         match self.obstacle() {
             Some(obstacle) => self.check_obstacle(obstacle),
@@ -197,7 +206,8 @@ impl World {
     }
 
     fn check_instances(&self, is_excused: impl Fn(&Job, u32) -> bool) -> Checked {
-        for job in self.store.view.jobs.values().map(|stored| &stored.record.job) {
+        let records = self.store.view.jobs.values().map(|stored| &stored.record);
+        for job in records.filter(|record| !record.stopped).map(|record| &record.job) {
             for task in 0..job.count {
                 let is_fine = self.is_serving(&job.name, task) || is_excused(job, task);
                 ensure(is_fine, Rule::Progress, || format!("{}/{task} does not serve", job.name))?;
@@ -209,10 +219,16 @@ impl World {
     /// Checks that all commands have ended, and that the application serves and is protected.
     pub fn check_whole(&self) -> Checked {
         ensure(self.clients.is_empty(), Rule::Progress, || format!("{:?} go on", self.clients))?;
-        self.check_instances(|_, _| false)?;
+        self.check_remedied()?;
+
+        // The volume of an adoption may be destroyed before its first backup.
+        let is_excused = |job: &Job| job.application_name() == BLOG && self.is_blog_destroyed();
+        self.check_instances(|job, _| is_excused(job))?;
 
         let view = &self.store.view;
-        let is_rolling = view.jobs.values().any(|stored| stored.record.rollout.in_progress);
+        let is_rolling = view.jobs.values().map(|stored| &stored.record).any(|record| {
+            record.rollout.in_progress && !record.stopped && !is_excused(&record.job)
+        });
         ensure(!is_rolling, Rule::Progress, || "a rollout does not end".into())?;
 
         let mut copies = self.machines.values().flat_map(|machine| machine.copies.values());

@@ -32,6 +32,12 @@ impl Queue {
         self.active.iter().any(|entry| entry.is_claimed && entry.operation.request.id == id)
     }
 
+    /// Returns whether an operation that changes volumes is running.
+    pub fn is_changing_volumes(&self) -> bool {
+        let mut running = self.active.iter().filter(|entry| entry.is_claimed);
+        running.any(|entry| !matches!(entry.operation.request.command, Command::BackupCreate))
+    }
+
     /// Kills the processes of all operations. Returns whether there were any.
     pub fn interrupt(&mut self, now_ms: u64) -> bool {
         for attempt in self.attempts.values_mut() {

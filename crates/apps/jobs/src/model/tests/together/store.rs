@@ -5,6 +5,7 @@ use crate::model::state::keys::{self, Key};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::{Entries, JobError, JobSnapshot};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use synod_client::{Change, Condition};
 
 #[derive(Clone, Default)]
@@ -38,6 +39,15 @@ impl Store {
     pub fn end_session(&mut self, session: i64) {
         self.keys.end_session(session);
         self.refresh();
+    }
+
+    /// Replaces the keys with those of a backup, which has no sessions.
+    pub fn restore(&mut self, keys: FakeKeyspace) {
+        self.view = keys.snapshot();
+        self.keys = keys;
+
+        let sessions = BTreeSet::from_iter(self.keys.entries.values().map(|entry| entry.session));
+        sessions.range(1..).for_each(|session| self.end_session(*session));
     }
 
     fn refresh(&mut self) {

@@ -1,7 +1,8 @@
 //! Stories, and the searches over them. A story names operations and the ticks between them, as in
 //! `restore 5 rollback 4 death`.
 
-use super::operations::{OPERATIONS, Operation};
+use super::bugs::Bug;
+use super::operations::{Operation, named};
 use super::world::World;
 use super::{Checked, Rule, Violation};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,8 +20,7 @@ impl World {
                 continue;
             }
 
-            let operation = OPERATIONS.iter().find(|operation| operation.name == word);
-            let started = operation.unwrap_or_else(|| panic!("{word} is no operation")).start(self);
+            let started = named(word)[0].start(self);
             self.errors.extend(started.err());
         }
         Ok(())
@@ -42,6 +42,10 @@ pub struct Moment {
 impl Moment {
     pub fn beginning() -> Moment {
         Moment { story: String::new(), world: World::new() }
+    }
+
+    pub fn with_bug(&self, bug: Bug) -> Moment {
+        Moment { story: self.story.clone(), world: World { bug: Some(bug), ..self.world.clone() } }
     }
 }
 
@@ -93,6 +97,15 @@ impl Search {
         self.check(&format!("{} {}", from.story, operation.name), || {
             operation.start(&mut world).map_or(Ok(()), |()| world.conclude())
         });
+    }
+
+    /// Starts each of `seconds` at each step of each of `firsts`.
+    pub fn overlap(&mut self, from: &Moment, firsts: &[&Operation], seconds: &[&Operation]) {
+        for first in firsts {
+            for moment in self.steps(from, first) {
+                seconds.iter().for_each(|second| self.finish(&moment, second));
+            }
+        }
     }
 
     /// Starts each operation at each step of each. Of those stories, it plays the ones whose number leaves

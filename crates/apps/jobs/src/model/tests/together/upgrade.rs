@@ -1,14 +1,13 @@
-//! A model of the process that upgrades a database. The cutover is real. `web` stands for the database,
-//! because its volumes also move and fail over.
+//! A model of the process that upgrades a database. The plan and the cutover are real. `web` stands for
+//! the database, because its volumes also move and fail over.
 
-use super::application::{SHOP, WEB, data};
+use super::application::{WEB, data};
 use super::clients::{Client, Started};
 use super::world::World;
 use crate::model::volumes::operations::Command;
-use crate::model::volumes::postgres_major::DatabaseUpgrade;
-use crate::model::volumes::switch::plan_switch;
-use crate::{Job, JobWrite, PinnedImage, VolumeId, VolumeRecord};
-use synod_operations::model::postgres_upgrade::{Cutover, NextWrite, is_settled};
+use crate::model::volumes::postgres_major::{DatabaseUpgrade, MAJOR_VARIABLE};
+use crate::{Job, JobWrite, PinnedImage, VolumeId};
+use synod_operations::model::postgres_upgrade::{Cutover, NextWrite, is_settled, plan_upgrade};
 
 /// The progress of one attempt.
 #[derive(Clone, Default)]
@@ -26,8 +25,8 @@ impl World {
             image: PinnedImage { name, digest: None },
             volume: data().0,
             path: "/data".into(),
-            pgdata: None,
-            stated_major: None,
+            pgdata: Some("/data".into()),
+            stated_major: Some("17".into()),
             undo: false,
         }))?;
         self.follow(Client::Operation(id, None))
@@ -35,23 +34,19 @@ impl World {
 
     fn plan_cutover(&self, request: &DatabaseUpgrade) -> Result<(Cutover, VolumeId), String> {
         let view = &self.store.view;
-        let live = &view.jobs[WEB].record;
-        let is_releasing = live.rollout.in_progress || view.targets[SHOP].record.is_active();
-        if is_releasing || !self.is_serving(WEB, 0) {
-            return Err("the database is not steady".into());
-        }
 
-        let current = &view.volumes[&data()].record;
-        let new = Job { image: Some(request.image.clone()), ..live.job.clone() };
-        let record = VolumeRecord {
-            application: SHOP.into(),
-            origin_ms: current.data_id(),
-            ..VolumeRecord::default()
-        };
+        // `web` is a PostgreSQL only for the plan, because a database may have no remedies.
+        let mut declared = view.clone();
+        let job = &mut declared.jobs.get_mut(WEB).unwrap().record.job;
+        job.env.insert(MAJOR_VARIABLE.into(), "16".into());
+        job.env.insert("PGDATA".into(), request.path.clone());
+        job.remedies.clear();
 
-        let records = [(data(), record)].into();
-        let switch = plan_switch(view, records, &[&new], &current.node, self.now_ms)?;
-        Ok((Cutover::new(view, new, switch)?, VolumeId::new(&data(), current)))
+        let mut upgrade = plan_upgrade(request, &declared)?.expect("the versions differ");
+        upgrade.new = Job { image: upgrade.new.image, ..view.jobs[WEB].record.job.clone() };
+
+        let switch = upgrade.plan_single(view, self.now_ms)?;
+        Ok((upgrade.cutover(view, switch, self.now_ms)?, upgrade.source.id))
     }
 }
 

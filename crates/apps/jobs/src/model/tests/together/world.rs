@@ -1,5 +1,6 @@
 //! The simulated cluster, and the passing of its time.
 
+use super::adoption::Docker;
 use super::application::{WEB, Web, data, is_broken};
 use super::bugs::Bug;
 use super::clients::Client;
@@ -7,6 +8,7 @@ use super::leader::{Leader, ROUND_MS};
 use super::ledger::Ledger;
 use super::machine::{Data, Health, Machine};
 use super::queue::Queue;
+use super::remedies::Remedies;
 use super::store::Store;
 use super::{Checked, Rule, ensure};
 use crate::{JobChange, VolumeKey};
@@ -31,6 +33,8 @@ pub struct World {
     /// The errors of those that have.
     pub errors: Vec<String>,
     pub ledger: Ledger,
+    pub remedies: Remedies,
+    pub docker: Docker,
     /// The newest backup of each volume, and its time.
     pub bucket: BTreeMap<VolumeKey, (u64, Data)>,
     pub is_bucket_down: bool,
@@ -48,17 +52,22 @@ pub struct World {
 }
 
 impl World {
+    pub fn empty() -> World {
+        World { now_ms: 1_000_000, ..World::default() }
+    }
+
+    pub fn join(&mut self, mut machine: Machine) {
+        machine.run_agent(&mut self.store, self.now_ms);
+        self.machines.insert(machine.name.clone(), machine);
+    }
+
     /// Returns four machines, with an application that has two releases, a standby and a backup.
     pub fn new() -> World {
-        let mut world = World { now_ms: 1_000_000, ..World::default() };
+        let mut world = World::empty();
 
         // The last machine joins late, so that `web` shares its own with a replica.
         for names in [&["n0", "n1", "n2"][..], &["n3"]] {
-            world.machines.extend(names.iter().map(|name| (name.to_string(), Machine::new(name))));
-            world
-                .machines
-                .values_mut()
-                .for_each(|new| new.run_agent(&mut world.store, world.now_ms));
+            names.iter().for_each(|name| world.join(Machine::new(name)));
             world.deploy(Web::Good).unwrap();
             world.run_until(World::check_whole).unwrap();
         }
@@ -92,12 +101,15 @@ impl World {
         self.now_ms += passed_ms;
         self.is_busy = false;
 
-        self.commit_decisions();
+        self.watch_rollback(World::commit_decisions)?;
+        self.commit_remedies()?;
         self.check_volumes()?;
         self.take_operations_steps()?;
+        self.take_adoption_step()?;
 
         // After a thaw, processes answer before their agent can stop them.
         self.serve()?;
+        self.serve_docker()?;
         self.keep_standbys();
         self.take_points();
         for machine in self.machines.values_mut() {
@@ -106,10 +118,12 @@ impl World {
 
         self.run_clients()?;
         self.decide_operations_steps()?;
+        self.decide_adoption_step()?;
         self.lead();
         self.is_busy |= self.store.changes != changes
             || !self.leader.in_flight.is_empty()
-            || !self.leader.slow.is_empty();
+            || !self.leader.slow.is_empty()
+            || !self.leader.remedies.is_empty();
         self.watch_protection(passed_ms)
     }
 
@@ -152,6 +166,7 @@ impl World {
         self.trace(format_args!("THE FAULTS END"));
         self.is_bucket_down = false;
         self.is_busy |= std::mem::take(&mut self.are_copies_stalled);
+        self.is_busy |= self.pause_remedies(false).is_ok();
 
         for machine in self.machines.values_mut() {
             self.is_busy |= !machine.is_up() || machine.is_full || machine.is_slow_to_stop;
@@ -167,12 +182,15 @@ impl World {
         self.is_busy
     }
 
-    /// Does what only a person can: restores destroyed volumes, and replaces a bad version.
+    /// Does what only a person can: restores destroyed volumes, repeats an adoption, and replaces a bad
+    /// version.
     fn repair(&mut self) -> Checked {
         if self.store.view.volumes.keys().any(|key| !self.can_reach(key)) {
             self.recover_all().unwrap();
             self.run_until(World::check_waits)?;
         }
+
+        self.finish_adoption()?;
 
         let web = &self.store.view.jobs[WEB].record.job;
         if is_broken(web) || !web.has_failover() {
