@@ -46,6 +46,8 @@ const GROUPS: &[Group] = &[
             "scale",
             "rollback",
             "release",
+            "promote",
+            "copy-data",
             "releases",
             "history",
             "env",

@@ -40,6 +40,11 @@ impl Permissions<'_> {
         request.application.as_ref().is_some_and(|name| self.has_application(name, permission))
     }
 
+    /// Returns whether the caller could get at the data that a copy reads, as with `synod exec`.
+    fn has_source(&self, request: &OperationRequest) -> bool {
+        request.source().is_none_or(|name| self.has_application(name, KeyPermission::Write))
+    }
+
     /// Returns whether the caller's roles may read and write all of a bucket that is not Synod's own.
     fn has_bucket(&self, name: &str) -> bool {
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-".contains(c);
@@ -62,7 +67,9 @@ impl Permissions<'_> {
     /// Checks the right to submit or cancel an operation.
     fn check_operation(&self, one: &Operation) -> Result<(), JobError> {
         let kind = one.request.kind();
-        let is_own = one.is_confined && self.is_team_of(&one.request, KeyPermission::Write);
+        let is_own = one.is_confined
+            && self.is_team_of(&one.request, KeyPermission::Write)
+            && self.has_source(&one.request);
         let buckets = one.request.buckets();
         let has_buckets = buckets.into_iter().flatten().all(|name| self.has_bucket(name));
         if self.administers(kind) || one.request.is_for_teams() && is_own && has_buckets {
@@ -75,6 +82,9 @@ impl Permissions<'_> {
             }
             Kind::DataRollback if one.is_confined => {
                 "the role root, or an application that you may change"
+            }
+            Kind::DataCopy if one.is_confined => {
+                "the role root, or the right to change both applications"
             }
             Kind::BackupCreate if one.is_confined => {
                 "the role root, or --application with an application that you may change"
@@ -106,12 +116,17 @@ impl Permissions<'_> {
         })
     }
 
-    /// Returns what the caller may see of an operation. An administrator's output may name anything.
+    /// Returns what the caller may see of an operation. An administrator's output may name anything, and
+    /// that of a copy may quote data from before its scrubbing.
     fn redact(&self, mut one: Operation) -> Option<Operation> {
         if self.administers(one.request.kind()) {
             return Some(one);
         }
-        if !one.is_confined {
+        let has_source = self.has_source(&one.request);
+        if !has_source && let Command::DataCopy(copy) = &mut one.request.command {
+            copy.services.clear();
+        }
+        if !one.is_confined || !has_source {
             one.identity = None;
             one.status.output = Default::default();
             one.status.steps = Default::default();

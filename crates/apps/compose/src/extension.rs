@@ -5,6 +5,7 @@ use crate::syntax::{boolean, count, duration_ms, port_range, scalar};
 use crate::{Findings, Input, Service};
 use serde_json::Value;
 use synod_jobs_records::releases::RouteOptions;
+use synod_jobs_records::volumes::operations::Scrub;
 use synod_jobs_records::{
     CustomMetric, DEFAULT_TARGET_REQUESTS, Database, Port, PrimaryCheck, RedisQueue, ScalingPolicy,
     Schedule,
@@ -31,6 +32,7 @@ pub(crate) fn apply(
             hosts.find(|host| *host != "*").map(|host| host.replace('*', "synod-probe"));
     }
     service.restore_point = section.parse("restore_point", findings, boolean);
+    service.scrub = section.parse("scrub", findings, scrub);
     service.job.restart_unhealthy_ms = section.parse("restart_unhealthy", findings, duration_ms);
     if let Some(priority) = section.parse("priority", findings, count) {
         service.job.priority = u8::try_from(priority).unwrap_or(u8::MAX);
@@ -150,6 +152,17 @@ fn response_headers(value: &Value) -> Result<Value, String> {
         }
     }
     Ok(headers.into())
+}
+
+/// Reads a script, or `false`. A script that is empty, as after an unset variable, would pass.
+fn scrub(value: &Value) -> Result<Scrub, String> {
+    match value {
+        Value::Bool(false) => Ok(Scrub::Unneeded),
+        Value::String(script) if !script.trim().is_empty() && boolean(value).is_err() => {
+            Ok(Scrub::Script(script.clone()))
+        }
+        _ => Err("expected a shell command, or false if the data needs no scrubbing".into()),
+    }
 }
 
 fn port_number(value: &Value) -> Result<u16, String> {

@@ -71,6 +71,8 @@ pub struct Service {
     pub dependencies: Vec<Dependency>,
     /// Whether this deployment leaves the service alone. It still shapes the jobs of its group.
     pub is_skipped: bool,
+    /// How a copy of its data is scrubbed. Without this, its data is never copied.
+    pub scrub: Option<synod_jobs_records::volumes::operations::Scrub>,
     /// Its bind mounts.
     pub(crate) binds: Vec<crate::bind_mounts::Bind>,
     /// The aliases that its `links` define, as (service, alias).

@@ -6,6 +6,7 @@ mod from_docker;
 mod images;
 mod lifecycle;
 mod mounts;
+mod promotion;
 mod remedies;
 mod routing;
 mod siblings;

@@ -84,6 +84,15 @@ impl<'a> Jobs<'a> {
         Ok(Jobs { client, runtime, context })
     }
 
+    /// Connects with a runtime whose own thread renews sessions while the caller moves data.
+    pub(crate) fn connect_with_thread(context: &'a Context) -> OpResult<Jobs<'a>> {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.map_err(|e| e.to_string())?;
+        let client = JobClient::new(with_retries(|| call(&runtime, context, context.client()))?);
+        Ok(Jobs { client, runtime, context })
+    }
+
     pub fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> OpResult<T> {
         call(&self.runtime, self.context, request)
     }

@@ -3,7 +3,7 @@
 use crate::model::sequence::{Effect, Outcome, Sequence};
 use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::volume_move::{HEALTH_TIMEOUT, run_on_node};
-use crate::volume_transfer::{Reseeder, read_application_keys};
+use crate::volume_transfer::{await_seed, read_application_keys};
 use crate::{Context, OpResult, with_timeout};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -180,22 +180,10 @@ impl Rollback<'_> {
     /// Waits for the replicas of databases, and for the rollback's release. Returns its number.
     async fn await_health(&self) -> OpResult<u64> {
         let view = self.view().await?;
-        for live in view.jobs_of(self.application).filter(|live| !live.stopped) {
-            let job = &live.job;
-            let seeds = job.replica_keys().filter(|key| {
-                view.volumes.get(key).is_some_and(|stored| stored.record.is_unconfirmed)
-            });
-            let seeds = Vec::from_iter(seeds);
-            let Some(seed) =
-                seeds.first().map(|key| key.1).filter(|_| job.is_replicated_database())
-            else {
-                continue;
-            };
-
-            let reseeder = Reseeder { context: self.context, jobs: &self.jobs, job, seed };
-            let mut runner =
-                Runner::new(self.context, &self.jobs, reseeder.take_over(&view, seeds));
-            runner.complete().await.map_err(|failure| failure.reason)?;
+        for live in view.jobs_of(self.application) {
+            if !live.stopped && live.job.is_replicated_database() {
+                await_seed(self.context, &self.jobs, &view, &live.job).await?;
+            }
         }
 
         let follow = synod_advice::release_follow(self.application);

@@ -13,6 +13,7 @@
 //! - `context.rs`: how an operation reports events and stores its steps.
 //! - `create.rs`, `trial.rs`, `volume_move.rs`, `recover.rs`: backups, trials, moves and restores.
 //! - `sequence.rs`: runs the steps that give a volume other data.
+//! - `workbench.rs`: the temporary servers of `postgres_upgrade.rs` and `data_copy.rs`.
 //!
 //! **Must not know**: flags, terminals, the `cli` crates, or the server.
 
@@ -21,6 +22,7 @@ pub mod cluster;
 mod context;
 pub mod copies;
 pub mod create;
+pub mod data_copy;
 pub mod data_rollback;
 pub mod decline;
 pub mod drain;
@@ -46,6 +48,7 @@ pub mod trial;
 pub mod volume_move;
 pub mod volume_transfer;
 mod volumes;
+mod workbench;
 
 pub use context::{CellConnection, Context, Event, Host, Question};
 pub use location::{Backups, Location, of_kind, read_history};

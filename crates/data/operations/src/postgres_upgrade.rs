@@ -6,52 +6,28 @@
 //!   then each attempt begins anew.
 
 mod conversion;
-mod instance;
-mod workbench;
 
-use crate::cluster::{Jobs, call, with_retries};
-use crate::model::postgres_upgrade::{Cutover, NextWrite, Upgrade};
+use crate::cluster::Jobs;
+use crate::model::postgres_upgrade::{Cutover, Upgrade};
 use crate::model::postgres_upgrade::{is_settled, plan_upgrade};
 use crate::volume_move::wait_for_services;
 use crate::volume_transfer::Reseeder;
+use crate::workbench::drive;
 use crate::{Context, OpResult};
 use conversion::Conversion;
 use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_base::printable;
 use synod_client::SessionOptions;
-use synod_jobs_client::{JobClient, now_ms};
+use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::operations::Wait;
 use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
 use synod_jobs_records::volumes::switch::wake_tasks_of;
-use synod_jobs_records::{ApplicationKeys, JobSnapshot, VolumeKey};
+use synod_jobs_records::{ApplicationKeys, VolumeKey};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted attempt's holds may take to expire, and its database to be healthy again.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
-/// The limit for starting or stopping a container.
-const STEP_TIMEOUT: Duration = Duration::from_secs(900);
-const OUTAGE_MAX: Duration = Duration::from_secs(30);
-
-/// Commits the writes that lead to a goal.
-fn drive(jobs: &Jobs<'_>, goal: &str, next: &dyn Fn(&JobSnapshot) -> NextWrite) -> OpResult {
-    let started = Instant::now();
-    let mut answered = started;
-
-    while started.elapsed() < STEP_TIMEOUT {
-        let Some(write) = next(&jobs.view()?)? else { return Ok(()) };
-        let committed = (!write.changes.is_empty()).then(|| jobs.call(jobs.client.commit(write)));
-
-        // The next snapshot shows whether a write without an answer was committed.
-        match committed {
-            Some(Err(reason)) if answered.elapsed() > OUTAGE_MAX => return Err(reason),
-            Some(Err(_)) => {}
-            _ => answered = Instant::now(),
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Err(format!("gave up waiting for {goal}"))
-}
 
 fn unchanged(reason: String) -> String {
     let lines = Vec::from_iter(reason.lines().map(printable));
@@ -59,12 +35,7 @@ fn unchanged(reason: String) -> String {
 }
 
 pub fn run(context: &Context, request: &DatabaseUpgrade) -> OpResult {
-    // Its thread renews the sessions while this one moves data.
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|e| e.to_string())?;
-    let client = JobClient::new(with_retries(|| call(&runtime, context, context.client()))?);
-    let jobs = &Jobs { client, runtime, context };
+    let jobs = &Jobs::connect_with_thread(context)?;
 
     // Once the claim has ended, the leader removes the temporary servers and their volumes.
     let take_claim = || crate::trial::take_claim(context, &jobs.runtime, &jobs.client);

@@ -11,7 +11,7 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
 pub use reseed::Reseeder;
-pub(crate) use reseed::read_application_keys;
+pub(crate) use reseed::{await_seed, read_application_keys};
 
 /// Starts an operation on a node's volumes. `input` and the result both carry frames.
 pub async fn start(

@@ -197,6 +197,16 @@ impl RemoteCommand {
         Ok(self.wait()?)
     }
 
+    /// Like [`Self::finish`], but hangs up at a deadline.
+    pub fn finish_by(mut self, deadline: Instant) -> OpResult {
+        self.end_input();
+        let stdout = &mut self.stdout;
+        let ended = async { while stdout.recv().await.is_some() {} };
+        let ended = async { tokio::time::timeout_at(deadline.into(), ended).await };
+        self.runtime.block_on(ended).map_err(|_| "it has run out of time")?;
+        self.finish()
+    }
+
     /// Like [`Self::feed`], for a caller that needs only the message.
     pub fn load(self, repository: &Repository, dump: &Dump, progress: ProgressFn<'_>) -> OpResult {
         Ok(self.feed(repository, dump, progress)?)

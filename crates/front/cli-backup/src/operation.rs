@@ -65,7 +65,10 @@ impl RunArgs {
         let command = &operation.request.command;
         if matches!(
             command,
-            Command::BackupRecover(_) | Command::VolumeRestore(_) | Command::VolumeRecover(_)
+            Command::BackupRecover(_)
+                | Command::VolumeRestore(_)
+                | Command::VolumeRecover(_)
+                | Command::DataCopy(_)
         ) {
             host::name_orphans_on_interrupt()?;
         }
@@ -120,6 +123,10 @@ impl RunArgs {
                     &request,
                     user,
                 ))
+            }
+            Command::DataCopy(request) => {
+                let application = application.ok_or("a copy needs an application")?;
+                synod_operations::data_copy::run(context, application, &request)
             }
             Command::BackupPrune(request) => {
                 let keep: Retention = request.keep.parse()?;

@@ -118,13 +118,15 @@ impl Reader<'_> {
         let request =
             ReleasesRequest { application: self.name.into(), number: None, with_source: false };
         let statuses = releases::list(self.replica, &request, Visibility::All)?.into_iter();
-        Ok(Value::from_iter(statuses.map(|ReleaseStatus { release, outcome, assessment, .. }| {
-            json!({
-                "number": release.number, "kind": release.kind.to_string(), "state": outcome.state,
-                "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
-                "commit": release.commit, "verdict": assessment.map(|one| one.to_json()),
-            })
-        })))
+        Ok(Value::from_iter(statuses.map(
+            |ReleaseStatus { release, outcome, assessment, .. }| {
+                json!({
+                    "number": release.number, "kind": release.origin(), "state": outcome.state,
+                    "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
+                    "commit": release.commit, "verdict": assessment.map(|one| one.to_json()),
+                })
+            },
+        )))
     }
 
     fn secrets(&self) -> Result<Value, JobError> {

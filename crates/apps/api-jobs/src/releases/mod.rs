@@ -242,9 +242,10 @@ pub(crate) fn list(
         let release = match request.number {
             Some(number) => archive.whole_release(number)?,
             None => {
-                let Release { number, kind, user, at_ms, commit, source, .. } =
+                let Release { number, kind, user, at_ms, commit, source, promoted_from, .. } =
                     archive.release(outcome.number)?;
-                Release { number, kind, user, at_ms, commit, source, content: Content::default() }
+                let content = Content::default();
+                Release { number, kind, user, at_ms, commit, source, promoted_from, content }
             }
         };
         // An unreadable verdict must not stand in the way of a rollback.

@@ -81,13 +81,13 @@ impl Archive<'_> {
 
     /// Reads a release with its specs.
     pub fn whole_release(&self, number: u64) -> Result<Release<Job>, JobError> {
-        let Release { number, kind, user, at_ms, commit, source, content } =
+        let Release { number, kind, user, at_ms, commit, source, promoted_from, content } =
             self.release(number)?;
         let mut content = content.try_map(|hash| self.spec(hash))?;
         // A stored release may have these, and a rollback would start them without their data.
         content.services.retain(|service| !service.spec.is_moment_copy());
 
-        Ok(Release { number, kind, user, at_ms, commit, source, content })
+        Ok(Release { number, kind, user, at_ms, commit, source, promoted_from, content })
     }
 
     /// Returns a release's Compose files as they are stored, with their key.

@@ -26,7 +26,28 @@ pub struct Release<Spec = String> {
     pub commit: Option<String>,
     /// The release with which the Compose files are stored.
     pub source: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub promoted_from: Option<Promotion>,
     pub content: Content<Spec>,
+}
+
+impl<Spec> Release<Spec> {
+    /// Says how it came about.
+    pub fn origin(&self) -> String {
+        match &self.promoted_from {
+            Some(Promotion { application, release }) => {
+                format!("promoted from {application} (release {release})")
+            }
+            None => self.kind.to_string(),
+        }
+    }
+}
+
+/// The release whose images a deployment takes, as its submitter states.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Promotion {
+    pub application: String,
+    pub release: u64,
 }
 
 /// How a release came about.

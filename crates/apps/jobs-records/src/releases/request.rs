@@ -75,6 +75,8 @@ pub struct Deployment {
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     pub commit: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promoted_from: Option<super::Promotion>,
     /// Whether a failure is followed by a rollback of the whole application.
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]

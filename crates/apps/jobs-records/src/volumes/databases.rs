@@ -382,7 +382,8 @@ impl Job {
         (!may_be_configured).then_some(default)
     }
 
-    pub(crate) fn image_base_name(&self) -> String {
+    /// Returns the last part of the image's repository, such as `postgres`.
+    pub fn image_base_name(&self) -> String {
         let image = self.image.as_ref().and_then(|image| image.name.parse::<ImageReference>().ok());
         image.map_or(String::new(), |image| base_name(&image.name).to_owned())
     }

@@ -78,7 +78,10 @@ impl Abilities {
         kind != Kind::Unknown
             && self.has_login
             && (self.has_backups
-                || matches!(kind, Kind::VolumeMove | Kind::DatabaseUpgrade | Kind::DataRollback))
+                || matches!(
+                    kind,
+                    Kind::VolumeMove | Kind::DatabaseUpgrade | Kind::DataRollback | Kind::DataCopy
+                ))
     }
 }
 

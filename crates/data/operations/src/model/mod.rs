@@ -3,6 +3,7 @@
 //! The simulations in `synod-jobs` run it together with the scheduler.
 
 pub mod backup;
+pub mod data_copy;
 pub mod flush;
 pub mod postgres_upgrade;
 pub mod sequence;

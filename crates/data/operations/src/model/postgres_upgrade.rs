@@ -6,6 +6,7 @@ mod script;
 mod tests;
 
 pub use cutover::{Cutover, NextWrite};
+pub(crate) use script::postgres_script;
 pub use script::{Server, Task, compare_inventories};
 
 use std::collections::BTreeMap;

@@ -1,19 +1,27 @@
 //! Turns the files of one major version into those of another. An image has only one version's programs,
 //! so a dump passes from a temporary server of the old image to one of the new.
 
-use super::instance::Instance;
-use super::workbench::{self, Side, Workbench};
 use crate::OpResult;
 use crate::cluster::Jobs;
-use crate::model::postgres_upgrade::{Task, Upgrade, compare_inventories};
-use crate::transfer::Metered;
-use crate::volumes::RemoteCommand;
-use std::collections::BTreeMap;
-use std::io::{self, BufReader, BufWriter, Write};
-use std::path::Path;
-use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
+use crate::model::postgres_upgrade::{Server, Task, Upgrade, compare_inventories};
+use crate::workbench::{self, Errand, Instance, Side, Workbench, copy, temporary_postgres};
 use synod_jobs_records::volumes::sequence_state::Directory;
-use synod_jobs_records::{VolumeSwitch, volume_label};
+use synod_jobs_records::{Job, Script, VolumeSwitch};
+
+/// Both temporary servers and the new directory may be on one node.
+const COPIES: u64 = 3;
+
+impl Errand for Task {
+    const PARTIES: [&'static str; 2] = ["the old version", "the new version"];
+
+    fn script_for(&self, job: &Job) -> Script {
+        self.script(job)
+    }
+
+    fn needs_whole_dump(&self) -> bool {
+        *self == Task::Load
+    }
+}
 
 /// An upgrade whose new version has accepted the database's settings and schema.
 pub(super) struct Conversion<'a> {
@@ -26,33 +34,40 @@ pub(super) struct Conversion<'a> {
     target: Instance<'a>,
 }
 
-/// Copies a volume's directory to a new directory of another volume.
-fn copy(jobs: &Jobs<'_>, from: &Directory, to: &Directory) -> OpResult {
-    let view = jobs.view()?;
-    let start = |operation: VolumeOperation, Directory { node, id }: &Directory| {
-        RemoteCommand::start_transfer(jobs.context, &view, node, (operation, vec![id.clone()]))
-    };
+fn describe(instance: &Instance<'_>) -> OpResult<Server> {
+    Server::parse(&instance.ask(Task::Describe)?)
+}
 
-    let progress = jobs.context.progress();
-    let receiver = Metered::new(start(VolumeOperation::Receive, to)?, &progress);
-    let mut sender = Metered::new(start(VolumeOperation::Snapshot, from)?, &progress);
-    let mut out = BufWriter::with_capacity(FRAME_BYTES_MAX, receiver);
+fn data_path(service: &Job) -> OpResult<&str> {
+    Ok(&service.postgres_mount().ok_or("its data is in no volume")?.path)
+}
 
-    let names = BTreeMap::from([(volume_label(&from.id.key()), volume_label(&to.id.key()))]);
-    let passed = synod_volume_archive::rename(BufReader::new(&mut sender), &names, &mut out);
-    let passed = passed.and_then(|()| out.flush());
+fn reserve<'a>(
+    jobs: &'a Jobs<'a>,
+    service: &Job,
+    side: Side,
+    original: &Server,
+) -> OpResult<Workbench<'a>> {
+    let name = service.postgres_major().map(|major| format!("{:.80}-pg{major}", service.name));
+    let job = name.and_then(|name| temporary_postgres(service, name, side, original.has_workers));
+    let job = job.ok_or("it runs in no container of its own")?;
 
-    // Either node may know the reason for a failure.
-    let received = out.into_parts().0.finish(passed, Path::new(&to.node));
-    let received = received.map(drop).map_err(io::Error::other);
-    sender.finish(received, Path::new("copying the files")).map(drop)
+    let filled = if side == Side::Old { vec![data_path(service)?] } else { Vec::new() };
+    Workbench::reserve(jobs, job, &filled, original.bytes.saturating_mul(COPIES))
+}
+
+/// Starts a temporary server, and waits until it answers.
+fn serve<'a>(workbench: &Workbench<'a>) -> OpResult<(Instance<'a>, Server)> {
+    let (instance, server) = workbench.serve(describe)?;
+    server.check_idle()?;
+    Ok((instance, server))
 }
 
 impl<'a> Conversion<'a> {
     /// Does all that is possible while the database serves.
     pub fn rehearse(jobs: &'a Jobs<'a>, upgrade: &'a Upgrade) -> OpResult<Conversion<'a>> {
         let primary = Instance::find(jobs, &upgrade.old, upgrade.source.id.instance)?;
-        let server = primary.describe()?;
+        let server = describe(&primary)?;
         server.check(&upgrade.old)?;
 
         jobs.context.note(&format!(
@@ -60,9 +75,9 @@ impl<'a> Conversion<'a> {
             upgrade.old.name, upgrade.to
         ));
         workbench::clear(jobs)?;
-        let new = Workbench::reserve(jobs, &upgrade.new, Side::New, &server)?;
+        let new = reserve(jobs, &upgrade.new, Side::New, &server)?;
 
-        let (empty, created) = new.serve()?;
+        let (empty, created) = serve(&new)?;
         created.check(&upgrade.new)?;
         if upgrade.new.archives_wal() {
             empty.ask(Task::CheckArchiver).map_err(|reason| {
@@ -75,27 +90,27 @@ impl<'a> Conversion<'a> {
 
         primary.pipe(Task::ExportSettings, &empty, Task::ImportSettings)?;
         workbench::stop_servers(jobs)?;
-        let (target, configured) = new.serve()?;
+        let (target, configured) = serve(&new)?;
         configured.check(&upgrade.new)?;
         primary.pipe(Task::DumpSchema, &target, Task::Load)?;
 
-        let old = Workbench::reserve(jobs, &upgrade.old, Side::Old, &server)?;
+        let old = reserve(jobs, &upgrade.old, Side::Old, &server)?;
         Ok(Conversion { jobs, upgrade, primary, system_id: server.system_id, old, new, target })
     }
 
     /// Fails unless the planned instance is still the primary. Call it once the standbys have stopped.
     pub fn check_primary(&self) -> OpResult {
-        self.primary.describe().map(drop)
+        describe(&self.primary).map(drop)
     }
 
     /// Fills the directory of a switch with the data of the stopped database.
     pub fn fill(&self, switch: &VolumeSwitch) -> OpResult {
         let Conversion { jobs, upgrade, target, .. } = self;
         jobs.context.note(&format!("loading the data into PostgreSQL {}", upgrade.to));
-        copy(jobs, &upgrade.source, &self.old.directory()?)?;
+        copy(jobs, &[(upgrade.source.clone(), self.old.directory(data_path(&upgrade.old)?)?)])?;
 
         // An image that finds no data creates an empty database, whose dump would load well.
-        let (source, server) = self.old.serve()?;
+        let (source, server) = serve(&self.old)?;
         if server.system_id != self.system_id {
             return Err("the old version has not found the data in a copy of its volume".into());
         }
@@ -114,9 +129,10 @@ impl<'a> Conversion<'a> {
         self.new.open_files()?.ask(Task::CheckShutdown)?;
 
         let id = switch.copies().pop().ok_or("the switch has no directory")?;
-        copy(jobs, &self.new.directory()?, &Directory { node: switch.node.clone(), id })?;
+        let path = data_path(&upgrade.new)?;
+        copy(jobs, &[(self.new.directory(path)?, Directory { node: switch.node.clone(), id })])?;
 
         // If the trial has given way meanwhile, its files were being deleted during the copy.
-        self.new.directory().map(drop)
+        self.new.directory(path).map(drop)
     }
 }

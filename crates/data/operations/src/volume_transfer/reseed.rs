@@ -30,6 +30,24 @@ pub(crate) async fn read_application_keys(
         .collect())
 }
 
+/// If one of a database's replicas has just got other data, waits until the database runs with that.
+pub(crate) async fn await_seed(
+    context: &Context,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    job: &Job,
+) -> OpResult {
+    let seeds = job
+        .replica_keys()
+        .filter(|key| view.volumes.get(key).is_some_and(|stored| stored.record.is_unconfirmed));
+    let seeds = Vec::from_iter(seeds);
+    let Some(seed) = seeds.first().map(|key| key.1) else { return Ok(()) };
+
+    let reseeder = Reseeder { context, jobs, job, seed };
+    let mut runner = Runner::new(context, jobs, reseeder.take_over(view, seeds));
+    runner.complete().await.map_err(|failure| failure.reason)
+}
+
 /// A replicated database, and the replica that gets its data.
 #[derive(Clone, Copy)]
 pub struct Reseeder<'a> {

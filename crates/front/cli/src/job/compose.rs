@@ -5,6 +5,7 @@ mod balancers;
 mod build;
 mod builder;
 mod context_digest;
+pub(super) mod copy_data;
 mod directories;
 pub(super) mod discover;
 mod docker_data;
@@ -17,6 +18,7 @@ mod load;
 mod logins;
 pub(super) mod one_off;
 mod options;
+pub(super) mod promote;
 pub(super) mod scope;
 mod uploads;
 mod urls;
@@ -114,7 +116,13 @@ async fn prepare(
         note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
-    let missing = images::pin(deploy, jobs, &view, project).await?;
+    let (missing, promoted) = match &deploy.origin {
+        Some(origin) => {
+            let (missing, promoted) = origin.pin(connect, jobs, &view, project).await?;
+            (missing, Some(promoted))
+        }
+        None => (images::pin(deploy, jobs, &view, project).await?, None),
+    };
     docker_data::check(project, &view, args).await;
     check_findings(connect, project)?;
     let unreported = &project.findings.ignored[reported..];
@@ -130,6 +138,10 @@ async fn prepare(
         starts_closed,
         ..project.deployment(&view)
     };
+
+    if let Some(promoted) = promoted {
+        promoted.sign(&mut deployment);
+    }
 
     // The way back from a failed adoption leads to Docker.
     deployment.restore_points.is_skipped = args.no_restore_point || args.adopt.is_some();

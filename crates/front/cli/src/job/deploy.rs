@@ -10,7 +10,7 @@ use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, probes, ready, show, upload, variables, volumes, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, routes};
-use clap::Args;
+use clap::{Args, FromArgMatches};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -128,6 +128,9 @@ pub struct DeployArgs {
     /// Program to run; takes all remaining arguments. It must listen on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
     command: Vec<String>,
+    // Set by `synod promote`.
+    #[arg(skip)]
+    pub(super) origin: Option<compose::promote::Origin>,
 }
 
 /// Lists the options of single services apart, and with their defaults, which are lower than those of
@@ -188,6 +191,13 @@ pub fn run(mut args: DeployArgs, with_root: WithRoot) -> CliResult {
 }
 
 impl DeployArgs {
+    /// Returns the arguments of a bare `synod deploy`.
+    pub(super) fn without_options() -> CliResult<DeployArgs> {
+        let command = DeployArgs::augment_args(clap::Command::new("deploy"));
+        let matches = command.try_get_matches_from(["deploy"]).map_err(|e| e.to_string())?;
+        DeployArgs::from_arg_matches(&matches).map_err(|e| e.to_string())
+    }
+
     async fn run(mut self) -> CliResult {
         if !is_job_file(&self.name) {
             return self.deploy(None).await;

@@ -1,6 +1,6 @@
 //! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `run`,
 //! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `release`, `env`, `secret`,
-//! `port-forward`, `errors` and `history`.
+//! `promote`, `copy-data`, `port-forward`, `errors` and `history`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
@@ -21,6 +21,8 @@ mod session;
 mod target;
 mod verdicts;
 
+use super::compose::copy_data::CopyDataArgs;
+use super::compose::promote::PromoteArgs;
 use super::exec::ExecArgs;
 use super::exec_output::Printer;
 use super::{variables, with_timeout};
@@ -60,6 +62,10 @@ pub enum EverydayCommand {
     Scale(changes::ScaleArgs),
     /// Undo the last change of a service or an application
     Rollback(rollback::RollbackArgs),
+    /// Release the images that one environment runs in another
+    Promote(Box<PromoteArgs>),
+    /// Give an environment a scrubbed copy of another's data
+    CopyData(CopyDataArgs),
     /// List, compare and follow the releases of an application
     #[command(subcommand)]
     Release(release::ReleaseCommand),
@@ -91,6 +97,8 @@ impl EverydayCommand {
                 EverydayCommand::Restart(args) => changes::restart(args).await,
                 EverydayCommand::Scale(args) => args.run().await,
                 EverydayCommand::Rollback(args) => args.run().await,
+                EverydayCommand::Promote(args) => args.run().await,
+                EverydayCommand::CopyData(args) => args.run().await,
                 EverydayCommand::Release(args) => args.run().await,
                 EverydayCommand::Env(args) => args.run().await,
                 EverydayCommand::Releases(args) => args.run().await,

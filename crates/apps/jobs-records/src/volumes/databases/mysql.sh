@@ -9,11 +9,14 @@ client=$(command -v mariadb || echo mysql)
 sql() { "$client" --protocol=socket -u"$user" --max-allowed-packet=1G -N "$@"; }
 # The server that runs the image's init scripts listens on no address.
 is_ready() { [ "$(sql -e 'SELECT @@skip_networking')" = 0 ]; }
+dump_with() {
+    set -- --protocol=socket -u"$user" --max-allowed-packet=1G --single-transaction --routines --events --hex-blob "$@"
+    if command -v mariadb-dump >/dev/null; then mariadb-dump "$@"; else mysqldump "$@" --set-gtid-purged=OFF; fi
+}
 dump() {
     set -- --all-databases --flush-privileges
     [ "$user" = root ] || set -- --no-tablespaces --databases "$(either DATABASE)"
-    set -- --protocol=socket -u"$user" --max-allowed-packet=1G --single-transaction --routines --events --hex-blob "$@"
-    if command -v mariadb-dump >/dev/null; then mariadb-dump "$@"; else mysqldump "$@" --set-gtid-purged=OFF; fi
+    dump_with "$@"
 }
 load() {
     await is_ready

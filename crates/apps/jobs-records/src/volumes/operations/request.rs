@@ -7,6 +7,7 @@ use super::Evacuation;
 use crate::volumes::postgres_major::DatabaseUpgrade;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// A record and a list nest the options further, and must stay within the depth that parsers accept.
@@ -24,6 +25,7 @@ pub enum Kind {
     VolumeRecover,
     DatabaseUpgrade,
     DataRollback,
+    DataCopy,
     BackupPrune,
     BackupVerify,
     BackupTrial,
@@ -42,6 +44,7 @@ impl Kind {
             Kind::VolumeRecover => "volume recover",
             Kind::DatabaseUpgrade => "database upgrade",
             Kind::DataRollback => "rollback --with-data",
+            Kind::DataCopy => "copy-data",
             Kind::BackupPrune => "backup prune",
             Kind::BackupVerify => "backup verify",
             Kind::BackupTrial => "backup trial",
@@ -193,6 +196,27 @@ pub struct DataRollback {
     pub is_confined: bool,
 }
 
+/// What must happen to a copy of a service's data before another environment gets it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scrub {
+    /// This shell script must succeed.
+    Script(String),
+    Unneeded,
+}
+
+/// Gives the request's application a scrubbed copy of another's data.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DataCopy {
+    /// The application that is read.
+    pub source: String,
+    /// The services to copy, by their names in the Compose file. The scripts come from the submitter, who
+    /// may read the source's data, and never from a spec that the target's team controls.
+    pub services: BTreeMap<String, Scrub>,
+    pub dry_run: bool,
+}
+
 /// A request that this version cannot carry out. Its options are kept, so that its record loses nothing.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Unsupported {
@@ -212,6 +236,7 @@ pub enum Command {
     VolumeRecover(VolumeRecover),
     DatabaseUpgrade(DatabaseUpgrade),
     DataRollback(DataRollback),
+    DataCopy(DataCopy),
     BackupPrune(BackupPrune),
     BackupVerify,
     BackupTrial(BackupTrial),
@@ -243,6 +268,7 @@ impl Command {
                 DatabaseUpgrade::deserialize(options).map(Command::DatabaseUpgrade)
             }
             Kind::DataRollback => DataRollback::deserialize(options).map(Command::DataRollback),
+            Kind::DataCopy => DataCopy::deserialize(options).map(Command::DataCopy),
             Kind::BackupPrune => BackupPrune::deserialize(options).map(Command::BackupPrune),
             Kind::BackupTrial => BackupTrial::deserialize(options).map(Command::BackupTrial),
         };
@@ -262,6 +288,7 @@ impl Command {
             Command::VolumeRecover(options) => json!(options),
             Command::DatabaseUpgrade(options) => json!(options),
             Command::DataRollback(options) => json!(options),
+            Command::DataCopy(options) => json!(options),
             Command::BackupPrune(options) => json!(options),
             Command::BackupTrial(options) => json!(options),
             Command::Unsupported(unsupported) => unsupported.options.clone(),
@@ -278,6 +305,7 @@ impl Command {
             Command::VolumeRecover(_) => Kind::VolumeRecover,
             Command::DatabaseUpgrade(_) => Kind::DatabaseUpgrade,
             Command::DataRollback(_) => Kind::DataRollback,
+            Command::DataCopy(_) => Kind::DataCopy,
             Command::BackupPrune(_) => Kind::BackupPrune,
             Command::BackupVerify => Kind::BackupVerify,
             Command::BackupTrial(_) => Kind::BackupTrial,
@@ -387,8 +415,14 @@ impl OperationRequest {
             }
         }
 
-        let name = self.application.as_deref();
-        name.map_or(Ok(()), |name| synod_jobs_placement::validate_name("application", name))
+        let mut names = self.application.as_deref().into_iter().chain(self.source());
+        names.try_for_each(|name| synod_jobs_placement::validate_name("application", name))
+    }
+
+    /// Returns the other application whose data it reads.
+    pub fn source(&self) -> Option<&str> {
+        let Command::DataCopy(copy) = &self.command else { return None };
+        Some(&copy.source)
     }
 
     /// Returns the bucket that a recovery reads, and the one that it writes.
@@ -401,7 +435,7 @@ impl OperationRequest {
     /// Returns whether the command can be confined to what a team has.
     pub fn is_for_teams(&self) -> bool {
         matches!(self.kind(), Kind::BackupCreate | Kind::VolumeBackups | Kind::VolumeRestore)
-            || self.kind() == Kind::DataRollback
+            || matches!(self.kind(), Kind::DataRollback | Kind::DataCopy)
             || self.buckets().is_some()
     }
 
@@ -411,6 +445,7 @@ impl OperationRequest {
             Command::VolumeRestore(restore) => restore.dry_run,
             Command::VolumeRecover(recover) => recover.dry_run,
             Command::DataRollback(rollback) => rollback.dry_run,
+            Command::DataCopy(copy) => copy.dry_run,
             other => other.kind() == Kind::VolumeBackups,
         }
     }
@@ -429,6 +464,9 @@ impl OperationRequest {
             }
             Command::DatabaseUpgrade(upgrade) => vec![&upgrade.service, &upgrade.image.name],
             Command::VolumeRecover(recover) => vec![&recover.node],
+            Command::DataCopy(copy) => {
+                [&copy.source].into_iter().chain(&self.application).collect()
+            }
             _ => Vec::new(),
         };
 

@@ -90,8 +90,9 @@ impl Commit<'_> {
     ) -> Result<Entry, JobError> {
         let written = self.written(release_key(application, run.number()).as_bytes());
         let release = written.and_then(|[_, after]| decode::<Release>(after.as_ref()?));
-        let kind = release.map(|release| release.kind);
-        let sets_variables = matches!(kind, Some(ReleaseKind::Variables(_)));
+        let sets_variables =
+            release.as_ref().is_some_and(|one| matches!(one.kind, ReleaseKind::Variables(_)));
+        let kind = release.map(|release| release.origin());
 
         let mut origin = RunOrigin { id: run.id, ..RunOrigin::default() };
         if let Some(superseded) = previous.filter(|old| old.state.is_active() && run.number() > 0) {
@@ -116,7 +117,7 @@ impl Commit<'_> {
             Some(failed) if self.author.is_synod => {
                 format!("{kind}, because {} failed", failed.kind)
             }
-            _ => kind.to_string(),
+            _ => kind,
         });
         Ok(Entry {
             reason,

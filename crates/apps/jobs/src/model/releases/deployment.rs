@@ -9,12 +9,17 @@ use crate::{Job, JobError};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs_placement::validate_name;
 
 fn invalid<T>(reason: String) -> Result<T, JobError> {
     Err(JobError::Invalid(reason))
 }
 
 fn check_services(application: &str, deployment: &Deployment) -> Result<(), JobError> {
+    if let Some(origin) = &deployment.promoted_from {
+        validate_name("application", &origin.application).map_err(JobError::Invalid)?;
+    }
+
     let mut earlier = BTreeSet::new();
     for Service { job, spec, depends_on, .. } in &deployment.services {
         if let Some(spec) = spec {
@@ -77,6 +82,7 @@ impl Draft<'_> {
             replaced_volumes: Vec::new(),
             commit: self.latest.as_ref().and_then(|latest| latest.commit.clone()),
             source: self.latest.as_ref().and_then(|latest| latest.source),
+            promoted_from: None,
             has_own_source: false,
             undoes_failure: self.running().is_some_and(|run| run.undoes_failure),
             checks_room: false,
@@ -181,6 +187,7 @@ impl Draft<'_> {
             route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
             replaced_volumes: deployment.replaced_volumes.clone(),
             commit: deployment.commit.clone(),
+            promoted_from: deployment.promoted_from.clone(),
             source: None,
             has_own_source: !deployment.source.is_empty(),
             undoes_failure: deployment.undoes_failure,

@@ -128,6 +128,7 @@ impl Draft<'_> {
             stop,
             replaced_volumes: Vec::new(),
             commit,
+            promoted_from: None,
             source,
             has_own_source: false,
             undoes_failure: false,
@@ -251,6 +252,7 @@ impl Draft<'_> {
             at_ms,
             commit: None,
             source: None,
+            promoted_from: None,
             content,
         })
     }

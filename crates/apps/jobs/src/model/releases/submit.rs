@@ -38,6 +38,7 @@ pub(super) struct Wanted {
     /// [`super::Deployment::replaced_volumes`].
     pub replaced_volumes: Vec<String>,
     pub commit: Option<String>,
+    pub promoted_from: Option<synod_jobs_records::releases::Promotion>,
     /// The release that has its Compose files, unless they come with the request.
     pub source: Option<u64>,
     pub has_own_source: bool,
@@ -395,7 +396,7 @@ impl<'a> Draft<'a> {
             view.record(job).is_some_and(|live| live.stopped || content.service(job).is_none())
         });
         self.target.dropped.extend(wanted.stop.iter().cloned());
-        let Wanted { kind, commit, has_own_source, takes_over, .. } = wanted;
+        let Wanted { kind, commit, promoted_from, has_own_source, takes_over, .. } = wanted;
         let returns_to = if let ReleaseKind::Rollback(to) = kind { to } else { None };
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
@@ -409,6 +410,7 @@ impl<'a> Draft<'a> {
             at_ms,
             commit,
             source,
+            promoted_from,
             content,
         }));
         let undoes_failure = wanted.undoes_failure && self.target.last_success().is_some();
@@ -466,8 +468,16 @@ impl<'a> Draft<'a> {
         let content = self.archive.store_specs(&content, specs)?;
         let at_ms = self.cluster.now_ms;
         let kind = ReleaseKind::Observed;
-        let release =
-            Release { number, kind, user: None, at_ms, commit: None, source: None, content };
+        let release = Release {
+            number,
+            kind,
+            user: None,
+            at_ms,
+            commit: None,
+            source: None,
+            promoted_from: None,
+            content,
+        };
         self.txn.changes.push(self.archive.put(&release));
         Ok(Outcome { number, state: RunState::Succeeded, error: String::new(), completed })
     }

@@ -43,9 +43,14 @@ impl Task {
             Task::Analyze => "analyze",
             Task::CheckShutdown => "check_shutdown",
         };
-        let script = Database::Postgresql.script(job, &[include_str!("upgrade.sh"), call].concat());
-        Script { command: without_unused_functions(&script.command), ..script }
+        postgres_script(job, call)
     }
+}
+
+/// Returns a script that runs the code `main`, which can use the functions in `upgrade.sh`.
+pub(crate) fn postgres_script(job: &Job, main: &str) -> Script {
+    let script = Database::Postgresql.script(job, &[include_str!("upgrade.sh"), main].concat());
+    Script { command: without_unused_functions(&script.command), ..script }
 }
 
 /// Shortens a script, because nodes accept commands of at most 8 KiB.

@@ -65,7 +65,7 @@ fn to_json(finder: &Finder, status: &ReleaseStatus) -> Value {
     let ReleaseStatus { release, outcome, assessment, .. } = status;
     json!({
         "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
-        "kind": release.kind.to_string(), "user": release.user, "time": format_timestamp_ms(release.at_ms),
+        "kind": release.origin(), "user": release.user, "time": format_timestamp_ms(release.at_ms),
         "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
         "verdict": assessment.as_ref().map(|one| one.to_json()),
     })

@@ -1,20 +1,30 @@
-//! Runs the steps of an upgrade in a container.
+//! Runs the steps of an upgrade or a copy in a container.
 
 use crate::OpResult;
 use crate::cluster::Jobs;
-use crate::model::postgres_upgrade::{Server, Task};
 use crate::volumes::RemoteCommand;
 use synod_jobs_client::exec::FRAME_BYTES_MAX;
-use synod_jobs_records::Job;
 use synod_jobs_records::volumes::load::running_instance;
+use synod_jobs_records::{Job, Script};
 
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The last comment of `pg_dumpall`. A shell without `pipefail` hides that program's exit code.
 const DUMP_END: &str = "PostgreSQL database cluster dump complete";
 const TAIL_BYTES: usize = 256;
 
+/// A step that runs in a container.
+pub(crate) trait Errand {
+    /// What errors call the sender and the receiver of a pipe.
+    const PARTIES: [&'static str; 2];
+
+    fn script_for(&self, job: &Job) -> Script;
+
+    /// Returns whether its input is from `pg_dumpall`, and must have that program's last line.
+    fn needs_whole_dump(&self) -> bool;
+}
+
 /// One run of a container. A server that has restarted may have lost data, so it gets no further step.
-pub(super) struct Instance<'a> {
+pub(crate) struct Instance<'a> {
     jobs: &'a Jobs<'a>,
     job: Job,
     number: u32,
@@ -28,19 +38,24 @@ impl<'a> Instance<'a> {
         Ok(Instance { jobs, job: job.clone(), number, token })
     }
 
-    fn start(&self, task: Task) -> OpResult<RemoteCommand> {
+    pub fn start(&self, task: &impl Errand) -> OpResult<RemoteCommand> {
         let name = self.job.name.as_str();
         let view = self.jobs.view()?;
         if running_instance(&view, name, self.number).is_none_or(|(_, token)| token != self.token) {
             return Err(format!("{name}/{} has stopped or restarted meanwhile", self.number));
         }
 
-        RemoteCommand::start(self.jobs.context, &view, (name, self.number), &task.script(&self.job))
+        RemoteCommand::start(
+            self.jobs.context,
+            &view,
+            (name, self.number),
+            &task.script_for(&self.job),
+        )
     }
 
     /// Returns the output of a step that takes no input.
-    pub fn ask(&self, task: Task) -> OpResult<String> {
-        let mut command = self.start(task)?;
+    pub fn ask(&self, task: impl Errand) -> OpResult<String> {
+        let mut command = self.start(&task)?;
         command.end_input();
 
         let mut answer = Vec::new();
@@ -55,15 +70,12 @@ impl<'a> Instance<'a> {
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    pub fn describe(&self) -> OpResult<Server> {
-        Server::parse(&self.ask(Task::Describe)?)
-    }
-
     /// Passes the output of one step to a step in another container.
-    pub fn pipe(&self, export: Task, target: &Instance<'_>, import: Task) -> OpResult {
-        let refused = |reason: String| format!("the new version has failed: {reason}");
-        let mut receiver = target.start(import)?;
-        let mut sender = self.start(export)?;
+    pub fn pipe<T: Errand>(&self, export: T, target: &Instance<'_>, import: T) -> OpResult {
+        let [exporter, importer] = T::PARTIES;
+        let refused = |reason: String| format!("{importer} has failed: {reason}");
+        let mut receiver = target.start(&import)?;
+        let mut sender = self.start(&export)?;
         sender.end_input();
 
         let progress = self.jobs.context.progress();
@@ -83,8 +95,8 @@ impl<'a> Instance<'a> {
             tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
         }
 
-        sender.finish().map_err(|reason| format!("the old version has failed: {reason}"))?;
-        if import == Task::Load && !String::from_utf8_lossy(&tail).contains(DUMP_END) {
+        sender.finish().map_err(|reason| format!("{exporter} has failed: {reason}"))?;
+        if import.needs_whole_dump() && !String::from_utf8_lossy(&tail).contains(DUMP_END) {
             return Err("the dump is incomplete".into());
         }
         receiver.finish().map_err(refused)

@@ -1,0 +1,18 @@
+# The steps of a copy. They follow `databases/mysql.sh`.
+
+dump_without_accounts() {
+    [ "$user" = root ] || { dump; return; }
+    names=$(sql -r --default-character-set=utf8mb4 -e "SELECT schema_name FROM information_schema.schemata
+        WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema') AND schema_name NOT LIKE '#mysql50#%'")
+    [ -n "$names" ] || fail "the server has no database"
+    set --
+    while IFS= read -r name; do set -- "$@" "$name"; done <<END
+$names
+END
+    dump_with --databases "$@"
+}
+
+# Without root's password, the only account is the one that the image creates from the variables.
+dump_accounts() {
+    [ "$user" != root ] || dump_with --flush-privileges --databases mysql
+}
