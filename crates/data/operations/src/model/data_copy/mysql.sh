@@ -1,5 +1,11 @@
 # The steps of a copy. They follow `databases/mysql.sh`.
 
+# A server that a script starts has not got the flag against events. Only root can turn them off.
+settle() {
+    await is_ready
+    sql -e 'SET GLOBAL event_scheduler = OFF' 2>/dev/null || :
+}
+
 dump_without_accounts() {
     [ "$user" = root ] || { dump; return; }
     names=$(sql -r --default-character-set=utf8mb4 -e "SELECT schema_name FROM information_schema.schemata

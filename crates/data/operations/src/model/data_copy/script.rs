@@ -42,7 +42,7 @@ impl Task<'_> {
             Task::Shared(task) => task.script(job),
             Task::PostgresDump => postgres("dump_without_passwords"),
             Task::PostgresRoles => postgres("dump_roles"),
-            Task::MysqlAwait => mysql("await is_ready"),
+            Task::MysqlAwait => mysql("settle"),
             Task::MysqlDump => mysql("dump_without_accounts"),
             Task::MysqlAccounts => mysql("dump_accounts"),
             Task::MysqlLoad => mysql("load"),
