@@ -82,8 +82,8 @@ impl CopyDataArgs {
         let application = self.files.application(&self.to)?;
         let request = DataCopy { source, services: self.scrubs()?, dry_run: false };
 
-        let (file, args) = self.files.select(&self.to)?;
-        scope::enter(&application, Some(&file), &args);
+        let (file, _) = self.files.select(&self.to)?;
+        scope::enter_application((&application, Some(&self.to)), Some(&file), &[]);
         let jobs = ready::connect(&self.connect).await?;
 
         if self.dry_run || !self.yes {
