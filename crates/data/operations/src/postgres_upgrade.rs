@@ -8,8 +8,7 @@
 mod conversion;
 
 use crate::cluster::Jobs;
-use crate::model::postgres_upgrade::{Cutover, Upgrade};
-use crate::model::postgres_upgrade::{is_settled, plan_upgrade};
+use crate::model::postgres_upgrade::{Cutover, Upgrade, is_settled, plan_upgrade};
 use crate::volume_move::wait_for_services;
 use crate::volume_transfer::Reseeder;
 use crate::workbench::drive;
@@ -22,8 +21,8 @@ use synod_client::SessionOptions;
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::operations::Wait;
 use synod_jobs_records::volumes::postgres_major::DatabaseUpgrade;
-use synod_jobs_records::volumes::switch::wake_tasks_of;
 use synod_jobs_records::{ApplicationKeys, VolumeKey};
+use synod_jobs_rules::volumes::switch::wake_tasks_of;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an interrupted attempt's holds may take to expire, and its database to be healthy again.

@@ -8,6 +8,7 @@ pub(crate) use instance::{Errand, Instance};
 use crate::OpResult;
 use crate::cluster::Jobs;
 use crate::model::postgres_upgrade::NextWrite;
+use crate::model::trial::{TrialNeeds, TrialSite, plan_trial};
 use crate::sequence::new_id;
 use crate::transfer::Metered;
 use crate::trial::plan::{temporary_service, with_script, without_patroni};
@@ -21,10 +22,9 @@ use synod_jobs_client::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs_client::now_ms;
 use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::sequence_state::Directory;
-use synod_jobs_records::volumes::trial::{end_trial_jobs, end_trials, is_trial, plan_trial};
+use synod_jobs_records::volumes::trial::{end_trial_jobs, end_trials, is_trial};
 use synod_jobs_records::{
-    CommandCheck, Job, JobSnapshot, JobWrite, StopSettings, TrialNeeds, TrialSite, VolumeId,
-    VolumeKey, volume_label,
+    CommandCheck, Job, JobSnapshot, JobWrite, StopSettings, VolumeId, VolumeKey, volume_label,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -96,11 +96,11 @@ fn stored_content(stored: &[u8]) -> &[u8] {
 }
 
 impl Reach {
-    /// Reads the marks, as they are stored.
-    pub fn of(stored: &[u8]) -> Reach {
-        let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(stored_content(stored));
-        let all = marks.into_iter().flatten().map(|(label, mark)| Reach::new(label, mark));
-        all.max().unwrap_or_default()
+    /// Reads the marks, as they are stored. Returns `None` if they are unreadable.
+    pub fn of(stored: &[u8]) -> Option<Reach> {
+        let marks = synod_facts::if_readable::<BTreeMap<String, Mark>>(stored_content(stored))?;
+        let all = marks.into_iter().map(|(label, mark)| Reach::new(label, mark));
+        Some(all.max().unwrap_or_default())
     }
 
     fn new(label: String, mark: Mark) -> Reach {

@@ -15,8 +15,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_jobs_records::volumes::operations::Scrub;
 use synod_jobs_records::volumes::sequence_state::Directory;
-use synod_jobs_records::volumes::status::volume_bytes;
-use synod_jobs_records::{Job, Script, VolumeKey};
+use synod_jobs_records::{Job, VolumeKey};
+use synod_jobs_rules::volumes::databases::Script;
+use synod_jobs_rules::volumes::status::volume_bytes;
 
 /// Trials and upgrades wait meanwhile.
 const SCRUB_TIMEOUT: Duration = Duration::from_secs(3_600);

@@ -7,7 +7,7 @@ mod tests;
 pub use script::Task;
 
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs_records::volumes::load::{running_instance, volume_condition};
+use synod_jobs_records::volumes::load::running_instance;
 use synod_jobs_records::volumes::operations::{DataCopy, Scrub};
 use synod_jobs_records::volumes::orphans::check_volume_readable;
 use synod_jobs_records::volumes::replicas::sole_primary;
@@ -15,6 +15,7 @@ use synod_jobs_records::volumes::sequence_state::Directory;
 use synod_jobs_records::{
     Database, Job, JobSnapshot, VolumeId, VolumeKey, VolumeMount, VolumeRecord, volume_label,
 };
+use synod_jobs_rules::volumes::load::volume_condition;
 
 /// Words in the names of images whose files have the passwords of their clients.
 const KEEPS_PASSWORDS: [&str; 22] = [

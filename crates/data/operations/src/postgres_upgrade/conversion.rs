@@ -6,7 +6,8 @@ use crate::cluster::Jobs;
 use crate::model::postgres_upgrade::{Server, Task, Upgrade, compare_inventories};
 use crate::workbench::{self, Errand, Instance, Side, Workbench, copy, temporary_postgres};
 use synod_jobs_records::volumes::sequence_state::Directory;
-use synod_jobs_records::{Job, Script, VolumeSwitch};
+use synod_jobs_records::{Job, VolumeSwitch};
+use synod_jobs_rules::volumes::databases::Script;
 
 /// Both temporary servers and the new directory may be on one node.
 const COPIES: u64 = 3;

@@ -4,8 +4,9 @@ use crate::OpResult;
 use crate::cluster::Jobs;
 use crate::volumes::RemoteCommand;
 use synod_jobs_client::exec::FRAME_BYTES_MAX;
+use synod_jobs_records::Job;
 use synod_jobs_records::volumes::load::running_instance;
-use synod_jobs_records::{Job, Script};
+use synod_jobs_rules::volumes::databases::Script;
 
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// The last comment of `pg_dumpall`. A shell without `pipefail` hides that program's exit code.

@@ -2,7 +2,8 @@
 
 use super::Method;
 use crate::model::postgres_upgrade::{self as upgrade, postgres_script};
-use synod_jobs_records::{Database, Job, Script};
+use synod_jobs_records::{Database, Job};
+use synod_jobs_rules::volumes::databases::{Script, script_for};
 
 /// A step in a container of the source, of the target, or of a temporary service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,8 +26,9 @@ impl Task<'_> {
     pub fn script(self, job: &Job) -> Script {
         let postgres =
             |call: &str| postgres_script(job, &[include_str!("postgresql.sh"), call].concat());
-        let mysql =
-            |call: &str| Database::Mysql.script(job, &[include_str!("mysql.sh"), call].concat());
+        let mysql = |call: &str| {
+            script_for(Database::Mysql, job, &[include_str!("mysql.sh"), call].concat())
+        };
 
         match self {
             Task::Scrub(method, text) => {

@@ -19,13 +19,14 @@ use crate::model::releases::{
     Action, Dependency, Deployment, Intent, RunState, Service, unfinished_release,
 };
 use crate::model::state::keys;
+use crate::model::status::overview::application_overviews;
 use crate::{Job, JobChange};
 use std::collections::BTreeSet;
 use synod_client::Change;
 use synod_operations::model::backup::has_kept_running;
 use world::{File, SHOP, TYPO, World, file, secret};
 
-const ROLLBACK: Intent = Intent::Rollback { to: None, keep_secrets: false, widen_access: true };
+const ROLLBACK: Intent = Intent::Rollback { to: None, widen_access: true };
 
 fn deployed(files: &[File]) -> World {
     let mut world = World::new();
@@ -84,7 +85,7 @@ fn rollback_returns_services_schedules_and_routes_and_is_not_undone_by_a_second(
 #[test]
 fn overview_never_offers_the_release_that_was_rolled_back() {
     let offered = |world: &World| {
-        let mut overview = world.view.application_overviews(|name| name == SHOP, false).remove(0);
+        let mut overview = application_overviews(&world.view, |name| name == SHOP, false).remove(0);
         world.with_cluster(|cluster| cluster.offer_rollback(&mut overview));
         (overview.newest_release, overview.rollback_release, overview.rollback.is_empty())
     };
