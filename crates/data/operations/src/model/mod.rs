@@ -4,6 +4,7 @@
 
 pub mod backup;
 pub mod data_copy;
+pub mod fill;
 pub mod flush;
 pub mod moment_copy;
 pub mod postgres_major;

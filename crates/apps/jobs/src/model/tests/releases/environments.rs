@@ -65,7 +65,7 @@ fn rollback_returns_a_variable_to_the_file() {
     let mut world = World::new();
     deploy(&mut world, 1);
     set(&mut world, Some("own"));
-    settle(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: false });
+    settle(&mut world, Intent::Rollback { to: Some(1), widen_access: false });
 
     let notices = deploy(&mut world, 3).notices;
     assert_eq!(mode(&world), Some("file"));
