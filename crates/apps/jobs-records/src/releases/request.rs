@@ -77,6 +77,8 @@ pub struct Deployment {
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     pub commit: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promoted_from: Option<super::Promotion>,
     /// The environment that the application is, if the file declares environments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub environment: Option<super::Environment>,
