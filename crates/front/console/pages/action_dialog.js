@@ -1,7 +1,7 @@
 // @ts-check
 // The dialog of an action: what will happen, the same as a command, and then the progress.
 
-import { error_message, fetch_json, fetch_text, identity, refresh } from "./api.js";
+import { error_message, fetch_json, fetch_text, identity, refresh, Unconfirmed } from "./api.js";
 import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
 import { may } from "./rights.js";
 
@@ -111,13 +111,34 @@ export async function follow(query, report) {
 const shell_quote = (word) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
 
 /**
+ * Returns a field that takes several lines, but gets no line end by accident, which would become a part of a password.
+ * @param {Record<string, string>} attributes
+ * @param {string} value
+ */
+function draw_textarea(attributes, value) {
+  const field = /** @type {HTMLTextAreaElement} */ (make_with("textarea", { enterkeyhint: "done", ...attributes }));
+  field.value = value;
+
+  field.onkeydown = (event) => {
+    if (event.key !== "Enter" || event.shiftKey || event.isComposing || field.value.includes("\n")) return;
+    event.preventDefault();
+    if (!confirm.disabled) form.requestSubmit();
+  };
+  field.oninput = (event) => {
+    const is_pasted = event instanceof InputEvent && event.inputType.startsWith("insertFrom");
+    if (is_pasted && /^[^\n]*\n+$/.test(field.value)) field.value = field.value.replaceAll("\n", "");
+  };
+  return field;
+}
+
+/**
  * @param {Input} input
  * @param {Params} initial
  */
 function draw_input([name, label, details], initial) {
   if (Array.isArray(details)) return make("label", label, make_with("select", { name }, ...details.map(([value, text]) => make_with("option", { value }, text))));
   const plain = { name, autocomplete: "off", autocapitalize: "off", autocorrect: "off", spellcheck: "false", ...details };
-  return make("label", label, details["rows"] ? Object.assign(make_with("textarea", plain), { value: initial[name] ?? "" }) : make_with("input", { value: initial[name] ?? "", ...plain }));
+  return make("label", label, details["rows"] ? draw_textarea(plain, initial[name] ?? "") : make_with("input", { value: initial[name] ?? "", ...plain }));
 }
 
 /**
@@ -164,6 +185,17 @@ export function ask_first(label, effect, act) {
     dialog.close();
     act();
   };
+}
+
+/**
+ * Adds the input that confirms a change of a protected environment.
+ * @param {string} label
+ * @param {Params} initial
+ */
+function ask_for_name(label, initial) {
+  const input = draw_input(["confirm", label, { required: "" }], initial);
+  element("inputs").append(input);
+  input.querySelector("input")?.focus();
 }
 
 /** @param {string[][]} commands */
@@ -255,7 +287,10 @@ async function ask(action, spec, initial, signal) {
     event.preventDefault();
     const sent = { ...params(), request };
     const response = spec.send?.(sent, initial.name) ?? send(action, sent);
-    carry_out(response, spec, params(), signal).catch(complain(signal));
+    carry_out(response, spec, params(), signal).catch((error) => {
+      if (error instanceof Unconfirmed && !signal.aborted && !("confirm" in sent)) return ask_for_name(error.message, initial);
+      complain(signal)(error);
+    });
   };
   put("outcome", "Loading…");
   const inputs = (await spec.inputs?.(initial)) ?? [];

@@ -5,7 +5,7 @@ import { button, define, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
 import { error_message } from "./api.js";
 
-const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again.";
+const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again, unless the application is an environment.";
 
 /** @type {(key: string | undefined, pattern: string, title: string) => import("./action_dialog.js").Input[]} */
 const name_input = (key, pattern, title) => (key ? [] : [["key", "Name", { required: "", pattern, title }]]);
@@ -17,12 +17,12 @@ const list_of = (names) => (names ? names.split(", ") : []);
 const restart_input = (services) => (services ? [["restart", "Apply it", [[services, `Now: restart ${services}`], ["", "Later: restart nothing"]]]] : []);
 
 /** Sets a secret, and restarts the chosen services. @param {import("./action_dialog.js").Params} params */
-async function set_secret({ name, key = "", value = "", restart, request = "" }) {
-  const receipt = await send("set-secret", { name, key, value });
+async function set_secret({ name, key = "", value = "", restart, request = "", confirm = "" }) {
+  const receipt = await send("set-secret", { name, key, value, confirm });
   if (!restart) return receipt;
   const goals = [];
   for (const [i, job] of list_of(restart).entries()) {
-    const { follow } = await send("restart", { name: job, request }).catch((error) => {
+    const { follow } = await send("restart", { name: job, request, confirm }).catch((error) => {
       throw new Error(`The secret is set, but ${list_of(restart).slice(i).join(", ")} may still use the old value: ${error_message(error)}`);
     });
     goals.push(follow?.["jobs"]);
@@ -37,8 +37,8 @@ define({
     label: "Set variable",
     question: ({ name, key }) => `Set ${key ?? "a variable"} of ${name}?`,
     effect: NEW_RELEASE,
-    // The field of a hidden value starts empty, and confirming it so must not blank the variable.
-    inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(key && !value ? { required: "" } : {}) }]],
+    // The field of a hidden value starts empty, and so does that of a name that may exist. Confirming it so must not blank the variable.
+    inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(value ? {} : { required: "" }) }]],
     commands: (params) => [["env", target_of(params), `${params["key"] || "NAME"}=${params["value"] ?? ""}`]],
   },
   "unset-variable": {
@@ -73,7 +73,7 @@ define({
  * @param {string} shown its value, which must not be written back if it is masked
  */
 export function set_variable_button(application, job, key, shown = "") {
-  const value = /\(hidden\)|\*\*\*/.test(shown) ? "" : shown;
+  const value = /\(hidden[:)]|\*\*\*/.test(shown) ? "" : shown;
   return application === "default" ? "" : button("set-variable", job, key ? { application, key, value } : { application }, key ? "Change" : "Add variable");
 }
 

@@ -26,7 +26,28 @@ pub struct Release<Spec = String> {
     pub commit: Option<String>,
     /// The release with which the Compose files are stored.
     pub source: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub promoted_from: Option<Promotion>,
     pub content: Content<Spec>,
+}
+
+impl<Spec> Release<Spec> {
+    /// Says how it came about.
+    pub fn origin(&self) -> String {
+        match &self.promoted_from {
+            Some(Promotion { application, release }) => {
+                format!("promoted from {application} (release {release})")
+            }
+            None => self.kind.to_string(),
+        }
+    }
+}
+
+/// The release whose images a deployment takes, as its submitter states.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Promotion {
+    pub application: String,
+    pub release: u64,
 }
 
 /// How a release came about.
@@ -63,6 +84,10 @@ pub struct Content<Spec> {
     pub routes: BTreeMap<String, Route>,
     /// The version of each secret whose value came with the release, by file.
     pub secrets: BTreeMap<String, i64>,
+    /// By job: the variables that belong to the environment, and override the Compose file. Their values
+    /// are only in the specs, which are sealed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_variables: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A service, a schedule, or a job that runs to completion.
@@ -116,7 +141,12 @@ pub type RouteOptions = serde_json::Map<String, serde_json::Value>;
 
 impl<Spec> Default for Content<Spec> {
     fn default() -> Self {
-        Content { services: Vec::new(), routes: BTreeMap::new(), secrets: BTreeMap::new() }
+        Content {
+            services: Vec::new(),
+            routes: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            own_variables: BTreeMap::new(),
+        }
     }
 }
 
@@ -141,7 +171,13 @@ impl<Spec> Content<Spec> {
             });
         let routes = self.routes.clone();
         let secrets = self.secrets.clone();
-        Ok(Content { services: services.collect::<Result<_, E>>()?, routes, secrets })
+        let own_variables = self.own_variables.clone();
+        Ok(Content {
+            services: services.collect::<Result<_, E>>()?,
+            routes,
+            secrets,
+            own_variables,
+        })
     }
 }
 
@@ -183,6 +219,8 @@ pub struct Target {
     pub overrides: BTreeMap<String, BTreeMap<String, u64>>,
     #[serde(skip_serializing_if = "is_default")]
     pub points: super::RestorePoints,
+    #[serde(skip_serializing_if = "is_default")]
+    pub environment: Option<super::Environment>,
     /// Whether the containers refuse visitors. This ends once all steps of a release have succeeded.
     #[serde(skip_serializing_if = "is_default")]
     pub is_closed: bool,

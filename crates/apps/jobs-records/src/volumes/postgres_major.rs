@@ -5,6 +5,7 @@
 //! - A version that is not known refuses nothing.
 
 use crate::state::snapshot::VolumeTable;
+use crate::volumes::orphans::orphaned_volumes;
 use crate::volumes::sequence_state::Directory;
 use crate::{ImageReference, Job, JobSnapshot, PinnedImage, VolumeId, VolumeMount};
 use serde::{Deserialize, Serialize};
@@ -97,10 +98,22 @@ impl Job {
     }
 }
 
-pub fn misfit(job: &Job, runs: u32, copied: u32) -> String {
+pub fn misfit(view: &JobSnapshot, job: &Job, runs: u32, copied: u32) -> String {
     let service = &job.name;
     let application = job.application_name();
+    let former = job.postgres_mount().and_then(|mount| former_major(&view.volumes, &mount.name));
+    let can_undo = former.is_some_and(|FormerMajor { major, directory, .. }| {
+        *major == copied
+            && orphaned_volumes(view)
+                .any(|(node, id)| node == directory.node && *id == directory.id)
+    });
+
     let way = match copied < runs {
+        true if !can_undo => format!(
+            "put {copied} back in the file, set {MAJOR_VARIABLE}=off in the service's environment, run {}, and \
+             repeat this command. That loses what was written since the upgrade",
+            synod_advice::deploy_application(application).flag("--detach")
+        ),
         true => format!(
             "put {copied} back in the file, run {}, restore, and upgrade again",
             synod_advice::deploy_undo_upgrade(application)
@@ -189,7 +202,7 @@ pub fn check_postgres_orphan(view: &JobSnapshot, orphan: &VolumeId) -> Result<()
             && mount.name == orphan.name
             && runs != former.major
         {
-            return Err(misfit(&stored.record.job, runs, former.major));
+            return Err(misfit(view, &stored.record.job, runs, former.major));
         }
     }
     Ok(())

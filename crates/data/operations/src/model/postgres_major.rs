@@ -27,7 +27,7 @@ pub fn check_postgres_copy(
 
     let live = postgres_data(view, &job.name).map(|(major, _)| major);
     match live.into_iter().chain(job.postgres_major()).find(|runs| *runs != copied) {
-        Some(runs) => Err(misfit(job, runs, copied)),
+        Some(runs) => Err(misfit(view, job, runs, copied)),
         None => Ok(()),
     }
 }
@@ -38,7 +38,18 @@ pub fn check_postgres_archive(view: &JobSnapshot, job: &Job, archived: u32) -> R
     let verified =
         |(_, mount): &(u32, &VolumeMount)| former_major(&view.volumes, &mount.name).is_some();
     match postgres_data(view, &job.name).filter(verified) {
-        Some((runs, _)) if runs != archived => Err(misfit(job, runs, archived)),
+        Some((runs, _)) if runs != archived => Err(misfit(view, job, runs, archived)),
         _ => Ok(()),
     }
+}
+
+/// Returns the volume of a database that has been upgraded since a backup, whose files it cannot read.
+pub fn upgraded_since<'a>(
+    view: &'a JobSnapshot,
+    saved: &JobSnapshot,
+    service: &str,
+) -> Option<&'a VolumeMount> {
+    let (runs, mount) = postgres_data(view, service)?;
+    let (copied, earlier) = postgres_data(saved, service)?;
+    (copied < runs && earlier.name == mount.name).then_some(mount)
 }

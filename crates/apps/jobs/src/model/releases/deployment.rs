@@ -9,12 +9,17 @@ use crate::{Job, JobError};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs_placement::validate_name;
 
 fn invalid<T>(reason: String) -> Result<T, JobError> {
     Err(JobError::Invalid(reason))
 }
 
 fn check_services(application: &str, deployment: &Deployment) -> Result<(), JobError> {
+    if let Some(origin) = &deployment.promoted_from {
+        validate_name("application", &origin.application).map_err(JobError::Invalid)?;
+    }
+
     let mut earlier = BTreeSet::new();
     for Service { job, spec, depends_on, .. } in &deployment.services {
         if let Some(spec) = spec {
@@ -56,7 +61,7 @@ fn after_dependencies(mut services: Vec<Service<Job>>) -> Vec<Service<Job>> {
 
 impl Draft<'_> {
     /// Starts a release that changes the `selected` jobs, and carries on with the running release.
-    fn following(
+    pub(super) fn following(
         &self,
         kind: ReleaseKind,
         content: Content<Job>,
@@ -77,6 +82,7 @@ impl Draft<'_> {
             replaced_volumes: Vec::new(),
             commit: self.latest.as_ref().and_then(|latest| latest.commit.clone()),
             source: self.latest.as_ref().and_then(|latest| latest.source),
+            promoted_from: None,
             has_own_source: false,
             undoes_failure: self.running().is_some_and(|run| run.undoes_failure),
             checks_room: false,
@@ -88,6 +94,7 @@ impl Draft<'_> {
     pub fn deployment(&mut self, deployment: &Deployment) -> Result<Wanted, JobError> {
         let application = self.archive.application;
         check_services(application, deployment)?;
+        self.enter_environment(deployment)?;
         self.target.points.settings = deployment.restore_points.clone();
         self.target
             .points
@@ -132,6 +139,7 @@ impl Draft<'_> {
             }
         }
         self.keep_stopped_services(deployment, &current, &mut content);
+        self.keep_own_variables(&mut content, &current, &selected);
 
         let kept = || content.services.iter().filter(|service| !selected.contains(&service.job));
         let is_mounted = |file: &String| {
@@ -181,6 +189,7 @@ impl Draft<'_> {
             route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
             replaced_volumes: deployment.replaced_volumes.clone(),
             commit: deployment.commit.clone(),
+            promoted_from: deployment.promoted_from.clone(),
             source: None,
             has_own_source: !deployment.source.is_empty(),
             undoes_failure: deployment.undoes_failure,
@@ -252,8 +261,9 @@ impl Draft<'_> {
     ) -> Result<(), JobError> {
         let mut file = name.to_owned();
         let mut advice = synod_advice::file_set_secret(name);
+        let is_own = self.target.environment.as_ref().is_some_and(|one| one.has_own_secret(name));
         if !name.contains('/')
-            && matches!((self.versions.read)(name), Ok(None) | Err(JobError::Denied(_)))
+            && (is_own || matches!((self.versions.read)(name), Ok(None) | Err(JobError::Denied(_))))
         {
             (file, advice) =
                 (secret_file(self.archive.application, name), synod_advice::secret_set(name));
@@ -386,6 +396,14 @@ impl Draft<'_> {
             }
         }
         spec.validate().map_err(JobError::Invalid)?;
+
+        if self.target.environment.is_some() && !variables.is_empty() {
+            content
+                .own_variables
+                .entry(job.to_owned())
+                .or_default()
+                .extend(variables.keys().cloned());
+        }
         Ok(self.following(ReleaseKind::Variables(job.to_owned()), content, [job.to_owned()].into()))
     }
 }

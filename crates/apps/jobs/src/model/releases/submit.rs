@@ -2,6 +2,7 @@
 
 use super::archive::{BYTES_MAX, CHANGES_MAX};
 use super::data_return::TRIAL_ID;
+use super::environments::inherit_own_variables;
 use super::probes::Verification;
 use super::progress::has_completed;
 use super::record::{fingerprint, guarded, put_target};
@@ -38,6 +39,7 @@ pub(super) struct Wanted {
     /// [`super::Deployment::replaced_volumes`].
     pub replaced_volumes: Vec<String>,
     pub commit: Option<String>,
+    pub promoted_from: Option<synod_jobs_records::releases::Promotion>,
     /// The release that has its Compose files, unless they come with the request.
     pub source: Option<u64>,
     pub has_own_source: bool,
@@ -127,6 +129,7 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
+            Intent::ResetVariables { job, names } => Some(self.reset_variables(job, names)?),
             Intent::Rollback { to, widen_access } => {
                 let wanted = self.rollback(*to, *widen_access)?;
                 if let Some(Wanted { kind: ReleaseKind::Rollback(goal), .. }) = &wanted {
@@ -208,6 +211,12 @@ impl<'a> Draft<'a> {
                 if content.service(&route.service).is_some() {
                     content.routes.entry(name).or_insert(route);
                 }
+            }
+
+            // The service of a failed release may have returned to the file's value.
+            content.own_variables = settled.own_variables;
+            if let Some(latest) = &self.latest {
+                inherit_own_variables(&mut content, &latest.content);
             }
         }
         Ok(content)
@@ -383,11 +392,12 @@ impl<'a> Draft<'a> {
             .transpose()?;
         number += u64::from(observed.is_some());
 
-        let is_risky = self.is_risky(&wanted, &steps)?;
+        let risk = self.risk(&wanted, &steps)?;
         let spared = self.spared_volumes(&wanted, &steps)?;
+        self.announce_remedy(&wanted, risk.is_some())?;
         self.retire_runs(number, observed);
-        if is_risky {
-            self.plan_point(number, skips_point, spared);
+        if let Some(risk) = risk {
+            self.plan_point(number, risk, skips_point, spared);
         }
 
         let view = self.cluster.jobs;
@@ -395,7 +405,7 @@ impl<'a> Draft<'a> {
             view.record(job).is_some_and(|live| live.stopped || content.service(job).is_none())
         });
         self.target.dropped.extend(wanted.stop.iter().cloned());
-        let Wanted { kind, commit, has_own_source, takes_over, .. } = wanted;
+        let Wanted { kind, commit, promoted_from, has_own_source, takes_over, .. } = wanted;
         let returns_to = if let ReleaseKind::Rollback(to) = kind { to } else { None };
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
@@ -409,6 +419,7 @@ impl<'a> Draft<'a> {
             at_ms,
             commit,
             source,
+            promoted_from,
             content,
         }));
         let undoes_failure = wanted.undoes_failure && self.target.last_success().is_some();
@@ -466,8 +477,16 @@ impl<'a> Draft<'a> {
         let content = self.archive.store_specs(&content, specs)?;
         let at_ms = self.cluster.now_ms;
         let kind = ReleaseKind::Observed;
-        let release =
-            Release { number, kind, user: None, at_ms, commit: None, source: None, content };
+        let release = Release {
+            number,
+            kind,
+            user: None,
+            at_ms,
+            commit: None,
+            source: None,
+            promoted_from: None,
+            content,
+        };
         self.txn.changes.push(self.archive.put(&release));
         Ok(Outcome { number, state: RunState::Succeeded, error: String::new(), completed })
     }
