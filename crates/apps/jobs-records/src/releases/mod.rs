@@ -5,6 +5,7 @@ pub mod archive;
 pub mod closed_ports;
 pub mod data_return;
 pub mod environment;
+pub mod first_start;
 pub mod migrations;
 pub mod passwords;
 pub mod points;
@@ -38,8 +39,8 @@ pub use progress::{
 };
 pub use record::hash;
 pub use record::{
-    Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
-    Run, RunKind, RunState, Service, Step, StepState, Target,
+    Action, Content, Dependency, FailureAction, Outcome, Promotion, Release, ReleaseKind, Route,
+    RouteOptions, Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,

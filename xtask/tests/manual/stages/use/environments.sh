@@ -6,5 +6,6 @@ eventually synod status --ready
 eventually 'synod user list | grep root'
 ## sample: protected: true
 ## sample: .github/workflows/preview.yml
+## sample: scrub:
 ## after: synod credential create
 synod credential list | grep github
