@@ -163,7 +163,9 @@ impl World {
     /// Checks the reason as soon as a standby is not armed, because the machine may die at any moment.
     pub fn watch_protection(&mut self, passed_ms: u64) -> Checked {
         let view = &self.store.view;
-        let Some(volume) = view.volumes.get(&data()) else { return Ok(()) };
+        let Some(volume) = view.volumes.get(&data()).filter(|_| view.jobs.contains_key(WEB)) else {
+            return Ok(());
+        };
         let home = &self.machines[&volume.record.node];
 
         let mut instances = home.processes.values().filter(|process| process.job == WEB);
