@@ -5,7 +5,7 @@ mod what_if;
 
 use crate::model::scheduling::decide::decide;
 use crate::model::scheduling::rebalance::{
-    MoveReason, SETTLE_MS, crowded_services, rebalance, withdraw_failed_move,
+    SETTLE_MS, crowded_services, rebalance, withdraw_failed_move,
 };
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -16,6 +16,7 @@ use crate::{
 };
 use synod_base::Rng;
 use synod_client::Change;
+use synod_jobs_placement::MoveReason;
 use synod_jobs_rules::rebalance::next_move;
 
 const MIB: u64 = 1 << 20;
