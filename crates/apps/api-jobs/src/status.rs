@@ -36,7 +36,7 @@ use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
 use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions, without_volumes};
 use synod_jobs_rules::standby::status::{StandbyStatus, standby_copy, standby_statuses};
 use synod_jobs_rules::status::totals::{JobTotals, job_totals};
-use synod_jobs_rules::volumes::status::{VolumeUsage, self, volume_usages};
+use synod_jobs_rules::volumes::status::{self, VolumeUsage, volume_usages};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};

@@ -45,12 +45,16 @@ pub struct TopArgs {
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
     every: f64,
     #[command(flatten)]
+    environment: crate::job::EnvironmentFlag,
+    #[command(flatten)]
     connect: ConnectArgs,
 }
 
 impl TopArgs {
     pub(crate) async fn run(mut self) -> CliResult {
-        self.service = self.service.as_deref().map(crate::job::full_name);
+        let job =
+            self.service.as_deref().map(|name| crate::job::full_name(name, &self.environment));
+        self.service = job.transpose()?;
         if !(0.1..=3_600.0).contains(&self.every) {
             return Err("--every must be between 0.1 and 3600 seconds".into());
         }
