@@ -84,7 +84,7 @@ def shop() -> None:
     Path(".env.staging").write_text("PASSWORD=test\nCOLOUR=blue\n")
     write_file()
     push_box(REGISTRY, key_pair(), "1")
-    synod("deploy")
+    synod("deploy", "--env", "production")
     refused("shop-staging has no release", "promote", "staging", "production")
     push_box(REGISTRY, key_pair(), "2")
     synod("deploy", "--env", "staging")
@@ -112,7 +112,7 @@ def promoted() -> None:
     said = succeeds(*promote, OWNER)
     assert "shop-db: unchanged" in said and "differs" not in said, said
     assert inside("shop-web", "echo $RELEASE $COLOUR") == "2 red"
-    assert "promoted from shop-staging (release 1)" in synod("release", "list")
+    assert "promoted from shop-staging (release 1)" in synod("release", "list", "--env", "production")
     assert "promoted from shop-staging" in synod("history")
 
     write_file(extra=box(IDLE, image="box:1", pull_policy="never"))
@@ -232,7 +232,9 @@ def test() -> None:
     os.environ.update(SYNOD_BACKUP_AFTER_RELEASE_S="0", SYNOD_BACKUP_TRIAL_SCHEDULE="off", SYNOD_MIN_HEALTHY_TIME="0s")
     MACHINES.extend(start_cluster(1, "--jobs", "--job-offer=cores=8,memory=8GiB", *backups))
 
+    # The node runs operations as the user in its environment.
     enable_passwords()
+    MACHINES[0].crash()
     for team, applications in (("owner", ["shop", "shop-staging"]), ("tester", ["shop-staging"])):
         add_team(team)
         for application in applications:
