@@ -5,6 +5,7 @@
 ##   needs: peers/postgres18-env
 ## test: staging_gets_scrubbed_data_of_mysql mysql
 ##   needs: peers/mysql-env
+## test: staging_gets_scrubbed_data_of_patroni patroni
 
 import json
 import os
@@ -13,12 +14,17 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
+from reference.push import Registry
+
 from scenarios.data.first_start import MYSQL, POSTGRES, push
-from scenarios.harness.base import SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.data.major_images import push_version
+from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, check, push_box
 from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.judge import build_images
 from scenarios.harness.users import add_team, enable_passwords
 
+[PATRONI] = build_images("patroni")
 MACHINES: list[Machine] = []
 REGISTRY = "127.0.0.1:9000"
 ENVIRONMENTS = {"environments": {"production": {}, "staging": {}}}
@@ -166,7 +172,7 @@ def failed() -> None:
     [operation] = re.findall(r"synod backup operations (\w+) --cancel", said)
     seen = attempt("backup", "operations", operation, "--output=json", TESTER)[1]
     assert "data_copy" in seen and "real.test" not in seen and "mail::int" not in seen, seen
-    assert "real.test" not in Path("n1.log").read_text()
+    assert "customer1@" not in Path("n1.log").read_text()
 
 
 def begin_copy(log: str) -> tuple[subprocess.Popen[bytes], str, str]:
@@ -226,6 +232,27 @@ def mysql() -> None:
     assert inside("blog-staging-db", f"grep -rl @real.test {MYSQL.volume}; :") == ""
 
 
+def patroni() -> None:
+    """Each environment has one replica, whose election and archive start anew with the copy."""
+    template = (ROOT / "deploy/postgres.yaml").read_text().replace("replicas: 3", "replicas: 1")
+    Path("postgres.yaml").write_text(template.replace("      etcd: true\n", f"      etcd: true\n      scrub: {json.dumps(SCRUB)}\n"))
+    Path("compose.yaml").write_text(json.dumps({"name": "wiki", "include": ["postgres.yaml"], "x-synod": ENVIRONMENTS}))
+    for environment, application, file in (("production", "wiki", ".env"), ("staging", "wiki-staging", ".env.staging")):
+        push_version(Registry(REGISTRY, *key_pair()), PATRONI, f"{application}/postgres-patroni", 15)
+        Path(file).write_text(f"POSTGRES_PASSWORD={environment}\nPOSTGRES_DB=shop\nPOSTGRES_MAJOR=15\n")
+        synod("deploy", "--env", environment, "--no-build")
+    sql("wiki", "CREATE TABLE people AS SELECT 1 AS id, 'customer@real.test' AS mail")
+
+    print(succeeds(*COPY, "--yes"))
+    login = "PGPASSWORD=staging psql -h 127.0.0.1 -XAtc"
+    assert inside("wiki-staging-db", f"{login} 'SELECT mail, pg_is_in_recovery() FROM people'") == "1@example.com|f"
+    assert sql("wiki", "SELECT mail FROM people") == "customer@real.test"
+
+    identity = "SELECT system_identifier FROM pg_control_system()"
+    assert sql("wiki", identity) != sql("wiki-staging", identity)
+    wait_for("the archive", lambda: sql("wiki-staging", "SELECT pg_switch_wal() IS NULL OR archived_count > 0 FROM pg_stat_archiver") == "t", 60)
+
+
 def test() -> None:
     synod("backup", "key", "backup.key")
     backups = [f"--backup-to={Path('backups').resolve()}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
@@ -239,7 +266,7 @@ def test() -> None:
         add_team(team)
         for application in applications:
             synod("role", "grant-application", team, application, "--image=postgres", "--image=box")
-    run_cases(promoted, scrubbed, failed, interrupted, mysql)
+    run_cases(promoted, scrubbed, failed, interrupted, mysql, patroni)
 
 
 main(test)
