@@ -134,13 +134,16 @@ def leftovers() -> None:
     has_succeeded, said = attempt("volume", "prune")
     assert not has_succeeded and "pass --yes" in said and orphans() == 2, said
 
+    assert "deleted 2 orphans" in succeeds("volume", "prune", "--yes", "wiki_data") and orphans() == 0
+
     # After this switch, the data that was in use is newer than the volume.
-    _, earlier = objects("volume", "prune", "wiki_data", "--dry-run")
+    succeeds("volume", "restore", "wiki_data", "--replace")
+    [earlier] = wait_for("the orphan", lambda: objects("volume", "prune", "wiki_data", "--dry-run"))
     succeeds("volume", "adopt", "n1", "wiki_data", f"--created={earlier['created_ms']}", "--replace")
     wait_for("the displaced data", lambda: "keep: it is newer" in succeeds("volume", "prune", "wiki_data", "--dry-run"))
     print(succeeds("volume", "prune", "wiki_data", "--yes"))
-    assert orphans() >= 1
-    succeeds("volume", "prune", "wiki_data", "--all", "--yes")
+    assert orphans() == 1
+    wait_for("the old instance to let go", lambda: succeeds("volume", "prune", "wiki_data", "--all", "--yes"))
     assert orphans() == 0
     wait_for("the data", lambda: inside("web", "cat", "/data/schema") == "1\n")
 
@@ -169,7 +172,7 @@ def console() -> None:
             page.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", code="Enter", windowsVirtualKeyCode=13, text="\r")
 
         page.call("Page.navigate", url="http://127.0.0.1:2379/console#applications/site?tab=settings")
-        change = "[...document.querySelectorAll('button[data-action=set-variable]')].find((one) => one.textContent === 'Change')"
+        change = "[...document.querySelectorAll('button[data-action=set-variable]')].find((one) => one.textContent.startsWith('Change'))"
         wait_for("the button", lambda: page.run(f"Boolean({change})"))
         page.run(f"{change}.click()")
         wait_for("the field", lambda: page.run("document.activeElement.name === 'value'"))
