@@ -16,7 +16,7 @@ use super::record::fingerprint;
 use super::submit::{Draft, Wanted};
 use super::{Action, ReleaseKind, Run, RunState, Step, StepState, Target};
 use crate::model::services::rollout::HEALTHY_DEADLINE_MS;
-use crate::{Job, JobError, JobSnapshot};
+use crate::{Job, JobError, JobRecord, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_formats::format_timestamp;
 
@@ -122,7 +122,19 @@ impl Draft<'_> {
     }
 
     fn risk_of(&self, step: &Step, spec: &Job) -> Result<Risk, JobError> {
-        let Some(live) = self.live(&step.job).filter(|_| step.action == Action::Update) else {
+        // An unchanged job runs again after its dependency's update. On other data, it has real work.
+        let has_run_on_this_data = |live: &&JobRecord| {
+            let mut records = self.cluster.jobs.volumes.values().map(|stored| &stored.record);
+            !live.stopped
+                && !records.any(|volume| {
+                    volume.application_name() == self.archive.application
+                        && volume.replaced_ms > live.submitted_ms
+                })
+        };
+        let is_repeated = matches!(step.action, Action::Update | Action::Start);
+        let Some(live) =
+            self.live(&step.job).filter(|live| is_repeated && has_run_on_this_data(live))
+        else {
             return Ok(Risk::Code);
         };
 
