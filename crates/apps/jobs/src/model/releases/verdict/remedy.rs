@@ -69,6 +69,18 @@ fn obstacle_between(target: &Target, old: &Content<Job>, new: &Content<Job>) -> 
     changed(old, new).next().is_none().then(|| "it changes no service".to_owned())
 }
 
+/// Returns a change since a release that its rollback would undo. A rollback keeps the services' sizes.
+fn later_change(cluster: Cluster<'_>, released: &Content<Job>) -> Option<String> {
+    let mut lasting = released.services.iter().filter(|service| service.spec.is_lasting());
+    lasting.find_map(|Service { job, spec, .. }| {
+        match cluster.jobs.record(job).filter(|live| !live.stopped) {
+            Some(live) if spec.to_stored().has_instances_of(&live.job.to_stored()) => None,
+            Some(_) => Some(format!("{job} has been changed since")),
+            None => Some(format!("{job} is stopped, and a rollback would start it")),
+        }
+    })
+}
+
 /// Returns why Synod does not roll back the newest release of an application.
 pub(super) fn obstacle_to_rollback(
     cluster: Cluster<'_>,
@@ -97,7 +109,8 @@ pub(super) fn obstacle_to_rollback(
 
     Ok(obstacle_between(target, &old, &new)
         .or_else(|| may_have_migrated.then(|| MAY_MIGRATE.into()))
-        .or_else(|| withdrawn.map(|job| lacks_remedy(job))))
+        .or_else(|| withdrawn.map(|job| lacks_remedy(job)))
+        .or_else(|| later_change(cluster, &new)))
 }
 
 impl Draft<'_> {

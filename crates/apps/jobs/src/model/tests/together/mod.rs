@@ -108,6 +108,8 @@ fn rare_stories() {
         "other-death 4 restart-db 5 rollback",
         "move 2 standby-maintenance",
         "move 5 standby-maintenance",
+        "worse-release 12 patch",
+        "worse-release 17 stop",
     ] {
         beginning.clone().play_to_end(story).expect(story);
     }
