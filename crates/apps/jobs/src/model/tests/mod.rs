@@ -18,7 +18,11 @@ mod standby;
 mod together;
 mod volume;
 
+fn is_short() -> bool {
+    std::env::var_os("TEST_SHORT").is_some()
+}
+
 /// Returns the number of seeds for a random search, which `TEST_SHORT` halves.
 pub(crate) fn seed_count(full: u64) -> u64 {
-    if std::env::var_os("TEST_SHORT").is_some() { full / 2 } else { full }
+    if is_short() { full / 2 } else { full }
 }

@@ -407,7 +407,9 @@ impl World {
                 !is_running
             }
             Ending::Returned => is_running && !self.is_serving(APP, 0),
-            Ending::Undecided | Ending::Elsewhere | Ending::Stopped => self.docker.is_meddled,
+            // A release may open the application just before the command stops it for a lost node.
+            Ending::Undecided | Ending::Stopped => self.docker.is_meddled || !self.blog().is_closed,
+            Ending::Elsewhere => self.docker.is_meddled,
             Ending::Occupied => self.docker.is_meddled || self.is_copy_replaced(),
             Ending::NodeDown => !self.store.view.offers.contains_key(&self.posts_node()),
             Ending::Unfinished => self.store.view.targets[BLOG].record.is_active(),

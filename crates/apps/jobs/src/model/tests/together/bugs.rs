@@ -102,7 +102,7 @@ fn bugs_of_remedies_and_adoptions_are_found() {
         (Bug::AlwaysResumesDocker, "adopt", "kill-adoption", Rule::OneWriter),
     ] {
         let mut search = Search::default();
-        search.overlap(&beginning.with_bug(bug), &named(first), &named(second));
+        search.overlap(&beginning.with_bug(bug), &named(first), &named(second), 1);
 
         let is_found = search.failures.iter().any(|(_, found)| found.rule == rule);
         assert!(is_found, "{bug:?}: {:?}", search.failures);
@@ -118,10 +118,13 @@ fn planted_bugs_are_found() {
     {
         let mut search = Search::default();
         synod_base::plant(bug);
-        search.pairs(&beginning, &super::searches::paired(), 0, 29);
+        let is_found = (0..29).any(|part| {
+            search.pairs(&beginning, &super::searches::paired(), part, 29);
+            search.failures.iter().any(|(_, found)| found.rule == Rule::TrueReason)
+        });
         synod_base::plant("");
 
         println!("{bug}: {:?}", search.failures);
-        assert!(search.failures.iter().any(|(_, found)| found.rule == Rule::TrueReason), "{bug}");
+        assert!(is_found, "{bug}");
     }
 }

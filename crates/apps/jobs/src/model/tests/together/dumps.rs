@@ -372,7 +372,7 @@ fn simulate(seed: u64) -> Checked<u32> {
 #[test]
 fn no_sequence_loses_the_last_copy_or_serves_older_data_unannounced() {
     let check = |seed| simulate(seed).unwrap_or_else(|found| panic!("{seed}: {found:?}"));
-    let loads: u32 = (0..seed_count(100)).map(check).sum();
+    let loads: u32 = (0..seed_count(120)).map(check).sum();
     assert!(loads > 100, "the sequences have only {loads} loads");
 }
 

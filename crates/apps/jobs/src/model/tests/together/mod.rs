@@ -29,7 +29,7 @@ mod upgrade;
 pub(super) mod world;
 
 use operations::{Class, OPERATIONS, named};
-use story::{Moment, Search};
+use story::{Moment, Search, stride};
 use world::World;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,7 +93,7 @@ fn rebalancing_overlaps_with_every_operation() {
     assert_eq!(std::collections::BTreeSet::from_iter(nodes.map(|key| &key.0)).len(), 3);
 
     let mut search = Search::default();
-    search.overlap(&Moment::beginning(), &named("crowd"), &searches::paired());
+    search.overlap(&Moment::beginning(), &named("crowd"), &searches::paired(), stride(2));
     search.assert_passed();
 }
 
@@ -110,6 +110,7 @@ fn rare_stories() {
         "move 5 standby-maintenance",
         "worse-release 12 patch",
         "worse-release 17 stop",
+        "upgrade-db 1 worse-release",
     ] {
         beginning.clone().play_to_end(story).expect(story);
     }

@@ -1,7 +1,7 @@
 //! The long searches, which the quick level leaves out.
 
 use super::operations::{Class, OPERATIONS, Operation, named};
-use super::story::{Moment, Search};
+use super::story::{Moment, Search, stride};
 use crate::model::tests::seed_count;
 
 /// What surrounds a failover. Machines return often, so that a story has several.
@@ -16,12 +16,9 @@ pub fn paired() -> Vec<&'static Operation> {
     OPERATIONS.iter().filter(|operation| operation.class != Class::Variant).collect()
 }
 
-/// With `TEST_SHORT`, each half plays every second of its stories.
 fn pairs(half: usize) {
-    let parts = 4 / seed_count(2) as usize;
-
     let mut search = Search::default();
-    search.pairs(&Moment::beginning(), &paired(), half, parts);
+    search.pairs(&Moment::beginning(), &paired(), half * stride(4), 2 * stride(4));
     search.assert_passed();
 }
 
@@ -53,7 +50,7 @@ fn people_interfere_with_remedies_and_adoptions() {
         ("adopt failed-adoption", "kill-adoption start-docker deploy-blog stop-blog"),
         ("failed-adoption", "cut"),
     ] {
-        search.overlap(&beginning, &named(firsts), &named(seconds));
+        search.overlap(&beginning, &named(firsts), &named(seconds), stride(2));
     }
     search.assert_passed();
 }

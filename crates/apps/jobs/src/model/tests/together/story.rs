@@ -5,12 +5,18 @@ use super::bugs::Bug;
 use super::operations::{Operation, named};
 use super::world::World;
 use super::{Checked, Rule, Violation};
+use crate::model::tests::is_short;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use synod_base::Rng;
 
 const FAILURES_SHOWN: usize = 20;
 /// An operation with more ticks does not end, which its own story reports.
 const TICKS_MAX: u64 = 100;
+
+/// Returns of how many stories a search plays one: `short` with `TEST_SHORT`, and otherwise 1.
+pub fn stride(short: usize) -> usize {
+    if is_short() { short } else { 1 }
+}
 
 impl World {
     pub fn play(&mut self, story: &str) -> Checked {
@@ -99,11 +105,20 @@ impl Search {
         });
     }
 
-    /// Starts each of `seconds` at each step of each of `firsts`.
-    pub fn overlap(&mut self, from: &Moment, firsts: &[&Operation], seconds: &[&Operation]) {
+    /// Starts each of `seconds` at every `stride`-th step of each of `firsts`.
+    pub fn overlap(
+        &mut self,
+        from: &Moment,
+        firsts: &[&Operation],
+        seconds: &[&Operation],
+        stride: usize,
+    ) {
         for first in firsts {
-            for moment in self.steps(from, first) {
-                seconds.iter().for_each(|second| self.finish(&moment, second));
+            let moments = self.steps(from, first);
+            for (number, second) in seconds.iter().enumerate() {
+                for moment in moments.iter().skip(number % stride).step_by(stride) {
+                    self.finish(moment, second);
+                }
             }
         }
     }
