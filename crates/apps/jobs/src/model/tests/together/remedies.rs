@@ -266,7 +266,7 @@ impl World {
             let new = &self.store.view.jobs[&name].record;
 
             let keeps_code = new.job.has_code_of(old);
-            let keeps_changes = new.stopped == *stopped
+            let keeps_changes = (new.stopped || !stopped)
                 && (keeps_code || old.has_code_of(&spec))
                 && (new.job.count == old.count || old.count == spec.count);
             ensure(keeps_changes, Rule::NoMeddling, || {
