@@ -82,9 +82,20 @@ def assert_staging_is_unchanged() -> None:
     assert sql("shop-staging", "SELECT count(*) FROM marker") == "1"
 
 
+def add_teams() -> None:
+    # The node runs operations as the user in its environment.
+    enable_passwords()
+    MACHINES[0].crash()
+    for team, applications in (("owner", ["shop", "shop-staging"]), ("tester", ["shop-staging"])):
+        add_team(team)
+        for application in applications:
+            synod("role", "grant-application", team, application, "--image=postgres", "--image=box")
+
+
 @cache
 def shop() -> None:
     """Deploys both environments. Staging has the second build of the image, and the tag names the third."""
+    add_teams()
     push(POSTGRES)
     Path(".env").write_text("PASSWORD=live\nCOLOUR=red\n")
     Path(".env.staging").write_text("PASSWORD=test\nCOLOUR=blue\n")
@@ -259,14 +270,8 @@ def test() -> None:
     os.environ.update(SYNOD_BACKUP_AFTER_RELEASE_S="0", SYNOD_BACKUP_TRIAL_SCHEDULE="off", SYNOD_MIN_HEALTHY_TIME="0s")
     MACHINES.extend(start_cluster(1, "--jobs", "--job-offer=cores=8,memory=8GiB", *backups))
 
-    # The node runs operations as the user in its environment.
-    enable_passwords()
-    MACHINES[0].crash()
-    for team, applications in (("owner", ["shop", "shop-staging"]), ("tester", ["shop-staging"])):
-        add_team(team)
-        for application in applications:
-            synod("role", "grant-application", team, application, "--image=postgres", "--image=box")
-    run_cases(promoted, scrubbed, failed, interrupted, mysql, patroni)
+    # Without a cluster file, Patroni gets its keys only until there are users.
+    run_cases(patroni, mysql, promoted, scrubbed, failed, interrupted)
 
 
 main(test)
