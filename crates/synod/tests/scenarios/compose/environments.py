@@ -27,7 +27,7 @@ name: shop
 x-synod:
   environments:
     production: {{ protected: true }}
-    staging: {{}}
+    staging: {{ protected: "${{PROTECTED:-false}}" }}
     pr-*: {{ expires: "${{LIFETIME:-{PREVIEW_LIFETIME_S}s}}" }}
 services:
   web:
@@ -174,9 +174,9 @@ def at_terminal(answer: str, *args: str, delay_s: float = 0, **variables: str) -
     return status
 
 
-def credential(name: str, pattern: str) -> dict[str, str]:
+def credential(name: str, pattern: str, option: str) -> dict[str, str]:
     synod("role", "add", name)
-    synod("role", "grant-application", name, pattern, "--image=box", "--host=shop.example")
+    synod("role", "grant-application", name, pattern, "--image=box", option)
     synod("user", "add", name, "--no-password")
     synod("user", "grant-role", name, name)
     return {"SYNOD_CREDENTIAL": synod("credential", "create", name, f"--for={name}").strip(), "SYNOD_CLUSTER_FILE": ""}
@@ -184,13 +184,11 @@ def credential(name: str, pattern: str) -> dict[str, str]:
 
 def protect(cluster: Cluster) -> None:
     refusal = "shop is the protected environment production"
-    by_pattern = credential("previews", "sho*")
     with untouched("shop"):
-        for command in ("deploy", "stop", "restart", "rollback", "scale web=2", "env web A=1", "secret set A=1", "application remove --yes"):
+        for command in ("deploy", "stop", "restart", "rollback", "scale web=1", "env web A=1", "secret set A=1", "application remove --yes"):
             fails(refusal, *command.split(), "--env", "production")
         for command in ("job stop shop-web", "stop -p shop --confirm staging", "route remove shop.example", "run shop/web true"):
             fails(refusal, *command.split())
-        fails(refusal, "restart", "shop/web", **by_pattern)
         said("deploy", "--env", "production", "--dry-run")
 
         status, body = cluster.request(cluster.certificate("root"), "/synod/v1/job/stop", {"name": "shop-web"})
@@ -203,10 +201,18 @@ def protect(cluster: Cluster) -> None:
     # The answer takes longer than the command's timeout.
     assert at_terminal("production", "scale", "web=1", "--env", "production", "--timeout=4", delay_s=5) == 0
 
-    by_name = credential("ci", "shop")
+    by_name = credential("ci", "shop", "--host=shop.example")
     said("deploy", "--env", "production", **by_name)
     assert at_terminal("no", "stop", "--env", "production", **by_name) == 1
     assert page("shop") == "production plain"
+
+
+def protect_staging() -> None:
+    said("deploy", "--env", "staging", PROTECTED="true")
+    fails("protected environment staging", "restart", "shop-staging/web", **credential("previews", "shop-*", "--inherit"))
+    fails("protected environment staging", "deploy", "--env", "staging")
+    assert "shop-staging is no longer protected" in said("deploy", "--env", "staging", "--confirm", "staging")
+    synod("role", "delete", "previews")
 
 
 def keep_variables(cluster: Cluster) -> None:
@@ -251,7 +257,7 @@ def paste_advice(own: str, other: str) -> None:
         line = command.replace("PROFILE", "tools").replace("secret set ", "secret set A=1 ", "NAME" not in command)
         line = line.replace("synod ", f"timeout {20 * SCALE} {SYNOD} ", 1) + f" --confirm {own}"
         done = subprocess.run(["sh", "-c", line], env=os.environ | {"SYNOD_ENV": other}, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-        if "mean different applications" in done.stderr:
+        if re.search("mean different applications|is not the environment", done.stderr):
             done = subprocess.run(["sh", "-c", line], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
         # Status 2 is a usage error. A change of a protected environment that was not confirmed would hide in the history.
@@ -285,6 +291,7 @@ def test() -> None:
     with untouched("shop"), untouched("shop-staging"):
         refuse_leaks()
     print("protection")
+    protect_staging()
     with untouched("shop-staging"):
         protect(cluster)
 
