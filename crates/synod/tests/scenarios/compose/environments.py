@@ -255,7 +255,8 @@ def paste_advice(own: str, other: str) -> None:
         print(" ", command)
         # The user would fill in these words.
         line = command.replace("PROFILE", "tools").replace("secret set ", "secret set A=1 ", "NAME" not in command)
-        line = line.replace("synod ", f"timeout {20 * SCALE} {SYNOD} ", 1) + f" --confirm {own}"
+        # A deployment beside the broken service would wait minutes for its page.
+        line = line.replace("synod ", f"timeout {10 * SCALE} {SYNOD} ", 1) + f" --confirm {own}"
         done = subprocess.run(["sh", "-c", line], env=os.environ | {"SYNOD_ENV": other}, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         if re.search("mean different applications|is not the environment", done.stderr):
             done = subprocess.run(["sh", "-c", line], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)

@@ -168,7 +168,12 @@ impl Commit<'_> {
             if let Some((request, _)) = request_in(&history, asker_in(&history, run.id, job)) {
                 entry.author = request.author.clone();
                 entry.is_manual = request.is_manual;
-                entry.reason = (run.number() > 0).then(|| run.kind.to_string());
+                entry.reason = match run.kind {
+                    RunKind::Release(_) => Some(run.kind.to_string()),
+                    // The request's entry is deleted with the application.
+                    RunKind::Removal { .. } => request.reason.clone(),
+                    RunKind::Start | RunKind::Stop | RunKind::Restart => None,
+                };
             } else {
                 // The history has no entry for the request.
                 let user = run.user.as_deref().unwrap_or("a user");
