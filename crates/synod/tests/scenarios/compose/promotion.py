@@ -252,7 +252,9 @@ def patroni() -> None:
         push_version(Registry(REGISTRY, *key_pair()), PATRONI, f"{application}/postgres-patroni", 15)
         Path(file).write_text(f"POSTGRES_PASSWORD={environment}\nPOSTGRES_DB=shop\nPOSTGRES_MAJOR=15\n")
         synod("deploy", "--env", environment, "--no-build")
-    sql("wiki", "CREATE TABLE people AS SELECT 1 AS id, 'customer@real.test' AS mail")
+
+    # A commit would wait for a standby.
+    sql("wiki", "SET synchronous_commit = local; CREATE TABLE people AS SELECT 1 AS id, 'customer@real.test' AS mail")
 
     print(succeeds(*COPY, "--yes"))
     login = "PGPASSWORD=staging psql -h 127.0.0.1 -XAtc"
