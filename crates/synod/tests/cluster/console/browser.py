@@ -27,6 +27,8 @@ FLAGS = [
     "--remote-debugging-pipe",
     "--no-first-run",
     "--disable-gpu",
+    # Without a GPU, an animation keeps a core busy.
+    "--force-prefers-reduced-motion",
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
