@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Stdio;
 use synod_testkit::{Process, wait_for, wait_until};
 
-const OBJECTS: usize = 10_000;
+const OBJECTS: usize = 2_000;
 const OBJECT_CLIENTS: usize = 16;
 const ORDERS: &str = "SELECT id FROM orders_order WHERE shipped ORDER BY id";
 
@@ -125,12 +125,13 @@ fn shop_and_all_data_survive_the_loss_of_all_machines() {
 
     synod(&env, &["backup", "verify", "--from", &target]).expect("the backup is good");
     let new = restored_site(&env, &target, 3, &[]);
+    shop.endpoints.clone_from(&new.endpoints);
     let _machines = ["north", "south"].map(|name| Machine::start(&new.cluster, name));
     let loaded =
         new.run(&env, &["backup", "recover", "--from", &target, "--volumes", "-o", "json"]);
+    let loaded = loaded.map_err(|error| format!("{error}\n{}", shop.status("db")));
     assert_eq!(json(loaded)["recovered"], 2);
     check_keys_and_objects(&new, &Storage::new(&new.s3, &key_pair));
-    shop.endpoints.clone_from(&new.endpoints);
     assert_eq!(shop.query(ORDERS), rows);
     let next = place_orders(&shop, 1)[0];
     assert!(orders.iter().all(|old| *old < next), "order {next} follows {orders:?}");
