@@ -28,6 +28,8 @@ echo reopened >/dev/stderr && echo has its streams
 """
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT, PTRACE_SECCOMP_GET_FILTER = 17, 0x4206, 0x4207, 0x420C
 WAIT_FOR_ALL = 0x40000000
+#: A recent call, although its number is low.
+URETPROBE = 335
 ALLOW, X32_BIT = 0x7FFF0000, 0x40000000
 #: The kernel's IDs of the architectures that a machine runs, and of one that it does not.
 ARCHITECTURES = {"x86_64": [0xC000003E, 0x40000003, 8], "aarch64": [0xC00000B7, 0x40000028, 8]}
@@ -148,7 +150,7 @@ def filter_is_that_of_runc() -> None:
             for argument in arguments:
                 seen, wanted = (verdict(one, architecture, number, argument) for one in (ours, theirs))
                 # Ours has no x32, and may know calls that are newer than runc's library.
-                may_differ = seen != ALLOW if number >= X32_BIT else number > 450
+                may_differ = seen != ALLOW if number >= X32_BIT else number > 450 or number == URETPROBE
                 assert seen == wanted or may_differ, (hex(architecture), number, argument, hex(seen), hex(wanted))
 
 
