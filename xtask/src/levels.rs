@@ -44,9 +44,10 @@ const END_TO_END: [(&str, &str); 13] = [
 /// another one brought. Searches are shorter than under `--all`.
 const GATE_ENV: &[(&str, &str)] = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
 
-/// What `--all` sets unless you have: it streams 10 GiB through the HTTP server, and injects every
-/// fault of the diagnosis's catalogue.
-const ALL_ENV: [(&str, &str); 2] = [("SYNOD_STREAM_MIB", "10240"), ("SYNOD_FAULTS", "all")];
+/// What `--all` sets unless you have: it streams 10 GiB through the HTTP server, injects every fault
+/// of the diagnosis's catalogue, and doubles the deadlines, because many clusters share the CPU.
+const ALL_ENV: [(&str, &str); 3] =
+    [("SYNOD_STREAM_MIB", "10240"), ("SYNOD_FAULTS", "all"), ("TEST_TIME_SCALE", "2")];
 
 /// The consensus protocols besides the default.
 const OTHER_PROTOCOLS: [&str; 2] = ["paxos", "zab"];

@@ -88,7 +88,8 @@ def traffic(event: str, version: int, replicas: int = 3) -> Iterator[None]:
         print(f"  then {dict(after)}")
         return True
 
-    wait_for("all replicas", is_spread, 5)
+    # A replica on a restarted node returns after its next health check.
+    wait_for("all replicas", is_spread, 15)
 
 
 def upgrade(machine: Machine) -> None:

@@ -58,7 +58,7 @@ def start(name: str, *command: str | Path, **options: Any) -> subprocess.Popen[b
 
 def wait_for(what: str, probe: Callable[[], T | None], seconds: float = 30) -> T:
     """Returns the first result that is true. Failed assertions and connections count as false."""
-    deadline = time.monotonic() + seconds * SCALE
+    began = time.monotonic()
     while True:
         last: object
         try:
@@ -67,8 +67,10 @@ def wait_for(what: str, probe: Callable[[], T | None], seconds: float = 30) -> T
                 return result
         except (AssertionError, OSError, http.client.HTTPException) as error:
             last = error
-        assert time.monotonic() < deadline, f"timed out waiting for {what}: {last}"
-        time.sleep(0.2)
+        waited = time.monotonic() - began
+        assert waited < seconds * SCALE, f"timed out waiting for {what}: {last}"
+        # Most probes start a process, which is most of what a long wait costs.
+        time.sleep(min(max(0.2, waited / 20), 1))
 
 
 def get(address: str, path: str, host: str | None = None) -> str:
