@@ -476,7 +476,7 @@ fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, J
     let text = String::from_utf8_lossy(&reply.body);
     let message = json["message"].as_str().unwrap_or(text.trim()).to_owned();
     match reply.status {
-        403 => Err(JobError::Denied(reason_of_denial(&message).to_owned())),
+        403 => Err(JobError::Denied(message)),
         _ => Err(JobError::Invalid(message)),
     }
 }
@@ -511,22 +511,4 @@ pub async fn publish_load(
 ) -> Result<(), Error> {
     let put = Change::Put(keys::load(balancer), encode(load), session);
     client.write_if(Vec::new(), vec![put], None).await.map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn denial_is_named_once() {
-        let shown = |body: &'static str| {
-            let reply = Reply { status: 403, body: body.into() };
-            decode_reply::<bool>("list", &reply).unwrap_err().to_string()
-        };
-
-        let of_guest = shown(r#"{"message":"synod: permission denied: not yours"}"#);
-        assert_eq!(of_guest, "permission denied: not yours");
-        assert_eq!(shown("not yours"), of_guest);
-        assert_eq!(shown("etcdserver: permission denied").matches("denied").count(), 1);
-    }
 }

@@ -203,7 +203,7 @@ def protect(cluster: Cluster) -> None:
 
     by_name = credential("ci", "shop", "--host=shop.example")
     said("deploy", "--env", "production", **by_name)
-    assert at_terminal("no", "stop", "--env", "production", **by_name) == 1
+    assert at_terminal("no", "stop", "--env", "production", delay_s=0, **by_name) == 1
     assert page("shop") == "production plain"
 
 

@@ -27,7 +27,7 @@ from scenarios.harness.users import add_team, enable_passwords
 [PATRONI] = build_images("patroni")
 MACHINES: list[Machine] = []
 REGISTRY = "127.0.0.1:9000"
-ENVIRONMENTS = {"environments": {"production": {}, "staging": {}}}
+ENVIRONMENTS: dict[str, dict[str, dict[str, str]]] = {"environments": {"production": {}, "staging": {}}}
 #: The teams: one has both environments, and the other only staging.
 OWNER, TESTER = "--user=owner:owner", "--user=tester:tester"
 COPY = ("copy-data", "production", "staging")
