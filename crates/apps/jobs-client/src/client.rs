@@ -452,15 +452,6 @@ fn add_parameter(path: &mut String, name: &str, value: &str) {
     path.push_str(&format!("{separator}{name}={value}"));
 }
 
-/// Returns a refusal without the words with which [`JobError::Denied`] begins too.
-fn reason_of_denial(message: &str) -> &str {
-    match message.split_once("permission denied") {
-        Some((_, "")) => "none of the user's roles allows this request",
-        Some((_, rest)) => rest.strip_prefix(": ").unwrap_or(message),
-        None => message,
-    }
-}
-
 fn decode_reply<R: DeserializeOwned>(method: &str, reply: &Reply) -> Result<R, JobError> {
     if reply.status == 200 {
         return serde_json::from_slice(&reply.body).map_err(|e| {
