@@ -84,7 +84,8 @@ impl Part {
             Part::Planted => planted(&root, filters),
             Part::Year => {
                 year::run(&["--conditions", "none", "--replay", YEAR_REPLAY])?;
-                year::run(&["--seed", "1"])
+                year::run(&["--seed", "1"])?;
+                run_declared(self, &[], filters)
             }
             Part::Debian => debian(&root, filters),
             Part::Packages => packages(&root, filters),

@@ -8,8 +8,10 @@ An interrupt of the process group prints the summary. With TEST_HOLD set, an une
 """
 
 ## needs: curl mkfs.xfs mmdebstrap nft ssh systemd-nspawn peers/deb/busybox-static peers/deb/libwrap0 peers/deb/openssh-server peers/deb/runc peers/deb/tini
+## test: volumes_of_wordpress_and_gitea_fail_over_after_each_kind_of_fault --rounds=3 --size=50
 ## test: volumes_of_wordpress_and_gitea_fail_over_thirty_times
 ##   alone
+##   level: year
 
 import argparse
 import os
