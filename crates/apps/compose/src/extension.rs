@@ -154,11 +154,13 @@ fn response_headers(value: &Value) -> Result<Value, String> {
     Ok(headers.into())
 }
 
-/// Reads a script, or `false`. A script that is empty, as after an unset variable, would pass.
+/// Reads a script, or `false`. A script without a command, as after an unset variable, would pass.
 fn scrub(value: &Value) -> Result<Scrub, String> {
+    let is_command = |line: &str| !line.trim().is_empty() && !line.trim().starts_with('#');
+
     match value {
         Value::Bool(false) => Ok(Scrub::Unneeded),
-        Value::String(script) if !script.trim().is_empty() && boolean(value).is_err() => {
+        Value::String(script) if script.lines().any(is_command) && boolean(value).is_err() => {
             Ok(Scrub::Script(script.clone()))
         }
         _ => Err("expected a shell command, or false if the data needs no scrubbing".into()),

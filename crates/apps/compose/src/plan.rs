@@ -147,7 +147,9 @@ fn stopped_orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
 }
 
 fn is_orphan(project: &Project, job: &Job) -> bool {
+    // An operation stops its own temporary servers.
     job.is_lasting()
+        && !job.has_trial_variable()
         && !project.disabled_jobs.contains(&job.name)
         && project.declared().all(|service| service.job.name != job.name)
 }

@@ -129,7 +129,7 @@ fn scrubbing_step_is_a_script_or_false() {
 
     assert_eq!(with("rm /data/*").services[0].scrub, Some(Scrub::Script("rm /data/*".into())));
     assert_eq!(with("false").services[0].scrub, Some(Scrub::Unneeded));
-    for value in ["true", "'false'", "' '", "[rm, a]"] {
+    for value in ["true", "'false'", "' '", "'# TODO'", "[rm, a]"] {
         assert_eq!(paths(&with(value).findings.refused), ["services.db.x-synod.scrub"], "{value}");
     }
 }

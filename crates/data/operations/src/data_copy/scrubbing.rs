@@ -5,7 +5,7 @@
 
 use crate::OpResult;
 use crate::cluster::Jobs;
-use crate::model::data_copy::{Method, Part, Party, Task};
+use crate::model::data_copy::{Method, Part, Party, Task, filled_databases};
 use crate::model::postgres_upgrade::{Server, Task as Shared, compare_inventories};
 use crate::sequence::new_id;
 use crate::workbench::{
@@ -168,13 +168,14 @@ impl<'a> Scrubbed<'a> {
             return Err("PostgreSQL has not found the data in a copy of its volume".into());
         }
         self.scrub(&raw)?;
+        let inventory = raw.ask(Shared::Inventory)?;
+        part.check_covers(filled_databases(&inventory))?;
 
         jobs.context.note(&format!("loading the copy of {} into a new database", part.service));
         let (loaded, _) = serve_postgres(&clean)?;
         raw.pipe(Task::PostgresDump, &loaded, Task::Shared(Shared::Load))?;
         raw.pipe(Shared::ExportGrants, &loaded, Shared::ImportGrants)?;
-        let (tables, rows) =
-            compare_inventories(&raw.ask(Shared::Inventory)?, &loaded.ask(Shared::Inventory)?)?;
+        let (tables, rows) = compare_inventories(&inventory, &loaded.ask(Shared::Inventory)?)?;
         jobs.context
             .note(&format!("the copy of {} has {rows} rows in {tables} tables", part.service));
 
@@ -189,6 +190,7 @@ impl<'a> Scrubbed<'a> {
         let greet = |instance: &Instance<'_>| instance.ask(Task::MysqlAwait);
         let (raw, _) = self.reserve(Side::Old, None)?.serve(greet)?;
         self.scrub(&raw)?;
+        self.part.check_covers(raw.ask(Task::MysqlDatabases)?.lines())?;
 
         let service = &self.part.service;
         self.jobs.context.note(&format!("loading the copy of {service} into a new database"));

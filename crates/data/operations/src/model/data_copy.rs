@@ -150,6 +150,22 @@ pub fn kept_volumes(view: &JobSnapshot, application: &str, parts: &[Part]) -> BT
     names
 }
 
+/// Lists the databases that have rows, by the inventory of a PostgreSQL.
+pub fn filled_databases(inventory: &str) -> impl Iterator<Item = &str> {
+    let rows = inventory.lines().filter(|line| !line.ends_with("|0"));
+    let rows = rows.filter_map(|line| line.split_once('|'));
+    let data = rows.filter(|(kind, _)| ["table", "large objects"].contains(kind));
+    data.filter_map(|(_, rest)| rest.split('|').next())
+}
+
+/// Returns whether a text has a name other than as a part of a longer one.
+fn has_word(text: &str, word: &str) -> bool {
+    let is_part = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
+    text.match_indices(word).any(|(start, _)| {
+        !text[..start].ends_with(is_part) && !text[start + word.len()..].starts_with(is_part)
+    })
+}
+
 fn keeps_passwords(job: &Job, mount: &VolumeMount) -> bool {
     let image = job.image.as_ref().map_or("", |image| image.name.as_str());
     let is_known = job.image_base_name().split('-').any(|word| KEEPS_PASSWORDS.contains(&word))
@@ -317,6 +333,33 @@ impl Part {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Fails if the scrubbing step may have overlooked one of the server's databases that have data.
+    pub fn check_covers<'a>(
+        &self,
+        databases: impl IntoIterator<Item = &'a str>,
+    ) -> Result<(), String> {
+        let Scrub::Script(script) = &self.scrub else { return Ok(()) };
+
+        let variable = |name: &&str| self.source.job.command_in(name);
+        let main = match self.method {
+            Method::Postgresql => {
+                ["POSTGRES_DB", "POSTGRES_USER"].iter().find_map(variable).or(Some("postgres"))
+            }
+            _ => ["MARIADB_DATABASE", "MYSQL_DATABASE"].iter().find_map(variable),
+        };
+
+        let is_overlooked = |name: &&str| Some(*name) != main && !has_word(script, name);
+        let overlooked = BTreeSet::from_iter(databases.into_iter().filter(is_overlooked));
+        if overlooked.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "the scrubbing step does not mention these databases, so they would be copied as they are: {}. \
+             Scrub or drop each in the step, or name it in a comment there if it needs no scrubbing",
+            Vec::from_iter(overlooked).join(", ")
+        ))
     }
 
     /// Returns the target's new volume records. Fails if the target no longer fits the plan.

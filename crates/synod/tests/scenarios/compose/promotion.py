@@ -185,6 +185,13 @@ def failed() -> None:
     assert "data_copy" in seen and "real.test" not in seen and "mail::int" not in seen, seen
     assert "customer1@" not in Path("n1.log").read_text()
 
+    # The step enters only the main database.
+    write_file()
+    inside("shop-db", "createdb -U postgres shop_old && psql -U postgres shop_old -c 'CREATE TABLE people AS SELECT 1'")
+    refused("as they are: shop_old.", *COPY, "--yes", OWNER)
+    assert_staging_is_unchanged()
+    inside("shop-db", "dropdb -U postgres shop_old")
+
 
 def begin_copy(log: str) -> tuple[subprocess.Popen[bytes], str, str]:
     """Starts a copy whose scrubbing step waits for a file. Returns its command, its operation and its job."""

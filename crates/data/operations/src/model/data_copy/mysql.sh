@@ -6,6 +6,11 @@ settle() {
     sql -e 'SET GLOBAL event_scheduler = OFF' 2>/dev/null || :
 }
 
+list_databases() {
+    sql -r --default-character-set=utf8mb4 -e "SELECT DISTINCT table_schema FROM information_schema.tables
+        WHERE table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
+}
+
 dump_without_accounts() {
     [ "$user" = root ] || { dump; return; }
     names=$(sql -r --default-character-set=utf8mb4 -e "SELECT schema_name FROM information_schema.schemata

@@ -16,6 +16,8 @@ pub enum Task<'a> {
     PostgresDump,
     PostgresRoles,
     MysqlAwait,
+    /// Lists the user's databases that have tables.
+    MysqlDatabases,
     /// Dumps the user's databases, which have no accounts.
     MysqlDump,
     MysqlAccounts,
@@ -45,6 +47,7 @@ impl Task<'_> {
             Task::PostgresDump => postgres("dump_without_passwords"),
             Task::PostgresRoles => postgres("dump_roles"),
             Task::MysqlAwait => mysql("settle"),
+            Task::MysqlDatabases => mysql("list_databases"),
             Task::MysqlDump => mysql("dump_without_accounts"),
             Task::MysqlAccounts => mysql("dump_accounts"),
             Task::MysqlLoad => mysql("load"),

@@ -173,3 +173,19 @@ fn scripts_fit_a_command_and_leave_out_the_users_text() {
         assert_eq!(script.input.ends_with("s3cret"), matches!(task, Task::Scrub(..)));
     }
 }
+
+#[test]
+fn database_that_the_step_does_not_mention_is_not_copied() {
+    let view = cluster(&[("db", "postgres:17", PGDATA)]);
+    let part = plan_copy(&view, STAGING, &request(PRODUCTION, &["db"])).unwrap().remove(0);
+    let inventory = "role|app\ntable|postgres|public.people|5\ntable|shop|public.people|10\n\
+                     table|empty|public.people|0\nlarge objects|empty|0\n";
+    let check = |scrub| Part { scrub, ..part.clone() }.check_covers(filled_databases(inventory));
+    let script = |text: &str| Scrub::Script(text.into());
+
+    for text in ["psql -c 'TRUNCATE people'", "dropdb shop_old", "dropdb my-shop"] {
+        assert!(check(script(text)).unwrap_err().contains("as they are: shop."), "{text}");
+    }
+    assert_eq!(check(script("psql -d shop -c 'TRUNCATE people'")), Ok(()));
+    assert_eq!(check(Scrub::Unneeded), Ok(()));
+}
