@@ -171,8 +171,8 @@ mod tests {
     }
 
     #[test]
-    fn full_list_has_at_most_61_commands() {
-        assert!(super::GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>() <= 61);
+    fn full_list_has_at_most_63_commands() {
+        assert!(super::GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>() <= 63);
         let all = command_for("synod help --all").render_help().to_string();
         assert!(all.contains("  keyspace ") && !all.contains("  compact "), "{all}");
     }

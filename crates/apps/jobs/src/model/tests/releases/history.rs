@@ -565,7 +565,7 @@ fn volume_that_makes_way_for_a_load_is_not_listed_as_removed() {
 }
 
 const READING_METHODS: &str = "ping read get list output plan image applications releases operations \
-    history remedies balancer-ports lagging-balancers probe-routes routes open-saved";
+    history remedies balancer-ports lagging-balancers probe-routes routes open-saved confirm";
 /// An unreadable record names no application.
 const CLUSTER_METHODS: &str =
     "drain forget-node set-queue set-licences discard-record pause-remedies";
@@ -574,7 +574,7 @@ const CLUSTER_METHODS: &str =
 fn api_methods() -> BTreeSet<String> {
     let source = include_str!("../../../../../api-jobs/src/service.rs");
     let (_, arms) = source.split_once("match_method! {").unwrap();
-    let (arms, _) = arms.split_once('}').unwrap();
+    let (arms, _) = arms.split_once("\n        }").unwrap();
 
     let name = |method: &str| {
         let dashed = |c: char| if c.is_uppercase() { format!("-{c}") } else { c.to_string() };
