@@ -12,6 +12,7 @@ Each site is an application of its own, has one worker, and gets a request every
 
 ## needs: nft
 ## test: verdict_names_the_causes_that_no_log_does
+##   alone
 
 import contextlib
 import http.client

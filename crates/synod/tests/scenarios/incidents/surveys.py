@@ -2,6 +2,7 @@
 
 ## needs: nft peers/deb/runc
 ## test: verdicts_quote_what_databases_know
+##   alone
 
 import contextlib
 import http.client
