@@ -95,10 +95,14 @@ def dry_run() -> None:
         services = json.loads(synod("deploy", "--output=json", *options).splitlines()[0])["services"]
         return [(service["service"], service["action"], service["changes"]) for service in services]
 
+    def stored() -> tuple[str, str, str]:
+        return synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q")
+
     def foreseen(*options: str) -> set[str]:
-        before = synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q")
+        before = stored()
         expected = plan("--dry-run", *options)
-        assert before == (synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q"))
+        after = stored()
+        assert after == before, (before, after)
         assert plan(*options) == expected
         return {name for name, action, _ in expected if action != "unchanged"}
 

@@ -102,12 +102,12 @@ def upgrade_in_turn(machines: list[Machine]) -> None:
     with traffic("the upgrade of the proxy's node", -1):
         upgrade(machines[0])
 
-    synod("restart", "proxy")
-    with traffic("a release on nodes of both versions", 0):
-        deploy(0)
-    with traffic("the upgrade of the other nodes", 0):
+    assert "an upgrade is not finished" in synod("restart", "proxy", check=False)
+    with traffic("the upgrade of the other nodes", -1):
         upgrade(machines[1])
         upgrade(machines[2])
+
+    wait_for("the end of the upgrade", lambda: [synod("restart", "proxy")], 60)
     with traffic("a release after the upgrade", 1):
         deploy(1)
 
