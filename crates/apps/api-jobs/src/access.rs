@@ -71,7 +71,7 @@ impl Permissions<'_> {
 
     /// Returns whether the caller has a permission on an application's jobs.
     pub fn has_application(&self, application: &str, permission: KeyPermission) -> bool {
-        application != DEFAULT_APPLICATION
+        synod_jobs::owner_of_releases(application) != DEFAULT_APPLICATION
             && self.has_permission(&single_key(jobs_key(application)), permission)
     }
 

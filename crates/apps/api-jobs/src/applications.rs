@@ -56,7 +56,8 @@ fn quota_in(
 /// Returns the applications that have a record, a grant, a release, a job or a volume.
 fn known_names<'a>(view: &'a JobSnapshot, users: &'a AuthStore) -> BTreeSet<&'a str> {
     let mut names: BTreeSet<&str> = granted_applications(users).collect();
-    names.extend(view.applications.keys().chain(view.targets.keys()).map(String::as_str));
+    names.extend(view.applications.keys().map(String::as_str));
+    names.extend(view.targets.keys().map(|name| synod_jobs::owner_of_releases(name)));
     names.extend(view.jobs.values().map(|job| job.record.job.application_name()));
     names.extend(view.volumes.values().map(|volume| volume.record.application_name()));
     names

@@ -197,6 +197,8 @@ impl JobApi {
         let services = request.pointer_mut("/intent/deploy/services").and_then(Value::as_array_mut);
         let specs = services.into_iter().flatten().filter_map(|service| service.get_mut("spec"));
         specs.filter(|spec| !spec.is_null()).try_for_each(complete_spec)?;
+        let specs = request.pointer_mut("/intent/update/services").and_then(Value::as_array_mut);
+        specs.into_iter().flatten().try_for_each(complete_spec)?;
 
         self.keyspace.barrier().await.map_err(job_error)?;
         let request = self.restore_hidden(request, caller).await?;

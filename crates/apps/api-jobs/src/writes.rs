@@ -2,12 +2,13 @@
 
 use crate::access::{Permissions, scope_to_check};
 use crate::images::pin_image;
+use crate::releases::new_id;
 use crate::replica::unavailable;
 use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
 use synod_jobs::api::{ChangeResponse, ForgetRequest, ImageRequest, ImageResponse};
-use synod_jobs::model::releases::forget_releases;
+use synod_jobs::model::releases::{Goal, Intent, ReleaseRequest, Update, forget_releases};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility,
     ZoneLookup, now_ms,
@@ -46,6 +47,41 @@ fn check_write(
 ) -> Result<(), JobError> {
     permissions.check_change(view, change)?;
     write.record.as_ref().map_or(Ok(()), |record| permissions.check_job(view, &record.job))
+}
+
+/// Returns the release that makes a change, if it changes a service's description.
+fn release_for(view: &JobSnapshot, change: &JobChange, now_ms: u64) -> Option<ReleaseRequest> {
+    let update = |job: &Job, revision: Option<i64>, take_over: bool| {
+        let update = Update {
+            services: vec![job.clone()],
+            revisions: revision.map(|revision| (job.name.clone(), revision)).into_iter().collect(),
+            // The change has passed that check.
+            anyway: true,
+            take_over,
+            ..Update::default()
+        };
+        view.is_release(job, now_ms).then(|| (job.released_as(), Intent::Update(Box::new(update))))
+    };
+
+    let live = view.record(change.name());
+    let (application, intent) = match change {
+        JobChange::Deploy { job, restart: true, .. }
+            if live.is_some_and(|live| job.to_stored().has_instances_of(&live.job)) =>
+        {
+            return None;
+        }
+        JobChange::Deploy { job, revision, take_over, .. } => update(job, *revision, *take_over)?,
+        JobChange::Submit { job, take_over, .. } => update(job, None, *take_over)?,
+        JobChange::Revert { name, version, widen_access } => {
+            let live = live.filter(|live| !live.job.is_temporary())?;
+            let to = version.or(live.rollout.previous_version()).map(Goal::Version);
+            let intent =
+                Intent::RollbackService { job: name.clone(), to, widen_access: *widen_access };
+            (live.job.released_as(), intent)
+        }
+        _ => return None,
+    };
+    Some(ReleaseRequest { application, id: new_id(), dry_run: false, intent, seen: None })
 }
 
 pub(crate) fn check_all_jobs(permissions: Permissions<'_>) -> Result<(), JobError> {
@@ -144,9 +180,15 @@ impl JobApi {
                 let now_ms = now_ms();
                 let mut write = view.prepare(&requested, now_ms)?;
                 write.sign(user, batch, now_ms);
-                Ok((view, write))
+                let release = release_for(&view, &requested, now_ms);
+                Ok((view, write, release))
             });
-            let (view, write) = prepared.await?;
+            let (view, write, release) = prepared.await?;
+            if let Some(request) = release {
+                let plan = Box::pin(self.release(request, caller)).await?;
+                return Ok(ChangeResponse { version: plan.version.unwrap_or_default() });
+            }
+
             let is_done = if write.changes.is_empty() {
                 true
             } else if is_direct {

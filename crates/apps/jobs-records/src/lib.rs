@@ -55,7 +55,10 @@ pub use spec::isolation::{BALANCER_PORT, CommandCheck, Isolation, NetworkMembers
 pub use spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use spec::lifecycle::{CheckSettings, StopSettings};
 pub use spec::locality::{DataLocality, S3_URL_VARIABLE};
-pub use spec::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
+pub use spec::ownership::{
+    DEFAULT_APPLICATION, is_named_after, lone_application, lone_service, owner_of_releases,
+    qualified_name,
+};
 pub use spec::remedies::Fault;
 pub use spec::replication::{PrimaryCheck, etcd_prefix};
 pub use spec::resolver::Resolver;

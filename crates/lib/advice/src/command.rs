@@ -40,13 +40,20 @@ pub fn service(application: &str, job: &str) -> String {
     format!("{application}/{}", short.unwrap_or(job))
 }
 
+/// Begins the name under which the releases of a service without an application are kept. No
+/// application's name has a space.
+pub const LONE_SERVICE: &str = "service ";
+
 impl Command {
     /// Replaces each word `{name}` of a template with the argument of that name.
     pub(crate) fn fill(template: &str, arguments: &[(&str, String)]) -> Command {
         let fill = |word: &str| {
             let wanted = word.strip_prefix('{').and_then(|word| word.strip_suffix('}'));
             match arguments.iter().find(|(name, _)| Some(*name) == wanted) {
-                Some((name, value)) => quote(value, &name.to_uppercase()),
+                Some((name, value)) => match value.strip_prefix(LONE_SERVICE) {
+                    Some(job) if *name == "application" => quote(&service("default", job), "NAME"),
+                    _ => quote(value, &name.to_uppercase()),
+                },
                 None => word.to_owned(),
             }
         };

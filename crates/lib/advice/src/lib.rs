@@ -14,5 +14,5 @@ mod command;
 mod scope;
 
 pub use catalog::*;
-pub use command::{Command, quote, quote_path, service, shell_quote};
+pub use command::{Command, LONE_SERVICE, quote, quote_path, service, shell_quote};
 pub use scope::{Scope, selects_cluster};

@@ -6,11 +6,11 @@ use crate::replica::Replica;
 use synod_api_records::routes::RouteKind;
 use synod_client::{Change, Condition};
 use synod_diagnose::CertificateRecord;
-use synod_jobs::model::releases::{Authority, Submission, Unrestricted};
+use synod_jobs::model::releases::{Authority, ReleaseRequest, Submission, Unrestricted};
 use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
-use synod_jobs::{JobChange, JobError, JobSnapshot, now_ms};
+use synod_jobs::{JobChange, JobError, JobSnapshot, lone_service, now_ms, owner_of_releases};
 use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{JOBS, Principal, ROUTES, UserId, key_of_file, prefix_range};
@@ -28,15 +28,38 @@ impl<'a> Submitter<'a> {
         permissions: Permissions<'a>,
         application: &'a str,
     ) -> Result<Submitter<'a>, JobError> {
-        let records = prefix_range(keys::job(&format!("{application}-")).as_bytes());
+        let records = match lone_service(application) {
+            Some(job) => single_key(keys::job(job)),
+            None => prefix_range(keys::job(&format!("{application}-")).as_bytes()),
+        };
         if permissions.has_application(application, Write)
             || permissions.has_permission(&records, Write)
         {
             return Ok(Submitter { permissions, application });
         }
         Err(JobError::Denied(format!(
-            "none of the user's roles may change the jobs of application {application:?}"
+            "none of the user's roles may change the jobs of application {:?}{}",
+            owner_of_releases(application),
+            match lone_service(application) {
+                Some(_) => "; use --application NAME to choose another application",
+                None => "",
+            }
         )))
+    }
+
+    /// Like [`Submitter::new`], but the right to write some services' records suffices to change those.
+    pub fn of(
+        permissions: Permissions<'a>,
+        request: &'a ReleaseRequest,
+    ) -> Result<Submitter<'a>, JobError> {
+        let application = request.application.as_str();
+        let jobs = request.named_jobs();
+        let may_write = |job: &&str| permissions.has_permission(&single_key(keys::job(job)), Write);
+
+        if !jobs.is_empty() && jobs.iter().all(may_write) {
+            return Ok(Submitter { permissions, application });
+        }
+        Submitter::new(permissions, application)
     }
 
     fn check_file_access(

@@ -5,7 +5,6 @@ use super::leader::Releaser;
 use crate::replica::Replica;
 use crate::service::job_error;
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_jobs::model::releases::{
@@ -103,8 +102,7 @@ impl Expiries {
             let elapsed_ms = |since: Instant| since.elapsed().as_millis() as u64;
             let has_just_failed =
                 watch.tried_removal_at.is_some_and(|time| elapsed_ms(time) < EXPIRY_STEP_MAX_MS);
-            // JSON readers keep 53 bits.
-            let id = RandomState::new().hash_one(&application) >> 11;
+            let id = super::new_id();
 
             if !has_just_failed
                 && let Some(task) = expiry(&application, &stored, elapsed_ms(watch.since), id)

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_client::Change;
 use synod_jobs::model::releases::{
-    Advance, Cluster, Target, Unrestricted, abandon, advance, submit,
+    Advance, Cluster, Target, Unrestricted, abandon, advance, forget_lone_service, submit,
 };
 use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys::TARGETS;
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
+use synod_jobs::{Entries, JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
 use synod_kv_coordination::txn::unwritten_since;
 use synod_kv_coordination::{JOBS, Principal, ROUTES, prefix_range};
 use synod_kv_runtime::MemberHandle;
@@ -46,6 +46,21 @@ fn sets_route(txn: &Transaction) -> bool {
     txn.changes.iter().any(|one| matches!(one, Change::Put(key, ..) if key.starts_with(ROUTES)))
 }
 
+/// Returns the deletions of the releases whose service is gone.
+fn cleanups(
+    replica: &Replica,
+    targets: &Entries,
+) -> Result<Vec<(String, Result<Advance, JobError>)>, JobError> {
+    let mut tasks = Vec::new();
+    for (key, entry) in targets {
+        let application = String::from_utf8_lossy(&key[TARGETS.len()..]).into_owned();
+        if let Some(txn) = forget_lone_service(replica.reader(), &application, entry.modified)? {
+            tasks.push((application, Ok(Advance::Commit(txn))));
+        }
+    }
+    Ok(tasks)
+}
+
 fn compute(replica: &Replica) -> Result<Round, JobError> {
     let range = prefix_range(TARGETS.as_bytes());
     let targets = replica.reader()(range.key, range.end, 0)?;
@@ -53,7 +68,7 @@ fn compute(replica: &Replica) -> Result<Round, JobError> {
         .values()
         .any(|entry| decode::<Target>(&entry.value).is_some_and(|target| target.needs_leader()))
     {
-        return Ok(Round::default());
+        return Ok(Round { tasks: cleanups(replica, &targets)?, ..Round::default() });
     }
     let jobs = replica.view(&Scope::All, Visibility::All)?;
     let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };

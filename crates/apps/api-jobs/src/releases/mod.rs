@@ -22,15 +22,19 @@ use authority::Submitter;
 use bytes::Bytes;
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
+use synod_api_records::routes::RouteTarget;
 use synod_client::Change;
 use synod_http::Caller;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs::model::releases::{
     Archive, Cluster, Content, Deployment, Intent, Plan, Release, ReleaseRequest, Submission,
-    submit,
+    Update, submit,
 };
-use synod_jobs::{JobChange, JobError, JobEvent, Scope, Visibility, ZoneLookup, now_ms};
+use synod_jobs::{
+    DEFAULT_APPLICATION, Job, JobChange, JobError, JobEvent, Scope, Visibility, ZoneLookup, now_ms,
+};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use tokio::time::Instant;
 
@@ -42,7 +46,62 @@ const SOURCE_BYTES_MAX: usize = 512 << 10;
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Returns a route's name as its key has it.
+fn stored_name(route: &str) -> Result<String, JobError> {
+    let mut key = synod_api_records::routes::route_key(route).map_err(JobError::Invalid)?;
+    Ok(key.split_off(synod_api_records::routes::ROUTES.len()))
+}
+
+/// Returns the ID of a request that the node itself makes. JSON readers keep 53 bits.
+pub(crate) fn new_id() -> u64 {
+    RandomState::new().hash_one(()) >> 11
+}
+
 impl JobApi {
+    async fn complete_spec(
+        &self,
+        spec: &mut Job,
+        dry_run: bool,
+        caller: &Caller,
+    ) -> Result<(), JobError> {
+        spec.validate().map_err(JobError::Invalid)?;
+        *spec = spec.clone().with_zone_rules().map_err(JobError::Invalid)?;
+
+        // A dry run comes before the uploads.
+        if dry_run {
+            return Ok(());
+        }
+        let permissions =
+            Permissions { users: &self.keyspace.users(), principal: &caller.identity };
+        let is_direct =
+            permissions.may_write_directly(&JobChange::Stop { name: spec.name.clone() });
+        self.pin_for(spec, is_direct, caller).await
+    }
+
+    async fn complete_update(
+        &self,
+        update: &mut Update,
+        dry_run: bool,
+        caller: &Caller,
+    ) -> Result<(), JobError> {
+        for spec in &mut update.services {
+            self.complete_spec(spec, dry_run, caller).await?;
+        }
+
+        for (route, service) in std::mem::take(&mut update.hosts) {
+            let target = RouteTarget { service: service.clone(), ..RouteTarget::default() };
+            target.validate(&route).map_err(JobError::Invalid)?;
+            if update
+                .hosts
+                .insert(stored_name(&route)?, service.clone())
+                .is_some_and(|other| other != service)
+            {
+                return Err(JobError::Invalid(format!("the route {route} is listed twice")));
+            }
+        }
+        Ok(())
+    }
+
     /// Completes a deployment's specs and routes, and returns the Compose files to store.
     async fn complete(
         &self,
@@ -51,27 +110,15 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<Option<Bytes>, JobError> {
         for spec in deployment.services.iter_mut().filter_map(|service| service.spec.as_mut()) {
-            spec.validate().map_err(JobError::Invalid)?;
-            *spec = spec.clone().with_zone_rules().map_err(JobError::Invalid)?;
-            // A dry run comes before the uploads.
-            if !dry_run {
-                let permissions =
-                    Permissions { users: &self.keyspace.users(), principal: &caller.identity };
-                let is_direct =
-                    permissions.may_write_directly(&JobChange::Stop { name: spec.name.clone() });
-                self.pin_for(spec, is_direct, caller).await?;
-            }
+            self.complete_spec(spec, dry_run, caller).await?;
         }
+
         let mut routes = BTreeMap::new();
         for (route, target) in std::mem::take(&mut deployment.routes) {
-            let key = synod_api_records::routes::route_key(&route).map_err(JobError::Invalid)?;
             let options: synod_api_records::routes::RouteOptions =
                 crate::service::parse(json!(target.options))?;
             options.validate(&route).map_err(JobError::Invalid)?;
-            if routes
-                .insert(key[synod_api_records::routes::ROUTES.len()..].to_owned(), target)
-                .is_some()
-            {
+            if routes.insert(stored_name(&route)?, target).is_some() {
                 return Err(JobError::Invalid(format!("the route {route} is listed twice")));
             }
         }
@@ -86,17 +133,22 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<Plan, JobError> {
         let application = request.application.clone();
-        let admit =
-            |permissions: Permissions<'_>| Submitter::new(permissions, &application).map(drop);
-        admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
+        let users = self.keyspace.users();
+        Submitter::of(Permissions { users: &users, principal: &caller.identity }, &request)?;
         if matches!(
             request.intent,
             Intent::Deploy(_)
+                | Intent::Update(_)
+                | Intent::RollbackService { .. }
                 | Intent::Rollback { .. }
                 | Intent::SetVariables { .. }
                 | Intent::ResetVariables { .. }
         ) {
             self.await_upgrade().await?;
+        }
+
+        if let Intent::Update(update) = &mut request.intent {
+            self.complete_update(update, request.dry_run, caller).await?;
         }
 
         let mut source = None;
@@ -117,7 +169,7 @@ impl JobApi {
         }
         let deadline = Instant::now() + SUBMIT_TIMEOUT;
         for attempt in 0.. {
-            match self.plan_release(request.clone(), attempt, caller).await {
+            match self.plan_release(request.clone(), attempt, caller).await? {
                 // The release is acceptable. Its next plan finds the certificates, and so orders none.
                 Ok(_) if !request.dry_run && !own_certificates.is_empty() => {
                     for change in std::mem::take(&mut own_certificates) {
@@ -131,7 +183,7 @@ impl JobApi {
                         .notices
                         .extend(files::sealing_notice(&self.keyspace, &submission.files));
                     if request.dry_run
-                        || self.store(&submission, source.as_ref(), &application, caller).await?
+                        || self.store(&submission, source.as_ref(), &request, caller).await?
                     {
                         return Ok(submission.plan);
                     }
@@ -148,25 +200,38 @@ impl JobApi {
         Err(JobError::Contended(application))
     }
 
+    /// The outer error is final. After the inner one, another attempt may succeed.
     async fn plan_release(
         &self,
         request: ReleaseRequest,
         attempt: u64,
         caller: &Caller,
-    ) -> Result<Submission, JobError> {
+    ) -> Result<Result<Submission, JobError>, JobError> {
         let keyspace = self.keyspace.clone();
         let plan = self.with_state(caller, move |replica, permissions| {
-            let submitter = Submitter::new(permissions, &request.application)?;
-            let jobs = replica.view(&Scope::All, Visibility::All)?;
+            let submitter = Submitter::of(permissions, &request)?;
+            let scope = request.scope();
+            let mut jobs = replica.view(&scope, Visibility::All)?;
+            if scope != Scope::All && jobs.application(DEFAULT_APPLICATION).limits_jobs() {
+                jobs = replica.view(&Scope::All, Visibility::All)?;
+            }
+            if let Some(job) = request.outdated_job(&jobs) {
+                return Err(JobError::Contended(job.to_owned()));
+            }
+
             let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
             let read_file = |file: &str| {
                 submitter.check_file_read(file)?;
                 files::read(&keyspace, replica, file)
             };
-            let mut submission = submit(cluster, (&request, attempt), &submitter, &read_file)?;
+            let mut submission = match submit(cluster, (&request, attempt), &submitter, &read_file)
+            {
+                Ok(submission) => submission,
+                Err(error) => return Ok(Err(error)),
+            };
             crate::routes::check_release(replica, &submission)?;
             submitter.plan_certificates(replica, &mut submission)?;
-            Ok(submission)
+            Ok(Ok(submission))
         });
         plan.await
     }
@@ -176,7 +241,7 @@ impl JobApi {
         &self,
         submission: &Submission,
         source: Option<&Bytes>,
-        application: &str,
+        request: &ReleaseRequest,
         caller: &Caller,
     ) -> Result<bool, JobError> {
         let context = CallerContext::new(caller.identity.clone(), Some(caller.address.ip()));
@@ -191,9 +256,9 @@ impl JobApi {
         }
         for txn in transactions {
             let admit =
-                |permissions: Permissions<'_>| Submitter::new(permissions, application).map(drop);
+                |permissions: Permissions<'_>| Submitter::of(permissions, request).map(drop);
             let write = transaction(&txn.conditions, &txn.changes);
-            if !self.commit_for(caller, write, ("Release", application), admit).await? {
+            if !self.commit_for(caller, write, ("Release", &request.application), admit).await? {
                 return Ok(false);
             }
             txn.events.iter().for_each(JobEvent::log);

@@ -7,6 +7,7 @@ pub mod data_return;
 pub mod environment;
 pub mod first_start;
 pub mod migrations;
+mod numbers;
 pub mod passwords;
 pub mod points;
 pub mod ports;
@@ -27,6 +28,7 @@ pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use environment::{Environment, PRODUCTION, environment_application};
 pub use migrations::awaited_seeder;
+pub use numbers::{Goal, Number};
 pub use passwords::{ReplacedPasswords, keep_passwords, settings_with_passwords};
 pub use points::{
     PointReport, PointSettings, RestorePoint, RestorePoints, has_point, migration_warning,
@@ -44,7 +46,7 @@ pub use record::{
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
-    Unrestricted,
+    Unrestricted, Update,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};

@@ -19,7 +19,7 @@ impl JobSnapshot {
     /// Returns the spec whose passwords are in force. Those of an update or a release count only once
     /// it has succeeded.
     pub fn settled_spec<'a>(&self, record: &'a JobRecord) -> &'a Job {
-        let target = self.targets.get(record.job.application_name());
+        let target = self.targets.get(&record.job.released_as());
         let run = target.and_then(|stored| stored.record.release.as_ref());
         let step = run
             .filter(|run| run.state != RunState::Succeeded)

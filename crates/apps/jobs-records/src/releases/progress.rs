@@ -51,11 +51,12 @@ impl From<String> for Failure {
     }
 }
 
-fn unhealthy(name: &str, failure: &RolloutFailure, aftermath: Aftermath) -> Progress {
-    let version = failure.version;
+fn unhealthy(record: &JobRecord, failure: &RolloutFailure, aftermath: Aftermath) -> Progress {
+    let name = &record.job.name;
+    let release = record.version_label(failure.version);
     let description = failure.describe(name);
     Progress::Failed(Failure {
-        reason: format!("version {version} of {name} is unhealthy: {description}"),
+        reason: format!("{release} of {name} is unhealthy: {description}"),
         stderr: failure.stderr.clone(),
         aftermath: Some(aftermath),
     })
@@ -72,14 +73,17 @@ pub fn rollout_progress(view: &JobSnapshot, name: &str, version: u64, now_ms: u6
     }
     if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
         return match rollout.version == version {
-            true => unhealthy(name, failed, Aftermath::Blocked),
-            false => unhealthy(name, failed, Aftermath::RolledBack(rollout.version)),
+            true => unhealthy(record, failed, Aftermath::Blocked),
+            false => unhealthy(record, failed, Aftermath::RolledBack(rollout.version)),
         };
     }
     if rollout.version != version {
         let reason = format!(
-            "{name} was changed concurrently: this deployment was superseded by version {}",
-            rollout.version
+            "{name} was changed concurrently: this deployment was superseded by {}",
+            match record.release_of(rollout.version) == record.release_of(version) {
+                true => "a restart".to_owned(),
+                false => record.version_label(rollout.version),
+            }
         );
         return Progress::Failed(reason.into());
     }
@@ -90,9 +94,9 @@ pub fn rollout_progress(view: &JobSnapshot, name: &str, version: u64, now_ms: u6
     // Where a rollback is possible, the scheduler decides on it.
     match view.failure(record, now_ms).filter(|_| !rollout.rolls_back()) {
         Some(failed) if view.final_end(record, failed.task).is_some() => {
-            unhealthy(name, &failed, Aftermath::Ended)
+            unhealthy(record, &failed, Aftermath::Ended)
         }
-        Some(failed) => unhealthy(name, &failed, Aftermath::Retrying),
+        Some(failed) => unhealthy(record, &failed, Aftermath::Retrying),
         None => Progress::Pending,
     }
 }

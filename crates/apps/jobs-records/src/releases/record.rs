@@ -54,7 +54,12 @@ pub struct Promotion {
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
 pub enum ReleaseKind {
+    /// A Compose file, which describes the whole application.
     Deployment,
+    /// New specs of these jobs, from flags, a job file or the job API.
+    Update(Vec<String>),
+    /// A return of one service to its spec in an earlier release, if that is known.
+    ServiceRollback { job: String, to: Option<u64> },
     /// A return to a release, or with `None` to the services' previous versions.
     Rollback(Option<u64>),
     /// A change of this job's variables.
@@ -67,6 +72,11 @@ impl std::fmt::Display for ReleaseKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             ReleaseKind::Deployment => f.write_str("deployment"),
+            ReleaseKind::Update(jobs) => write!(f, "deployment of {}", jobs.join(", ")),
+            ReleaseKind::ServiceRollback { job, to: Some(number) } => {
+                write!(f, "rollback of {job} to {number}")
+            }
+            ReleaseKind::ServiceRollback { job, to: None } => write!(f, "rollback of {job}"),
             ReleaseKind::Rollback(Some(number)) => write!(f, "rollback to {number}"),
             ReleaseKind::Rollback(None) => f.write_str("rollback"),
             ReleaseKind::Variables(job) => write!(f, "variables of {job}"),

@@ -1,8 +1,10 @@
 //! What a user asks of an application, and what the cluster answers.
 
+use super::record::size_of;
 use super::{Action, Route, RunKind, Service};
+use crate::history::Setting;
 use crate::state::transaction::Transaction;
-use crate::{Job, JobChange, JobError, JobSnapshot};
+use crate::{Job, JobChange, JobError, JobSnapshot, Scope, lone_service};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +36,15 @@ pub enum Intent {
         /// Whether removed hosts, closed ports and looser rate limits return.
         widen_access: bool,
     },
+    Update(Box<Update>),
+    /// Returns one service to an earlier spec, and leaves the rest of the application as it is.
+    RollbackService {
+        job: String,
+        /// By default, the service's last change is undone.
+        to: Option<super::Goal>,
+        /// Whether closed ports are published again.
+        widen_access: bool,
+    },
     /// Sets variables of a job, or with `None` removes them.
     SetVariables {
         job: String,
@@ -54,6 +65,73 @@ pub enum Intent {
     Remove {
         volumes: bool,
     },
+}
+
+/// New specs for some services. The rest of the application stays as it is.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[serde(default, deny_unknown_fields)]
+pub struct Update {
+    /// Each is deployed once the one before it is healthy.
+    pub services: Vec<Job>,
+    /// The services of the routes to add, by `HOST/PATH`. No release removes these routes.
+    pub hosts: BTreeMap<String, String>,
+    /// By job: the revision of the record on which its spec is based, or 0 if there was none.
+    pub revisions: BTreeMap<String, i64>,
+    /// Whether to accept a service that no current node can run.
+    pub anyway: bool,
+    /// Whether to replace services, and mount volumes, of other applications.
+    pub take_over: bool,
+}
+
+impl ReleaseRequest {
+    /// Returns the jobs that the request changes, unless it concerns the whole application.
+    pub fn named_jobs(&self) -> Vec<&str> {
+        match &self.intent {
+            Intent::Update(update) => update.services.iter().map(|job| &*job.name).collect(),
+            Intent::RollbackService { job, .. } => vec![job],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the state that its plan needs. For most services without an application, that does not
+    /// grow with the cluster.
+    pub fn scope(&self) -> Scope {
+        let Intent::Update(update) = &self.intent else { return Scope::All };
+        let needs_little = |job: &Job| job.volumes.is_empty() && !job.has_claims();
+
+        match (lone_service(&self.application), &update.services[..]) {
+            (Some(name), [job]) if needs_little(job) && !self.dry_run => Scope::Job(name.into()),
+            _ => Scope::All,
+        }
+    }
+
+    /// Returns a job that has changed since the request's spec was derived from it.
+    pub fn outdated_job(&self, view: &JobSnapshot) -> Option<&str> {
+        let Intent::Update(update) = &self.intent else { return None };
+        let target = view.targets.get(&self.application);
+        if target.is_some_and(|stored| stored.record.runs().any(|run| run.id == self.id)) {
+            return None;
+        }
+
+        let current = |job: &str| view.jobs.get(job).map_or(0, |stored| stored.modified);
+        let mut revisions = update.revisions.iter();
+        revisions.find(|(job, revision)| current(job) != **revision).map(|(job, _)| job.as_str())
+    }
+}
+
+impl JobSnapshot {
+    /// Returns whether giving a job this spec is a release. Scaling, starting and batch jobs are none,
+    /// but another attempt at a spec that has failed is one.
+    pub fn is_release(&self, spec: &Job, now_ms: u64) -> bool {
+        if !spec.is_service || spec.is_temporary() {
+            return false;
+        }
+
+        let Some(live) = self.record(&spec.name) else { return true };
+        let is_retry =
+            !live.stopped && size_of(spec) == size_of(&live.job) && self.needs_retry(live, now_ms);
+        is_retry || !spec.to_stored().has_instances_of(&live.job.to_stored())
+    }
 }
 
 /// An application as its Compose file describes it.
@@ -109,6 +187,9 @@ pub struct Plan {
     pub run: Option<RunId>,
     /// The release that the application has afterwards.
     pub release: Option<u64>,
+    /// For a request about one service: the version that the service has afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
     pub steps: Vec<PlannedStep>,
     /// What it deletes, such as `route shop.example.com`.
     pub deletions: Vec<String>,
@@ -132,6 +213,16 @@ pub struct PlannedStep {
     pub action: Action,
     /// The settings that an update changes.
     pub changes: Vec<String>,
+    /// Their values before and after, without secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<Setting>,
+}
+
+impl PlannedStep {
+    /// Returns a step that changes no setting.
+    pub fn new(job: &str, action: Action) -> PlannedStep {
+        PlannedStep { job: job.to_owned(), action, changes: Vec::new(), settings: Vec::new() }
+    }
 }
 
 /// A plan, and the writes that store it, in their order.

@@ -33,7 +33,9 @@ impl ReleaseStandings {
     }
 
     pub fn add(&mut self, application: &str, target: &Target) {
-        let Some(run) = &target.release else { return };
+        // Backups follow the releases of named applications only.
+        let is_named = crate::lone_service(application).is_none();
+        let Some(run) = target.release.as_ref().filter(|_| is_named) else { return };
 
         let will_be_undone = run.state == RunState::Failed && run.undoes_failure;
         let standing = ReleaseStanding {

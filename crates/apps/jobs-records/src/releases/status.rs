@@ -123,6 +123,11 @@ pub fn unfinished_release(
     application: &str,
     now_ms: u64,
 ) -> Option<UnfinishedRelease> {
+    // A single service cannot be half updated.
+    if crate::lone_service(application).is_some() {
+        return None;
+    }
+
     let target = &view.targets.get(application)?.record;
     let has_stopped = |run: &&Run| match run.state {
         RunState::Failed => !run.undoes_failure,

@@ -1,4 +1,7 @@
 //! The versions of a service: the desired one, the one to roll back to, and earlier healthy ones.
+//!
+//! A version tells the scheduler which instances to replace, so a restart makes one too. People see
+//! the number of its release instead.
 
 use crate::spec::job::is_zero;
 use crate::state::records::encode;
@@ -52,6 +55,9 @@ pub struct Origin {
     /// A number that the versions of one command share, or 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub batch: u64,
+    /// The number of the release that has made it, or 0 if none has.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub release: u64,
     /// Whether a user has returned to an earlier spec.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_revert: bool,
@@ -78,6 +84,9 @@ pub struct RolloutFailure {
     /// The version number.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
+    /// [`Origin::release`] of a version that was rolled back.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub release: u64,
     /// The task that failed.
     pub task: u32,
     /// The node it last ran on; empty if no single task was at fault.
@@ -238,6 +247,8 @@ impl JobRecord {
         let job = previous.job.with_size_of(&self.job);
         let version = previous.number;
         let past = self.rollout.past.clone();
+        let release = self.release_of(failed.version).unwrap_or(0);
+        let failed = RolloutFailure { release, ..failed };
         let rollout = Rollout {
             version,
             in_progress: true,

@@ -25,6 +25,22 @@ pub fn is_named_after(application: &str, name: &str) -> bool {
     name.strip_prefix(application).is_some_and(|rest| rest.starts_with(['-', '_']))
 }
 
+/// Returns the job, if `application` is the application of one that [`Job::released_as`] gives a
+/// service without an application.
+pub fn lone_service(application: &str) -> Option<&str> {
+    application.strip_prefix(synod_advice::LONE_SERVICE)
+}
+
+/// Returns the name under which the releases of a service without an application are kept.
+pub fn lone_application(job: &str) -> String {
+    format!("{}{job}", synod_advice::LONE_SERVICE)
+}
+
+/// Returns the application whose rights, quotas and history apply to the releases under a name.
+pub fn owner_of_releases(application: &str) -> &str {
+    if lone_service(application).is_some() { DEFAULT_APPLICATION } else { application }
+}
+
 fn or_default(application: &str) -> &str {
     if application.is_empty() { DEFAULT_APPLICATION } else { application }
 }
@@ -35,6 +51,21 @@ impl Job {
         or_default(
             self.isolation.as_ref().map_or(&self.application, |isolation| &isolation.application),
         )
+    }
+
+    /// Returns the application whose releases have this job. A service without an application is an
+    /// application of one, so that it neither waits for the others nor shares their numbers.
+    pub fn released_as(&self) -> String {
+        match self.application_name() {
+            DEFAULT_APPLICATION => lone_application(&self.name),
+            application => application.to_owned(),
+        }
+    }
+
+    /// Returns whether the job is part of an application, which may be an application of one.
+    pub fn belongs_to(&self, application: &str) -> bool {
+        self.application_name() == owner_of_releases(application)
+            && lone_service(application).is_none_or(|job| job == self.name)
     }
 
     /// Returns the application name as stored in records: empty for the default application.

@@ -145,6 +145,17 @@ impl JobWrite {
         });
     }
 
+    /// Names the release that this write is a step of, unless the instances of `live` only stay.
+    pub fn credit(&mut self, release: u64, live: Option<&JobRecord>) {
+        self.edit_record(|JobRecord { rollout, .. }| {
+            let is_new = live
+                .is_none_or(|live| live.stopped || rollout.version > live.rollout.newest_version());
+            if is_new && !rollout.is_none() {
+                rollout.origin.get_or_insert_default().release = release;
+            }
+        });
+    }
+
     /// Changes the job record that this write stores, if it stores one.
     pub fn edit_record(&mut self, edit: impl FnOnce(&mut JobRecord)) {
         let Some(record) = &mut self.record else { return };
@@ -255,7 +266,10 @@ impl JobSnapshot {
     /// Checks a change against this state, and returns its write.
     pub fn prepare(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
         self.check_change_readable(change).map_err(JobError::Invalid)?;
-        let mut write = self.plan_write(change, now_ms)?;
+        self.within_quotas(self.plan_write(change, now_ms)?)
+    }
+
+    fn within_quotas(&self, mut write: JobWrite) -> Result<JobWrite, JobError> {
         let Some(record) = write.record.as_ref().filter(|record| !record.stopped) else {
             return Ok(write);
         };
@@ -471,21 +485,53 @@ impl JobSnapshot {
         widen_access: bool,
         now_ms: u64,
     ) -> Result<JobWrite, JobError> {
+        let stored = self.running_service(name)?;
+        let live = &stored.record;
+        let record = live.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
+
+        // An update that is abandoned takes its passwords with it.
+        let keeps_passwords = !live.rollout.is_abandoned_by(version);
+        self.write_return(stored, record, (widen_access, keeps_passwords), now_ms)
+    }
+
+    /// Returns the write that takes a service back to a spec which its record no longer has.
+    pub fn prepare_return(
+        &self,
+        spec: &Job,
+        widen_access: bool,
+        now_ms: u64,
+    ) -> Result<JobWrite, JobError> {
+        let stored = self.running_service(&spec.name)?;
+        let live = &stored.record;
+        let mut record = live.with_update(&spec.with_size_of(&live.job), false, now_ms);
+        record.rollout.mark_as_revert();
+
+        self.within_quotas(self.write_return(stored, record, (widen_access, true), now_ms)?)
+    }
+
+    /// Returns a service's record, unless it has been stopped.
+    pub fn running_service(&self, name: &str) -> Result<&Stored<JobRecord>, JobError> {
+        self.check_job_readable(name).map_err(JobError::Invalid)?;
         let stored = self.jobs.get(name).filter(|stored| stored.record.job.is_service);
         let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
-        if stored.record.stopped {
-            return Err(JobError::Stopping(name.into()));
-        }
+        if stored.record.stopped { Err(JobError::Stopping(name.into())) } else { Ok(stored) }
+    }
 
+    /// Stores the record of a rollback, without the ports and the passwords that must not return.
+    fn write_return(
+        &self,
+        stored: &Stored<JobRecord>,
+        mut record: JobRecord,
+        (widen_access, keeps_passwords): (bool, bool),
+        now_ms: u64,
+    ) -> Result<JobWrite, JobError> {
         let live = &stored.record;
-        let mut record = live.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
         let mut spec = record.job.clone();
         if !widen_access {
             spec = keep_ports_closed(&live.serving_specs(), &spec)?.unwrap_or(spec);
         }
 
-        // An update that is abandoned takes its passwords with it.
-        if !live.rollout.is_abandoned_by(version) {
+        if keeps_passwords {
             keep_passwords(&mut spec, self.settled_spec(live))?;
         }
 

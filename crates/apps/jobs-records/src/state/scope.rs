@@ -7,8 +7,9 @@ use crate::state::keys::{self, Key};
 use crate::state::records::{decode, encode};
 use crate::volumes::standby::StandbyRecord;
 use crate::{
-    BalancerLoad, Job, JobError, JobRecord, JobSnapshot, NodeOffer, NodeRecord, PendingLoad,
-    TaskRecord, TaskState, VolumeRecord, is_named_after,
+    BalancerLoad, DEFAULT_APPLICATION, Job, JobError, JobRecord, JobSnapshot, NodeOffer,
+    NodeRecord, PendingLoad, TaskRecord, TaskState, VolumeRecord, is_named_after, lone_application,
+    lone_service, owner_of_releases,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -69,7 +70,7 @@ impl Visibility<'_> {
     pub fn includes(&self, application: &str) -> bool {
         match self {
             Visibility::All => true,
-            Visibility::Applications(includes) => includes(application),
+            Visibility::Applications(includes) => includes(owner_of_releases(application)),
         }
     }
 }
@@ -184,15 +185,47 @@ impl Selection<'_> {
         Ok(())
     }
 
+    /// Reads the targets of the applications that a scope is about.
+    fn read_targets(&self, scope: &Scope) -> Result<Entries, JobError> {
+        let read_one = |application: &str| {
+            let key = Bytes::from(keys::target(application));
+            (self.read)(key.clone(), key_after(&key), 0)
+        };
+
+        let mut targets = match scope {
+            Scope::Application(name) | Scope::Page { application: Some(name), .. } => {
+                read_one(name)?
+            }
+            Scope::Page { application: None, .. } => {
+                let lone = keys::target(&lone_application(""));
+                let mut named = (self.read)(keys::TARGETS.into(), lone.clone().into(), 0)?;
+                named.extend((self.read)(prefix_end(&lone), prefix_end(keys::TARGETS), 0)?);
+                named
+            }
+            Scope::Job(name) => return read_one(&lone_application(name)),
+            _ => return Ok(Entries::new()),
+        };
+
+        let services = self.jobs.values().map(|record| &record.job).filter(|job| job.is_service);
+        for job in services.filter(|job| job.application_name() == DEFAULT_APPLICATION) {
+            targets.extend(read_one(&job.released_as())?);
+        }
+        Ok(targets)
+    }
+
     /// Adds the records that belong to no job: nodes, settings, volumes and the services' load.
     fn add_context(&mut self, scope: &Scope) -> Result<(), JobError> {
         let mut context = Entries::new();
         let mut from = Bytes::from(keys::ROOT);
-        for skipped in [keys::GRANTS, keys::JOBS, synod_jobs_network::PREFIX, keys::TASKS] {
+        let skipped =
+            [keys::GRANTS, keys::JOBS, synod_jobs_network::PREFIX, keys::TARGETS, keys::TASKS];
+        for skipped in skipped {
             context.extend((self.read)(from, skipped.into(), 0)?);
             from = prefix_end(skipped);
         }
         context.extend((self.read)(from, prefix_end(keys::ROOT), 0)?);
+        context.extend(self.read_targets(scope)?);
+
         let is_node_scope = matches!(scope, Scope::Node(_) | Scope::Capacity);
         let mounted: BTreeSet<&str> = self.jobs.values().flat_map(mounts).collect();
         let is_selected = |service: &String| self.jobs.contains_key(service);
@@ -238,7 +271,7 @@ impl Selection<'_> {
                 }
                 Some(Key::Offer(_) | Key::Drain(_)) => true,
                 Some(Key::Application(name)) => visibility.includes(&name),
-                Some(Key::Target(name)) => scope.covers(&name) && visibility.includes(&name),
+                Some(Key::Target(name)) => visibility.includes(&name),
                 Some(Key::Licences(_) | Key::Queue(_)) => true,
                 Some(Key::Volume(name, _)) => decode::<VolumeRecord>(&entry.value)
                     .map_or(sees_all, |volume| wants_volume(&name, volume.application_name())),
@@ -281,15 +314,6 @@ impl Selection<'_> {
 }
 
 impl Scope {
-    /// Returns whether this scope is about a whole application.
-    fn covers(&self, name: &str) -> bool {
-        match self {
-            Scope::Application(application) => application == name,
-            Scope::Page { application, .. } => application.as_ref().is_none_or(|one| one == name),
-            _ => false,
-        }
-    }
-
     /// Reads the keys of this scope that the caller may see.
     pub fn select(
         &self,
@@ -302,6 +326,12 @@ impl Scope {
                 format!("this request requires READ permission on the prefix {}", keys::ROOT);
             return Err(JobError::Denied(reason));
         }
+        if let Scope::Application(application) = self
+            && let Some(job) = lone_service(application)
+        {
+            return Scope::Job(job.to_owned()).select(read, visibility);
+        }
+
         let mut selection =
             Selection { read, visibility, entries: Entries::new(), jobs: BTreeMap::new() };
         match self {

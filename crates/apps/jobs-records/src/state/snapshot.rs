@@ -200,7 +200,7 @@ impl JobSnapshot {
     /// Returns an application's jobs, by name.
     pub fn jobs_of<'a>(&'a self, application: &'a str) -> impl Iterator<Item = &'a JobRecord> {
         let records = self.jobs.values().map(|stored| &stored.record);
-        records.filter(move |record| record.job.application_name() == application)
+        records.filter(move |record| record.job.belongs_to(application))
     }
 
     pub fn record(&self, job: &str) -> Option<&JobRecord> {

@@ -76,8 +76,10 @@ impl JobSnapshot {
 
     /// Fails if a job that cannot be read may belong to an application. Only its name can tell.
     pub fn check_jobs_readable(&self, application: &str) -> Result<(), String> {
-        let may_belong =
-            |job: &str| application == DEFAULT_APPLICATION || is_named_after(application, job);
+        let may_belong = |job: &str| match crate::lone_service(application) {
+            Some(service) => job == service,
+            None => application == DEFAULT_APPLICATION || is_named_after(application, job),
+        };
         self.check_records(|key| matches!(key, Key::Job(job) if may_belong(job)))
     }
 

@@ -9,6 +9,8 @@ use serde::Serialize;
 pub struct Release {
     pub job: String,
     pub version: u64,
+    /// The number of its release, if one has made it.
+    pub release: Option<u64>,
     /// `current`, `deploying`, `stopped`, `earlier` or `rolled back`.
     pub state: &'static str,
     pub image: Option<String>,
@@ -52,6 +54,27 @@ impl JobRecord {
         [(rollout.version, job, rollout.origin.as_ref())].into_iter().chain(earlier).collect()
     }
 
+    /// Returns the number of the release that has made a version, as far as the record remembers.
+    pub fn release_of(&self, version: u64) -> Option<u64> {
+        let kept = self.versions().into_iter().find(|(number, ..)| *number == version);
+        let failed = self.rollout.failed.as_ref().filter(|failed| failed.version == version);
+
+        let release = kept.and_then(|(.., origin)| Some(origin?.release));
+        release.or(failed.map(|failed| failed.release)).filter(|number| *number > 0)
+    }
+
+    /// Names a version in a sentence: `release 4`, or `v3` if no release has made it.
+    pub fn version_label(&self, version: u64) -> String {
+        self.release_of(version).map_or(format!("v{version}"), |number| format!("release {number}"))
+    }
+
+    /// Returns the newest kept version that a release has made.
+    pub fn version_from(&self, release: u64) -> Option<u64> {
+        let is_wanted = |origin: &Origin| origin.release == release;
+        let mut versions = self.versions().into_iter();
+        versions.find(|(.., origin)| origin.is_some_and(is_wanted)).map(|(version, ..)| version)
+    }
+
     /// Returns the version that was the newest at a time, if that is certain. A version that was rolled
     /// back leaves no time, so it could have run at any moment after the one before it.
     pub fn version_at(&self, time_ms: u64) -> Option<u64> {
@@ -71,6 +94,7 @@ impl JobRecord {
         let release = |version, state| Release {
             job: self.job.name.clone(),
             version,
+            release: self.release_of(version),
             state,
             error: failed.filter(|it| it.version == version).map(|it| it.reason.clone()),
             ..Release::default()

@@ -168,22 +168,6 @@ impl RouteCommand {
     }
 }
 
-/// Points a route to `service`. Fails if it points to another service.
-pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
-    let stored = get(client, &route_key(route)?).await?;
-    match read_route(route, stored.as_deref()).known()? {
-        Some(stored) if stored.service == service => Ok(()),
-        // No command is advised, because a copy of an application would take the original's visitors.
-        Some(RouteTarget { service: other, .. }) => Err(format!(
-            "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
-        )),
-        None => {
-            let target = RouteTarget { service: service.into(), ..RouteTarget::default() };
-            set(client, route, target, RouteOptions::default(), false).await
-        }
-    }
-}
-
 /// Routes a host, or a path prefix on it, to a service. With `all_paths`, the host's other routes to that
 /// service get the same restrictions.
 async fn set(

@@ -225,7 +225,7 @@ fn describe_environment(environment: &Environment) -> String {
     }
 }
 
-pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {
+pub(super) fn describe_step(PlannedStep { job, action, changes, .. }: &PlannedStep) -> String {
     // `tcp` is off for a service with hosts, and is no word of the file.
     let changes = changes.iter().map(|field| if field == "tcp" { "ports" } else { field });
     let mut changes = Vec::from_iter(changes);

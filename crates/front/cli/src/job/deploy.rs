@@ -2,6 +2,7 @@
 
 use super::compose::adopt::{self, WithRoot};
 use super::compose::{self, ComposeArgs, PullPolicy, ServiceOptions};
+use super::follow::{Application, print_notices};
 use super::jobspec_blocks::scaling_metric;
 use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::{StartupLogs, watch_views};
@@ -9,19 +10,21 @@ use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling, scaled}
 use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, probes, ready, show, upload, variables, volumes, with_timeout};
 use crate::CliResult;
-use crate::client::{ConnectArgs, routes};
+use crate::client::ConnectArgs;
 use clap::{Args, FromArgMatches};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
-use synod_jobs_client::{JobClient, explain_pending, now_ms};
+use synod_jobs_client::{ATTEMPTS_MAX, JobClient, explain_pending, now_ms};
 use synod_jobs_records::releases::{
-    Aftermath, Failure, Progress, Target, WayBack, rollout_progress, runs_steadily, way_back,
+    Aftermath, Failure, Intent, Plan, Progress, Target, Update, WayBack, rollout_progress,
+    runs_steadily, way_back,
 };
 use synod_jobs_records::{
-    Job, JobRecord, JobSnapshot, PinnedImage, Stored, TaskState, qualified_name,
+    DEFAULT_APPLICATION, Digest, Job, JobError, JobRecord, JobSnapshot, PinnedImage, Stored,
+    TaskState, qualified_name,
 };
 
 /// Stands for the Compose file in the current directory. No service can have this name.
@@ -180,10 +183,10 @@ pub fn run(mut args: DeployArgs, with_root: WithRoot) -> CliResult {
     let mut from_files = variables::read_files(&std::mem::take(&mut args.compose.env_files))?;
     from_files.retain(|name, _| args.env_from.iter().all(|(other, _)| other != name));
     args.env.splice(..0, from_files);
-    if args.compose != ComposeArgs::default() {
+    if args.compose != (ComposeArgs { dry_run: args.compose.dry_run, ..ComposeArgs::default() }) {
         return Err(format!(
-            "{} is not a Compose file: --dry-run and the other options under \"Compose files\" \
-             in --help apply only to Compose files",
+            "{} is not a Compose file: the options under \"Compose files\" in --help apply only to \
+             Compose files",
             args.name
         ));
     }
@@ -199,46 +202,120 @@ impl DeployArgs {
     }
 
     async fn run(mut self) -> CliResult {
-        if !is_job_file(&self.name) {
-            return self.deploy(None).await;
+        let groups = self.read_groups()?;
+        let jobs = ready::connect(&self.connect).await?;
+
+        for _ in 0..ATTEMPTS_MAX {
+            let update = self.update(&jobs, &groups).await?;
+            let names = Vec::from_iter(update.services.iter().map(|job| job.name.clone()));
+            let application = update.services[0].released_as();
+
+            with_timeout(&self.connect, jobs.check_ready()).await?;
+            let intent = Intent::Update(Box::new(update));
+            match jobs.release(&application, intent, self.compose.dry_run).await {
+                Err(JobError::Contended(name)) if names.contains(&name) => {}
+                planned => {
+                    let plan = planned.map_err(|error| error.to_string())?;
+                    let application =
+                        Application { connect: &self.connect, jobs: &jobs, name: &application };
+                    return self.report(application, &plan, &names).await;
+                }
+            }
         }
+        Err(JobError::Contended(self.name).to_string())
+    }
+
+    /// Returns the groups of a job file, or none if the flags describe the service.
+    fn read_groups(&self) -> CliResult<Vec<jobspec::JobFile>> {
+        if self.upload && self.compose.dry_run {
+            return Err("--dry-run cannot tell what --upload changes: leave one out".into());
+        }
+        if !is_job_file(&self.name) {
+            return Ok(Vec::new());
+        }
+
         let groups = jobspec::read(Path::new(&self.name), true)?;
-        let has_several = groups.len() > 1;
-        if has_several {
+        if groups.len() > 1 {
             let given = self.given.0.first().map(String::as_str);
             if let Some(option) = given.or((!self.env.is_empty()).then_some("--env-file")) {
                 return Err(format!("{option} does not apply to a file with several groups"));
             }
             groups.iter().try_for_each(|group| group.job.validate())?;
         }
-        for group in groups {
-            self.name.clone_from(&group.job.name);
-            self.hosts.extend(group.hosts);
-            self.deploy(Some(group.job)).await?;
-            self.hosts.clear();
-        }
-        Ok(())
+        Ok(groups)
     }
 
-    /// Deploys one service, from a job file's group or from the flags alone.
-    async fn deploy(&mut self, file: Option<Job>) -> CliResult {
+    /// Describes all services as one change.
+    async fn update(&mut self, jobs: &JobClient, groups: &[jobspec::JobFile]) -> CliResult<Update> {
+        // `describe` has checked that a node can run them, with a better message.
+        let mut update = Update { anyway: true, take_over: self.take_over, ..Update::default() };
+        if groups.is_empty() {
+            self.describe(jobs, None, &mut update).await?;
+        }
+
+        let (hosts, service) = (self.hosts.clone(), self.service.clone());
+        for group in groups {
+            self.name.clone_from(&group.job.name);
+            self.hosts.extend(group.hosts.iter().cloned());
+            self.describe(jobs, Some(&group.job), &mut update).await?;
+            (self.hosts, self.service) = (hosts.clone(), service.clone());
+        }
+
+        if groups.len() > 1 && update.services[0].application_name() == DEFAULT_APPLICATION {
+            return Err(format!(
+                "the groups of a file are deployed as one application, which cannot be {DEFAULT_APPLICATION:?}"
+            ));
+        }
+        Ok(update)
+    }
+
+    async fn report(
+        &self,
+        application: Application<'_>,
+        plan: &Plan,
+        jobs: &[String],
+    ) -> CliResult {
+        if self.compose.dry_run {
+            application.print_dry_run(plan);
+            return Ok(());
+        }
+
+        print_notices(plan);
+        match (jobs, self.detach) {
+            ([job], false) => application.follow_service(plan, job).await,
+            (_, false) => application.follow_services(plan, jobs).await,
+            (_, true) => {
+                for job in jobs {
+                    let json = json!({ "job": job, "version": plan.version, "release": plan.release, "nodes": [] });
+                    self.connect.print(json, job);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    /// Adds one service to an update, from a job file's group or from the flags alone.
+    async fn describe(
+        &mut self,
+        jobs: &JobClient,
+        file: Option<&Job>,
+        update: &mut Update,
+    ) -> CliResult {
         if let Some(application) = &self.application {
             self.name = qualified_name(application, &self.name);
         }
-        let jobs = ready::connect(&self.connect).await?;
-        let client = jobs.client();
-        let jobs = jobs.for_job(&self.name).with_take_over(self.take_over);
+        let jobs = jobs.for_job(&self.name);
         let view = match self.anyway {
             true => with_timeout(&self.connect, jobs.view()).await?,
             false => ready::view(&self.connect, &jobs).await?,
         };
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
-        if let Some(file) = &file {
+        if let Some(file) = file {
             self.service.no_port = self.is_worker(file, &view);
         }
         self.must_isolate = view.requires_isolation();
         let current = current.filter(|job| job.is_service);
-        let mut job = self.job(file.as_ref(), current)?;
+        let mut job = self.job(file, current)?;
         if !self.take_over {
             view.check_namesakes(&job)?;
         }
@@ -251,26 +328,32 @@ impl DeployArgs {
             |image: &&mut PinnedImage| image.digest.is_none() || policy == PullPolicy::Always;
         let mut pinned = None;
         if let Some(image) = job.image.as_mut().filter(is_open) {
-            image.digest =
-                compose::find_or_pull(&self.connect, &jobs, &view, &image.name, policy).await?;
+            image.digest = match self.compose.dry_run {
+                true => self.stored_digest(&jobs, &image.name).await?,
+                false => {
+                    compose::find_or_pull(&self.connect, &jobs, &view, &image.name, policy).await?
+                }
+            };
             pinned = Some(image.clone());
         }
         if self.pull.is_some() && job.image.is_none() {
             note(&format!("--pull is ignored, because {} has no image", self.name));
         }
 
-        let image_volumes = volumes::of_image(&self.connect, &jobs, (&job, &view)).await?;
+        let is_stored = !self.compose.dry_run || job.image.iter().all(|one| one.digest.is_some());
+        let image_volumes = match is_stored {
+            true => volumes::of_image(&self.connect, &jobs, (&job, &view)).await?,
+            false => Default::default(),
+        };
         if !image_volumes.is_empty() {
             self.service.add_volumes(image_volumes);
-            job = Job { image: job.image, ..self.job(file.as_ref(), current)? };
+            job = Job { image: job.image, ..self.job(file, current)? };
             super::volume_command::warn_about_orphans(&view, &job);
         }
 
-        let files = if self.upload { Some(upload::store(&client, &job).await?) } else { None };
-        let change = |current: Option<&Job>| {
-            let mut job = self.job(file.as_ref(), current)?;
-            upload::apply(&mut job, files.as_ref());
-            Ok(Job { image: pinned.clone().or(job.image.clone()), ..job })
+        let files = match self.upload {
+            true => Some(upload::store(&jobs.client(), &job).await?),
+            false => None,
         };
         for arg in self.misplaced_options() {
             note(&format!(
@@ -278,15 +361,39 @@ impl DeployArgs {
                  synod, put it before --command"
             ));
         }
+
+        // The service may have changed during a pull or an upload.
+        let view = with_timeout(&self.connect, jobs.view()).await?;
+        let stored = view.jobs.get(&self.name);
+        let current = stored.map(|stored| &stored.record.job).filter(|job| job.is_service);
+        let mut job = self.job(file, current)?;
+        upload::apply(&mut job, files.as_ref());
+        job.image = pinned.or(job.image);
+        job.validate()?;
+
+        update.revisions.insert(job.name.clone(), stored.map_or(0, |stored| stored.modified));
         for host in &self.hosts {
-            routes::claim_route(&client, host, &self.name).await?;
+            if let Some(other) = update.hosts.insert(host.clone(), job.name.clone())
+                && other != job.name
+            {
+                return Err(format!("both {other} and {} have the host {host}", job.name));
+            }
         }
-        let version = with_timeout(&self.connect, jobs.deploy(&self.name, false, change)).await?;
-        match self.detach {
-            true => print_deployed(&self.connect, &self.name, version, &[]),
-            false => wait_serving(&self.connect, &jobs, &self.name, version).await?,
-        }
+        update.services.push(job);
         Ok(())
+    }
+
+    /// Returns the digest of an image in the cluster's registry, unless a deployment would pull it.
+    async fn stored_digest(&self, jobs: &JobClient, image: &str) -> CliResult<Option<Digest>> {
+        if self.pull == Some(PullPolicy::Always) {
+            return Ok(None);
+        }
+
+        match self.connect.await_quorum(jobs.image(image)).await? {
+            Ok(found) => Ok(found.image.digest),
+            Err(error @ (JobError::Denied(_) | JobError::Cluster(_))) => Err(error.to_string()),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Returns whether a job file's group runs without a port. A service that is healthy at its `$PORT`
@@ -442,56 +549,6 @@ pub(super) async fn restart(connect: &ConnectArgs, jobs: &JobClient, name: &str)
     wait_serving(connect, jobs, name, version).await
 }
 
-/// Runs `synod job revert`, which redeploys an earlier version at the current count.
-pub(super) async fn revert(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    target_version: Option<u64>,
-    widen_access: bool,
-) -> CliResult {
-    let own = jobs.scoped(synod_jobs_records::Scope::Job(name.into()));
-    let before = with_timeout(connect, own.view()).await?;
-    let change = synod_jobs_records::JobChange::Revert {
-        name: name.into(),
-        version: target_version,
-        widen_access,
-    };
-    let version = with_timeout(connect, jobs.change(change)).await?;
-
-    // The result tells which ports have stayed closed.
-    let after = with_timeout(connect, own.view()).await?;
-    if let Some((before, after)) = before.jobs.get(name).zip(after.jobs.get(name)) {
-        let goal = target_version.or(before.record.rollout.previous_version());
-        for (_, spec, _) in before.record.versions().iter().filter(|kept| Some(kept.0) == goal) {
-            for port in synod_jobs_records::releases::withheld_ports(&[&after.record.job], spec) {
-                note(&format!("{port}; that needs a rollback with --widen-access"));
-            }
-
-            let kept = synod_jobs_records::releases::keep_passwords(
-                &mut (*spec).clone(),
-                &after.record.job,
-            );
-            kept.iter().flatten().for_each(|notice| note(&synod_cli_base::printable(notice)));
-        }
-    }
-
-    let Err(error) = wait_serving(connect, jobs, name, version).await else { return Ok(()) };
-    Err(match after.record(name) {
-        Some(record) => error + &advise_data(connect, jobs, record.job.application_name()).await,
-        None => error,
-    })
-}
-
-/// Returns the line that follows a service's failed rollback, if its data may be the cause.
-async fn advise_data(connect: &ConnectArgs, jobs: &JobClient, application: &str) -> String {
-    let whole = jobs.scoped(synod_jobs_records::Scope::Application(application.into()));
-    let view = with_timeout(connect, whole.view()).await.unwrap_or_default();
-    way_back(&view.offers, &view.targets, application).map_or(String::new(), |way| {
-        format!("\n{}", WayBack { has_tried_code: true, ..way }.after_failed_rollback())
-    })
-}
-
 pub(super) fn not_a_service(name: &str) -> String {
     format!("service {name:?} not found: create it with `synod deploy`")
 }
@@ -509,13 +566,18 @@ fn absolute_command(command: &[String]) -> CliResult<Vec<String>> {
     Ok(command)
 }
 
-fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
+fn print_deployed(connect: &ConnectArgs, record: &JobRecord, version: u64, nodes: &[String]) {
+    let name = &record.job.name;
+    let release = record.release_of(version);
     let text = match nodes {
         [] => name.to_owned(),
         [node] => format!("{name}: 1 instance is healthy, at {node}"),
         _ => format!("{name}: {} instances are healthy, at {}", nodes.len(), nodes.join(", ")),
     };
-    connect.print(json!({ "job": name, "version": version, "nodes": nodes }), text);
+    connect.print(
+        json!({ "job": name, "version": version, "release": release, "nodes": nodes }),
+        text,
+    );
 }
 
 /// Waits until all instances run `version` and have stayed healthy, and prints their nodes. Fails
@@ -576,33 +638,37 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
         let way = match way_back_from(view, record) {
             Some(way) => format!("You can {way}"),
             None => format!(
-                "If the previous version can read that data, return to it with {}",
+                "If the previous release can read that data, return to it with {}",
                 rollback_command(view, record)
             ),
         };
         lines.push(format!(
-            "{name} stays on the new version, because its data may have been migrated. {way}"
+            "{name} stays on the new release, because its data may have been migrated. {way}"
         ));
     }
 
+    let label =
+        |version: u64| record.map_or(format!("v{version}"), |one| one.version_label(version));
     lines.extend(failure.aftermath.map(|aftermath| match aftermath {
         Aftermath::RolledBack(version) if record.is_some_and(|record| record.job.writes_data()) => {
-            format!(
-                "it returns to the previous version (version {version}), but its data is not rolled back"
-            )
+            format!("{name} returns to {}, but its data is not rolled back", label(version))
         }
-        Aftermath::RolledBack(version) if record.is_some_and(|record| runs_steadily(view, record, now_ms())) => {
-            format!("the previous version keeps running (version {version})")
+        Aftermath::RolledBack(version)
+            if record.is_some_and(|record| runs_steadily(view, record, now_ms())) =>
+        {
+            format!("{name} keeps running {}", label(version))
         }
         Aftermath::RolledBack(version) => {
-            format!("it returns to the previous version (version {version}), which has no healthy instance now")
+            format!("{name} returns to {}, which has no healthy instance now", label(version))
         }
         Aftermath::Blocked => "no instance starts until you deploy again".into(),
         Aftermath::Ended => "it does not run again until you deploy or restart it".into(),
         Aftermath::Exited => format!(
             "{} prints its whole output, and {} runs it again",
             synod_advice::logs(name),
-            synod_advice::deploy_application(record.map_or("APPLICATION", |record| record.job.application_name()))
+            synod_advice::deploy_application(
+                record.map_or("APPLICATION", |record| record.job.application_name())
+            )
         ),
         Aftermath::Retrying => {
             let target = view
@@ -645,7 +711,10 @@ pub(super) fn print_healthy(connect: &ConnectArgs, view: &JobSnapshot, job: &Job
         TaskState::Running { node, .. } => Some(node.clone()),
         _ => None,
     };
-    print_deployed(connect, &job.name, version, &Vec::from_iter((0..job.count).filter_map(node)));
+
+    if let Some(record) = view.record(&job.name) {
+        print_deployed(connect, record, version, &Vec::from_iter((0..job.count).filter_map(node)));
+    }
 }
 
 /// The rollout progress reported so far.
@@ -683,7 +752,7 @@ impl RolloutProgress {
             (Some(way), has_tried_code) => {
                 format!("deploy a correction, or {}", WayBack { has_tried_code, ..way })
             }
-            (None, true) => "deploy another version".to_owned(),
+            (None, true) => "deploy a correction".to_owned(),
             (None, false) => format!(
                 "deploy a correction, or run {}{}",
                 rollback_command(view, record),

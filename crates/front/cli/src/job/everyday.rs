@@ -21,6 +21,8 @@ mod session;
 mod target;
 mod verdicts;
 
+pub(super) use rollback::revert;
+
 use super::compose::copy_data::CopyDataArgs;
 use super::compose::promote::PromoteArgs;
 use super::exec::ExecArgs;

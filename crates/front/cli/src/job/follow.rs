@@ -27,6 +27,15 @@ pub(super) fn print_widenings(plan: &Plan) {
     plan.widenings.iter().for_each(|widening| note(&printable(widening)));
 }
 
+/// Prints what a plan changes.
+pub(super) fn print_steps(plan: &Plan) {
+    for step in plan.steps.iter().filter(|step| step.action != Action::Unchanged) {
+        note(&super::compose::describe_step(step));
+        step.settings.iter().for_each(|setting| note(&printable(&format!("  {setting}"))));
+    }
+    plan.deletions.iter().for_each(|deletion| note(&format!("{deletion}: remove")));
+}
+
 /// Prints the notices that [`print_widenings`] does not.
 pub(super) fn print_notices(plan: &Plan) {
     for notice in plan.notices.iter().filter(|notice| !plan.widenings.contains(notice)) {
@@ -115,6 +124,71 @@ impl Application<'_> {
             reporter.explain_waits(&view, run, &mut logs).await;
             let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
         }
+    }
+
+    /// Waits until one service runs as a plan says, and its routes answer.
+    ///
+    /// A colleague's release of another service supersedes the run but not the rollout, so only the
+    /// rollout decides.
+    pub async fn follow_service(&self, plan: &Plan, job: &str) -> CliResult {
+        let version = plan.version.ok_or("the cluster has not said which version it has stored")?;
+        let served = super::deploy::wait_serving(self.connect, self.jobs, job, version).await;
+
+        // The next command finds the release with its result.
+        let ended = match &plan.run {
+            Some(run) if plan.steps.len() == 1 => self.await_end(run.id).await,
+            _ => Ok(()),
+        };
+        served.and(ended)
+    }
+
+    /// Follows the release of several services, and then waits until their routes answer.
+    pub async fn follow_services(&self, plan: &Plan, jobs: &[String]) -> CliResult {
+        self.follow(plan, false).await?;
+        probes::check_all(self.connect, self.jobs, jobs).await
+    }
+
+    /// Waits until a run has ended, and fails if it has failed.
+    async fn await_end(&self, id: u64) -> CliResult {
+        let jobs = self.jobs.scoped(Scope::Application(self.name.to_owned()));
+        let mut views = watch_views(self.connect, &jobs).await?;
+        let mut progress = RolloutProgress::new();
+
+        loop {
+            let view = views.borrow_and_update().clone();
+            view.check_target_readable(self.name)?;
+            let mut runs =
+                view.targets.get(self.name).into_iter().flat_map(|one| one.record.runs());
+            let Some(run) = runs.find(|run| run.id == id) else { return Ok(()) };
+
+            if run.state == RunState::Failed {
+                return Err(self.ending(&run.kind, run.state, &run.outcome().error));
+            } else if !run.state.is_active() {
+                return Ok(());
+            }
+            for (route, reason) in run.failing_routes() {
+                progress.say(printable(&format!("waiting for {route}: {reason}")));
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
+        }
+    }
+
+    /// Prints a plan that changes nothing.
+    pub fn print_dry_run(&self, plan: &Plan) {
+        print_widenings(plan);
+        print_steps(plan);
+        print_notices(plan);
+
+        if self.connect.is_json() {
+            let release = plan.run.as_ref().and(plan.release);
+            let application = synod_jobs_records::owner_of_releases(self.name);
+            let steps = &plan.steps;
+            println!(
+                "{}",
+                json!({ "application": application, "release": release, "steps": steps, "dry_run": true })
+            );
+        }
+        note("dry run: nothing was changed");
     }
 
     /// Fails unless the routes have answered after a run that has succeeded.

@@ -31,7 +31,7 @@ impl ProcessArgs {
 }
 
 /// A service's volumes, protocol and health check.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(super) struct ServiceArgs {
     /// Store data in a local volume. Containers mount it at PATH; other programs find it in
     /// $SYNOD_VOLUME_NAME and through the link PATH in their working directory. A suffix such as

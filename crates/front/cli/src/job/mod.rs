@@ -124,13 +124,13 @@ enum JobCommand {
         #[arg(value_parser = scaling::parse_count)]
         count: scaling::InstanceCount,
     },
-    /// Redeploy an earlier version of a service as a new version, and wait until it is healthy
+    /// Return a service to an earlier release, and wait until it is healthy
     Revert {
         /// Service name, as given to `synod deploy`
         job: String,
-        /// Version number [default: the version before the last change]
+        /// A release from `synod releases` [default: the one before the last change]
         #[arg(value_name = "VERSION")]
-        number: Option<u64>,
+        number: Option<synod_jobs_records::releases::Number>,
     },
     /// Restart a service's instances one at a time, or stop a job and run it again
     Restart {
@@ -326,7 +326,7 @@ impl JobArgs {
             }
             JobCommand::Scale { job, count } => deploy::scale(&connect, &jobs, &job, count).await,
             JobCommand::Revert { job, number } => {
-                deploy::revert(&connect, &jobs, &job, number, false).await
+                everyday::revert(&connect, &jobs, &job, number).await
             }
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,

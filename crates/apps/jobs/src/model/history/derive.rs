@@ -5,7 +5,7 @@ use super::store::{
 };
 use super::tenure::{self, Sides, Write};
 use super::{Author, Entry, History, Kind, Verb};
-use crate::releases::Target;
+use crate::releases::{Target, release_key};
 use crate::state::keys::{self, Key};
 use crate::state::records::decode;
 use crate::volumes::operations::{ACTIVE, Command, ENDED, Operation, State};
@@ -258,8 +258,21 @@ impl Commit<'_> {
                 vec![job_entry(old, Verb::Removed), job_entry(new, Verb::Added)]
             }
             [Some(old), Some(new)] => Vec::from_iter(self.update(old, new)),
+            [None, Some(new)] => {
+                vec![Entry { reason: self.release_of(new), ..job_entry(new, verb_of(sides)) }]
+            }
             _ => records.iter().flatten().map(|record| job_entry(record, verb_of(sides))).collect(),
         }
+    }
+
+    /// Names the release that is submitted together with a service's record.
+    fn release_of(&self, record: &JobRecord) -> Option<String> {
+        let application = record.job.released_as();
+        let [_, target] = readable::<Target>(self.written(keys::target(&application).as_bytes())?);
+        let number = target?.release?.number();
+
+        self.written(release_key(&application, number).as_bytes())?;
+        Some(format!("release {number}"))
     }
 
     /// Returns `None` for the progress of a rollout or a schedule.
@@ -280,8 +293,8 @@ impl Commit<'_> {
 
         // The text of a failure can quote the program, and with it a secret.
         let reason = match verb {
-            _ if !self.author.is_synod => None,
-            Verb::RolledBack => Some(format!("version {} failed", old.rollout.version)),
+            _ if !self.author.is_synod => self.release_of(new),
+            Verb::RolledBack => Some(format!("{} failed", old.version_label(old.rollout.version))),
             Verb::Scaled if new.job.every_node => Some("the machines have changed".into()),
             Verb::Scaled if new.job.scaling.is_some() => Some("autoscaling".into()),
             _ => None,
@@ -325,7 +338,7 @@ impl Commit<'_> {
     /// Returns the application whose target the transaction writes.
     fn released_application(&self) -> Option<String> {
         self.writes.iter().find_map(|(key, _)| match keys::parse(key)? {
-            Key::Target(application) => Some(application),
+            Key::Target(application) => Some(crate::owner_of_releases(&application).to_owned()),
             _ => None,
         })
     }

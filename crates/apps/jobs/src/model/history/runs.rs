@@ -90,8 +90,14 @@ impl Commit<'_> {
     ) -> Result<Entry, JobError> {
         let written = self.written(release_key(application, run.number()).as_bytes());
         let release = written.and_then(|[_, after]| decode::<Release>(after.as_ref()?));
-        let sets_variables =
-            release.as_ref().is_some_and(|one| matches!(one.kind, ReleaseKind::Variables(_)));
+        let is_by_hand = release.as_ref().is_some_and(|one| {
+            matches!(
+                one.kind,
+                ReleaseKind::Variables(_)
+                    | ReleaseKind::Update(_)
+                    | ReleaseKind::ServiceRollback { .. }
+            )
+        });
         let kind = release.map(|release| release.origin());
 
         let mut origin = RunOrigin { id: run.id, ..RunOrigin::default() };
@@ -103,7 +109,7 @@ impl Commit<'_> {
                     origin.inherited.insert(step.job.clone(), asker);
                 }
             }
-            origin.routes_from = sets_variables.then(|| asker_in(&history, superseded.id, None));
+            origin.routes_from = is_by_hand.then(|| asker_in(&history, superseded.id, None));
         }
 
         let reason = kind.map(|kind| match previous {
@@ -124,7 +130,7 @@ impl Commit<'_> {
         Ok(Entry {
             reason: reason
                 .or_else(|| has_expired.then(|| "the environment has expired".to_owned())),
-            is_manual: sets_variables || run.number() == 0,
+            is_manual: is_by_hand || run.number() == 0,
             run: Some(origin),
             ..run_entry(application, run, Verb::Requested)
         })

@@ -1,6 +1,6 @@
 //! Computes the leader's next write for an application.
 
-use super::archive::{BYTES_MAX, CHANGES_MAX};
+use super::archive::{self, BYTES_MAX, CHANGES_MAX};
 use super::migrations::awaited_seeder;
 use super::probes::Verdict;
 use super::progress::{completion_progress, has_completed, rollout_progress, serves};
@@ -12,10 +12,14 @@ use super::{
 };
 use crate::model::scheduling::decide::Transaction;
 use crate::model::services::rollout::has_started;
+use crate::model::state::keys;
+use crate::model::state::records::decode;
 use crate::model::volumes::postgres_major::check_postgres_major;
-use crate::{Job, JobChange, JobError, JobEvent, JobRecord, JobSnapshot, JobWrite};
+use crate::{
+    Job, JobChange, JobError, JobEvent, JobRecord, JobSnapshot, JobWrite, ReadRange, lone_service,
+};
 use synod_base::is_planted;
-use synod_client::Change;
+use synod_client::{Change, Condition};
 
 /// The most changes that the write of one job has.
 const CHANGES_PER_JOB: usize = 3;
@@ -78,6 +82,35 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
     }
     txn.changes.push(put_target(application, &target));
     Ok(Some(Advance::Commit(txn)))
+}
+
+/// Deletes the releases of a service without an application, once its record has been deleted or
+/// another application has taken it over.
+pub fn forget_lone_service(
+    read: ReadRange<'_>,
+    application: &str,
+    revision: i64,
+) -> Result<Option<Transaction>, JobError> {
+    let Some(name) = lone_service(application) else { return Ok(None) };
+    let stored = archive::read_key(read, &keys::job(name))?;
+
+    // An unreadable record may still be the service's.
+    let is_kept = stored.as_ref().is_some_and(|entry| {
+        decode::<JobRecord>(&entry.value).is_none_or(|record| record.job.belongs_to(application))
+    });
+    if is_kept {
+        return Ok(None);
+    }
+
+    let conditions = vec![
+        Condition::Modified(keys::job(name), stored.map_or(0, |entry| entry.modified)),
+        Condition::Modified(keys::target(application), revision),
+    ];
+    let changes = vec![
+        Change::DeleteAll(archive::prefix(application)),
+        Change::Delete(keys::target(application)),
+    ];
+    Ok(Some(Transaction { events: Vec::new(), conditions, changes }))
 }
 
 /// Ends the work for an application that the leader cannot do.
@@ -324,26 +357,8 @@ impl Round<'_> {
         if !self.has_room() {
             return Ok(true);
         }
-        let ready = changed_and_ready(run);
-        let planned = self.plan_write(run, &run.steps[index]);
-        let step = &mut run.steps[index];
-        match planned {
-            Ok(mut write) => {
-                let live = view.record(&step.job);
-                step.version = write.record.as_ref().or(live).map_or(0, |one| one.rollout.version);
-                (step.state, step.ready_before) = (StepState::Submitted, Some(ready));
-                if write.changes.is_empty() {
-                    step.state = match self.observe(step) {
-                        StepState::Finished => StepState::Skipped,
-                        state => state,
-                    };
-                } else if is_planted("releases: a step is recorded after its write") {
-                    (step.state, step.action) = (StepState::Waiting, Action::Start);
-                }
-                write.sign(run.user.clone(), run.id, self.cluster.now_ms);
-                self.txn.conditions.extend(write.conditions);
-                self.txn.changes.extend(write.changes);
-            }
+        match self.plan_write(run, &run.steps[index]) {
+            Ok(write) => self.write_step(run, index, write),
             Err(JobError::Stopping(_)) => return Ok(true),
             Err(JobError::StillActive(name))
                 if view.record(&name).is_some_and(|r| !r.job.is_lasting()) =>
@@ -351,9 +366,35 @@ impl Round<'_> {
                 return Ok(true);
             }
             Err(error @ JobError::Cluster(_)) => return Err(error),
-            Err(error) => step.state = StepState::Failed(error.to_string().into()),
+            Err(error) => run.steps[index].state = StepState::Failed(error.to_string().into()),
         }
-        Ok(step.state == StepState::Waiting)
+        Ok(run.steps[index].state == StepState::Waiting)
+    }
+
+    /// Adds a step's write to the transaction, and records that the step has begun.
+    pub(super) fn write_step(&mut self, run: &mut Run, index: usize, mut write: JobWrite) {
+        let ready = changed_and_ready(run);
+        let number = run.number();
+        let step = &mut run.steps[index];
+        let live = self.cluster.jobs.record(&step.job);
+
+        step.version = write.record.as_ref().or(live).map_or(0, |one| one.rollout.version);
+        (step.state, step.ready_before) = (StepState::Submitted, Some(ready));
+        if write.changes.is_empty() {
+            step.state = match self.observe(step) {
+                StepState::Finished => StepState::Skipped,
+                state => state,
+            };
+        } else if is_planted("releases: a step is recorded after its write") {
+            (step.state, step.action) = (StepState::Waiting, Action::Start);
+        }
+
+        write.sign(run.user.clone(), run.id, self.cluster.now_ms);
+        if number > 0 && step.action != Action::Stop {
+            write.credit(number, live);
+        }
+        self.txn.conditions.extend(write.conditions);
+        self.txn.changes.extend(write.changes);
     }
 
     /// Returns whether the transaction can take the write of another job.
@@ -374,8 +415,7 @@ impl Round<'_> {
         let name = &step.job;
         let live = view.record(&step.job);
         view.check_job_readable(name).map_err(JobError::Invalid)?;
-        let is_foreign =
-            live.is_some_and(|one| one.job.application_name() != self.archive.application);
+        let is_foreign = live.is_some_and(|one| !one.job.belongs_to(self.archive.application));
         if step.action == Action::Stop {
             return match live.filter(|_| !is_foreign) {
                 Some(_) => view.prepare(&JobChange::Stop { name: name.clone() }, now_ms),

@@ -47,7 +47,7 @@ fn check_services(application: &str, deployment: &Deployment) -> Result<(), JobE
 }
 
 /// Sorts services so that each comes after its dependencies. A cycle is broken at its first service.
-fn after_dependencies(mut services: Vec<Service<Job>>) -> Vec<Service<Job>> {
+pub(super) fn after_dependencies(mut services: Vec<Service<Job>>) -> Vec<Service<Job>> {
     let mut left = BTreeSet::from_iter(services.iter().map(|service| service.job.clone()));
     let mut sorted = Vec::new();
     while !services.is_empty() {
@@ -87,6 +87,7 @@ impl Draft<'_> {
             undoes_failure: self.running().is_some_and(|run| run.undoes_failure),
             checks_room: false,
             takes_over: false,
+            first_write: None,
             content,
         }
     }
@@ -326,6 +327,20 @@ impl Draft<'_> {
                 changed.push((job, recorded.is_some_and(|recorded| differs(&recorded.spec)), live));
             }
         }
+        for (job, _, live) in &changed {
+            // The release may be too old to be kept.
+            let number = live.release_of(live.rollout.version);
+            if let Some(release) = number.and_then(|number| self.archive.release(number).ok())
+                && let ReleaseKind::Update(_) | ReleaseKind::ServiceRollback { .. } = release.kind
+            {
+                let author = by(&release.user);
+                let number = release.number;
+                self.notice(format!(
+                    "{job}: replaces a change that was made{author} in release {number}, without the file"
+                ));
+            }
+        }
+
         if self.has_drifted()? {
             for (job, _, live) in changed.iter().filter(|(_, has_drifted, _)| *has_drifted) {
                 let author =

@@ -117,6 +117,11 @@ impl Round<'_> {
     fn versions_in_use(&self, newest: u64, target: &Target) -> Option<BTreeSet<String>> {
         let view = self.cluster.jobs;
         let application = self.archive.application;
+        // The secrets of a service without an application come with no release.
+        if crate::lone_service(application).is_some() {
+            return None;
+        }
+
         view.check_jobs_readable(application).ok()?;
         let specs = view.jobs_of(application).flat_map(|record| record.specs());
         let mounted = specs.flat_map(|spec| spec.mounted_files());

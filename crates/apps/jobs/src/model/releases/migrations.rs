@@ -25,7 +25,7 @@ pub(super) fn upstream<'a>(services: &'a [Service<Job>], job: &'a str) -> BTreeS
 impl Draft<'_> {
     /// Returns the migrations and the seeders of a release.
     pub fn migrations<'w>(&self, wanted: &'w Wanted) -> Result<Vec<Migration<'w>>, JobError> {
-        if matches!(wanted.kind, ReleaseKind::Rollback(_)) {
+        if wanted.is_rollback() {
             return Ok(Vec::new());
         }
 

@@ -5,6 +5,8 @@
 //! writes, and [`advance`] computes the leader's next write.
 //!
 //! **Invariants**
+//! - Every change of a service's description is a release, and a service without an application is an
+//!   application of one.
 //! - Every write is conditional on the target. A step writes its job and its own progress in one
 //!   transaction, so a new leader repeats no step, and a superseded release takes none.
 //! - The submitter's rights are checked for the whole release, before anything is stored.
@@ -36,8 +38,10 @@ mod rollback;
 mod room;
 mod route_plan;
 mod routes;
+mod service_rollback;
 mod submit;
 mod turns;
+mod update;
 pub mod verdict;
 
 use synod_jobs_records::releases::{
@@ -46,7 +50,7 @@ use synod_jobs_records::releases::{
 };
 
 pub use access::{RouteNote, compare_options};
-pub use advance::{Advance, abandon, advance};
+pub use advance::{Advance, abandon, advance, forget_lone_service};
 pub use archive::release_key;
 pub use archive::{Archive, forget_releases, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
@@ -70,13 +74,15 @@ pub use record::{
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
-    Unrestricted,
+    Unrestricted, Update,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};
 pub use status::{UnfinishedRelease, unfinished_release, unfinished_releases};
 pub use submit::submit;
-pub use synod_jobs_records::releases::{Environment, WayBack, way_back, way_back_from_failure};
+pub use synod_jobs_records::releases::{
+    Environment, Goal, WayBack, way_back, way_back_from_failure,
+};
 
 use crate::{JobSnapshot, ReadRange};
 

@@ -35,16 +35,23 @@ impl Draft<'_> {
         }
     }
 
+    /// Fails during an adoption: the services would get no visitors, and Docker may be running the
+    /// original again.
+    pub(super) fn check_open(&self) -> Result<(), JobError> {
+        if !self.target.is_closed {
+            return Ok(());
+        }
+
+        let application = self.archive.application;
+        Err(JobError::Invalid(format!(
+            "the adoption of {application} has not succeeded: deploy it with --adopt again, or open this copy to visitors with {}",
+            synod_advice::deploy_application(application)
+        )))
+    }
+
     /// Starts or restarts services and schedules, each after its dependencies.
     pub fn start(&mut self, kind: RunKind, jobs: &[String]) -> Result<(), JobError> {
-        // Its services would get no visitors, and Docker may be running the original again.
-        if self.target.is_closed {
-            let application = self.archive.application;
-            return Err(JobError::Invalid(format!(
-                "the adoption of {application} has not succeeded: deploy it with --adopt again, or open this copy to visitors with {}",
-                synod_advice::deploy_application(application)
-            )));
-        }
+        self.check_open()?;
 
         let view = self.cluster.jobs;
         let mut steps = Steps::default();
@@ -69,11 +76,7 @@ impl Draft<'_> {
                 self.authority.check_change(view, &change_of(live.job.clone(), false, false))?;
             }
             steps.push(view, job, action, order.get(job));
-            self.submission.plan.steps.push(PlannedStep {
-                job: job.to_owned(),
-                action,
-                changes: Vec::new(),
-            });
+            self.submission.plan.steps.push(PlannedStep::new(job, action));
         }
         self.operate(kind, steps.all);
         Ok(())
@@ -105,7 +108,7 @@ impl Draft<'_> {
     pub fn remove(&mut self, deletes_volumes: bool) -> Result<(), JobError> {
         let view = self.cluster.jobs;
         let application = self.archive.application;
-        if application == crate::DEFAULT_APPLICATION {
+        if crate::owner_of_releases(application) == crate::DEFAULT_APPLICATION {
             return Err(JobError::Invalid(
                 "the jobs without an application cannot be removed as one".into(),
             ));

@@ -12,7 +12,10 @@ impl Draft<'_> {
         let is_rollback = match wanted.kind {
             ReleaseKind::Deployment => false,
             ReleaseKind::Rollback(_) => true,
-            ReleaseKind::Variables(_) | ReleaseKind::Observed => return Ok(()),
+            ReleaseKind::Update(_)
+            | ReleaseKind::ServiceRollback { .. }
+            | ReleaseKind::Variables(_)
+            | ReleaseKind::Observed => return Ok(()),
         };
         let history = History::read(self.cluster.read, self.archive.application)?;
 

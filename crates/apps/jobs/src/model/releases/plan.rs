@@ -13,6 +13,7 @@ use super::{Action, Content, FailureAction, PlannedStep, ReleaseKind, Service, S
 use crate::model::state::records::encode;
 use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs_rules::changed_settings::of_jobs as changed_settings;
 
 /// Maximum routes of a release.
 const ROUTES_MAX: usize = 1_000;
@@ -134,7 +135,7 @@ impl Draft<'_> {
         let migrations = self.migrations(wanted)?;
 
         // A rollback keeps the current passwords, or returns those that fit its data.
-        let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
+        let is_rollback = wanted.is_rollback();
         let covered =
             services.iter().filter(|one| !is_rollback && wanted.covered.contains(&one.job));
         let ignored = Vec::from_iter(covered.flat_map(|one| view.ignored_changes(&one.spec)));
@@ -206,12 +207,22 @@ impl Draft<'_> {
                 step.policy.action.get_or_insert(FailureAction::Rollback);
             }
 
-            self.submission.plan.steps.push(PlannedStep { job: job.clone(), action, changes });
+            let settings = match live.filter(|_| !changes.is_empty()) {
+                Some(live) if self.live(job).is_some() => changed_settings(&live.job, &spec),
+                _ => Vec::new(),
+            };
+            let planned = PlannedStep { job: job.clone(), action, changes, settings };
+            self.submission.plan.steps.push(planned);
             specs.extend((action != Action::Unchanged).then_some((action, spec)));
         }
         let records = self.check_steps(wanted, &specs)?;
         if wanted.checks_room {
             check_room(view, &steps.all, records, now_ms)?;
+        } else if self.is_dry_run
+            && matches!(wanted.kind, ReleaseKind::Update(_))
+            && let Err(lack) = check_room(view, &steps.all, records, now_ms)
+        {
+            self.notice(format!("warning: the deployment would wait: {lack}"));
         }
 
         describe_waits(view, &steps.all).into_iter().for_each(|wait| self.notice(wait));
@@ -243,7 +254,8 @@ impl Draft<'_> {
             || step.is_some_and(|step| {
                 step.action == Action::Start && step.state == StepState::Waiting
             })
-            || wanted.kind == ReleaseKind::Deployment && wanted.selected.contains(job)
+            || matches!(wanted.kind, ReleaseKind::Deployment | ReleaseKind::Update(_))
+                && wanted.selected.contains(job)
     }
 
     /// Takes the steps on a copy of the cluster's state. Returns the records of the services and
@@ -307,9 +319,7 @@ impl Draft<'_> {
             self.live(job).ok_or_else(|| JobError::NotFound(job.to_owned()))?;
             self.authority.check_change(view, &JobChange::Stop { name: job.to_owned() })?;
             steps.push(view, job, Action::Stop, dependents.get(job));
-            let step =
-                PlannedStep { job: job.to_owned(), action: Action::Stop, changes: Vec::new() };
-            self.submission.plan.steps.push(step);
+            self.submission.plan.steps.push(PlannedStep::new(job, Action::Stop));
         }
         Ok(steps)
     }

@@ -183,7 +183,7 @@ impl Cluster<'_> {
         let is_own = |other: &str| {
             let record = self.jobs.record(other);
             other == service
-                || record.is_some_and(|one| one.job.application_name() == application)
+                || record.is_some_and(|one| one.job.belongs_to(application))
                 || target.routes.values().any(|own| own.service == other)
         };
         match rivals.iter().find(|rival| !is_own(&rival.service)) {
@@ -235,8 +235,7 @@ impl Draft<'_> {
         let view = self.cluster.jobs;
         let application = self.archive.application;
         let records = view.jobs.values().map(|stored| &stored.record);
-        let others =
-            records.filter(|one| one.job.application_name() != application && !view.has_ended(one));
+        let others = records.filter(|one| !one.job.belongs_to(application) && !view.has_ended(one));
         let mut specs =
             others.map(|one| &one.job).chain(content.services.iter().map(|one| &one.spec));
         let mut ranges = view.offers.values().map(|offer| offer.record.ports);

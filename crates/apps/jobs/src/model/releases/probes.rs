@@ -3,8 +3,8 @@
 //! is recorded for the user.
 //!
 //! After the last step, the leader writes each such route again. The balancers then probe it, and report
-//! the revision that they have reached, so no result from before the release counts. Commands that change a
-//! service without a release do the same.
+//! the revision that they have reached, so no result from before the release counts. Commands that start,
+//! restart or scale a service do the same.
 
 use super::advance::Round;
 use super::archive::{CHANGES_MAX, read_key, read_prefix};
@@ -225,11 +225,17 @@ impl Cluster<'_> {
         &self,
         application: &str,
         unfinished: Option<&Run>,
+        is_checked: impl Fn(&str) -> bool,
     ) -> Result<Verification, JobError> {
         let reports = self.reports()?;
         let mut check = Verification::default();
         let mut exempt = BTreeSet::new();
-        for route in self.serving_routes(application)?.into_keys() {
+        for (route, service) in self.serving_routes(application)? {
+            if !is_checked(&service) {
+                exempt.insert(route);
+                continue;
+            }
+
             let inherited =
                 unfinished.map(|run| &run.verification).filter(|one| one.routes.contains(&route));
             let has_page = match (self.finding(&route, &reports)?, inherited) {

@@ -17,6 +17,12 @@ use crate::model::status::overview::ApplicationOverview;
 use crate::{Job, JobError, JobRecord, last_change};
 use std::collections::{BTreeMap, BTreeSet};
 
+fn rolled_back_already(job: &str) -> JobError {
+    JobError::Invalid(format!(
+        "the last change of {job} was rolled back already. To go elsewhere, name a release with --to"
+    ))
+}
+
 impl Cluster<'_> {
     /// Adds the release that a rollback returns to by default. Nothing is offered after a rollback,
     /// unless that was cancelled, or if the releases cannot be read.
@@ -32,6 +38,7 @@ impl Cluster<'_> {
             authority: &Unrestricted,
             versions: Versions { read: &|_: &str| Ok(None), next: 0, writes: Vec::new() },
             id: 0,
+            is_dry_run: true,
             target: stored.record.clone(),
             latest: archive.whole_release(run.number()).ok(),
             submission: Submission::default(),
@@ -42,6 +49,7 @@ impl Cluster<'_> {
             (_, Ok(true)) => return,
             (Some(latest), Ok(false)) => match latest.kind {
                 ReleaseKind::Rollback(to) => to.filter(|_| run.state == RunState::Cancelled),
+                ReleaseKind::ServiceRollback { .. } if has_succeeded => None,
                 _ => draft.release_before(latest, has_succeeded).ok(),
             },
             _ => None,
@@ -77,6 +85,9 @@ impl Draft<'_> {
                     (self.whole_release(to)?, Some(to))
                 }
                 ReleaseKind::Rollback(to) => (latest, to),
+                ReleaseKind::ServiceRollback { job, .. } if state != Some(RunState::Failed) => {
+                    return Err(rolled_back_already(&job));
+                }
                 _ => {
                     let number =
                         self.release_before(&latest, state == Some(RunState::Succeeded))?;
@@ -138,6 +149,7 @@ impl Draft<'_> {
             undoes_failure: false,
             checks_room: false,
             takes_over: false,
+            first_write: None,
         }))
     }
 
@@ -146,7 +158,7 @@ impl Draft<'_> {
     }
 
     /// Reads a release that has succeeded.
-    fn whole_release(&self, number: u64) -> Result<Release<Job>, JobError> {
+    pub(super) fn whole_release(&self, number: u64) -> Result<Release<Job>, JobError> {
         if self.successes().any(|outcome| outcome.number == number) {
             return self.archive.whole_release(number);
         }
@@ -209,10 +221,7 @@ impl Draft<'_> {
             .lasting_jobs()
             .find(|one| one.rollout.has_returned() && one.submitted_ms > since_ms)
         {
-            Some(JobRecord { job, .. }) => Err(JobError::Invalid(format!(
-                "the last change of {} was rolled back already. To go elsewhere, name a release with --to, or a service and its version",
-                job.name
-            ))),
+            Some(JobRecord { job, .. }) => Err(rolled_back_already(&job.name)),
             None => Ok(()),
         }
     }

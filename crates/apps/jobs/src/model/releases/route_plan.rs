@@ -66,7 +66,7 @@ impl Cluster<'_> {
             let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
             let is_own = |route: &StoredRoute| {
                 let holder = self.jobs.record(&route.service);
-                holder.is_some_and(|holder| holder.job.application_name() == application)
+                holder.is_some_and(|holder| holder.job.belongs_to(application))
                     || content.service(&route.service).is_some()
                     || target.routes.get(&name).is_some_and(|own| own.service == route.service)
             };

@@ -42,7 +42,11 @@ pub(super) struct StoredRoute {
 }
 
 impl StoredRoute {
-    fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
+    pub fn leading_to(service: &str) -> StoredRoute {
+        StoredRoute { service: service.to_owned(), ..StoredRoute::default() }
+    }
+
+    pub fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
         decode(&entry.value).ok_or_else(|| unreadable(route))
     }
 
@@ -148,7 +152,7 @@ impl Cluster<'_> {
         for (key, entry) in read_prefix(self.read, ROUTES)? {
             let service = decode::<StoredRoute>(&entry.value).map(|route| route.service);
             let record = service.as_ref().and_then(|service| self.jobs.record(service));
-            if let Some(record) = record.filter(|one| one.job.application_name() == application) {
+            if let Some(record) = record.filter(|one| one.job.belongs_to(application)) {
                 let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
                 routes.insert(route, record.job.name.clone());
             }
@@ -190,7 +194,7 @@ impl Cluster<'_> {
             let holder = from.as_ref().and_then(|service| self.jobs.record(service));
             let is_claimed = target.routes.get(route).map(|own| &own.service) == from.as_ref();
             let is_leaving = holder.is_some_and(|holder| {
-                holder.job.application_name() == application
+                holder.job.belongs_to(application)
                     && (holder.stopped || content.service(&holder.job.name).is_none())
             });
             match (&from, &to) {

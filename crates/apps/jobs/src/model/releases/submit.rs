@@ -1,5 +1,6 @@
 //! Turns a request into the writes that store it.
 
+use super::advance::Round;
 use super::archive::{BYTES_MAX, CHANGES_MAX};
 use super::data_return::TRIAL_ID;
 use super::environments::inherit_own_variables;
@@ -14,7 +15,7 @@ use super::{
     Submission, Target, source_key,
 };
 use crate::model::scheduling::decide::Transaction;
-use crate::{Job, JobError, JobRecord};
+use crate::{Job, JobError, JobRecord, JobWrite, lone_service};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
@@ -46,6 +47,19 @@ pub(super) struct Wanted {
     pub undoes_failure: bool,
     pub checks_room: bool,
     pub takes_over: bool,
+    /// The write of its only selected job, which is stored together with the release.
+    pub first_write: Option<JobWrite>,
+}
+
+impl Wanted {
+    pub fn is_rollback(&self) -> bool {
+        matches!(self.kind, ReleaseKind::Rollback(_) | ReleaseKind::ServiceRollback { .. })
+    }
+
+    /// Returns whether it concerns only the selected services, and not the application's other pages.
+    fn is_partial(&self) -> bool {
+        matches!(self.kind, ReleaseKind::Update(_) | ReleaseKind::ServiceRollback { .. })
+    }
 }
 
 /// A request that is being planned.
@@ -55,6 +69,7 @@ pub(super) struct Draft<'a> {
     pub authority: &'a dyn Authority,
     pub versions: Versions<'a>,
     pub id: u64,
+    pub is_dry_run: bool,
     /// The target as the request leaves it.
     pub target: Target,
     /// The newest release before the request.
@@ -74,14 +89,22 @@ pub fn submit(
 ) -> Result<Submission, JobError> {
     let view = cluster.jobs;
     let application = request.application.as_str();
-    validate_name("application", application).map_err(JobError::Invalid)?;
+    let validity = match lone_service(application) {
+        Some(job) => validate_name("job", job),
+        None => validate_name("application", application),
+    };
+    validity.map_err(JobError::Invalid)?;
     view.check_target_readable(application).map_err(JobError::Invalid)?;
     let stored = view.targets.get(application);
     let target = stored.map(|stored| stored.record.clone()).unwrap_or_default();
     let number = target.release.as_ref().map(Run::number);
     let plan = Plan { release: number, ..Plan::default() };
     if let Some(run) = target.runs().find(|run| run.id == request.id && run.id != TRIAL_ID) {
-        let plan = Plan { run: Some(run.to_id()), ..plan };
+        let version = match request.named_jobs()[..] {
+            [job] => run.step(job).map(|step| step.version),
+            _ => None,
+        };
+        let plan = Plan { run: Some(run.to_id()), version, ..plan };
         return Ok(Submission { plan, ..Submission::default() });
     }
     if let Some(seen) = request.seen.filter(|seen| Some(*seen) != number) {
@@ -104,6 +127,7 @@ pub fn submit(
         authority,
         versions: Versions { read: read_file, next, writes: Vec::new() },
         id: request.id,
+        is_dry_run: request.dry_run,
         latest: number.map(|number| archive.whole_release(number)).transpose()?,
         target,
         submission: Submission { plan, ..Submission::default() },
@@ -119,6 +143,8 @@ pub fn submit(
     submission.files = versions.writes;
     if stored.map_or(target != Target::default(), |stored| stored.record != target) {
         txn.changes.push(put_target(application, &target));
+    }
+    if !txn.changes.is_empty() {
         submission.transactions.push(txn);
     }
     Ok(submission)
@@ -128,6 +154,10 @@ impl<'a> Draft<'a> {
     fn plan(&mut self, intent: &Intent) -> Result<(), JobError> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
+            Intent::Update(update) => self.update(update)?,
+            Intent::RollbackService { job, to, widen_access } => {
+                self.service_rollback(job, *to, *widen_access)?
+            }
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
             Intent::ResetVariables { job, names } => Some(self.reset_variables(job, names)?),
             Intent::Rollback { to, widen_access } => {
@@ -158,7 +188,7 @@ impl<'a> Draft<'a> {
     /// Returns the record of one of the application's jobs.
     pub fn live(&self, job: &str) -> Option<&'a JobRecord> {
         let record = self.cluster.jobs.record(job);
-        record.filter(|record| record.job.application_name() == self.archive.application)
+        record.filter(|record| record.job.belongs_to(self.archive.application))
     }
 
     /// Returns the record of one of the application's jobs, unless a release has stopped it.
@@ -336,7 +366,10 @@ impl<'a> Draft<'a> {
         self.report_overwrites(&wanted, &steps)?;
         let carried = self.carry_over(&mut steps, has_drifted);
         let has_route_changes = self.plan_routes(&wanted)?;
-        self.check_fixed_ports(&wanted)?;
+        // Single services may share a port, and then run on different machines.
+        if !wanted.is_partial() {
+            self.check_fixed_ports(&wanted)?;
+        }
         let is_idle =
             steps.iter().all(|step| step.action == Action::Unchanged) && !has_route_changes;
         let latest =
@@ -355,6 +388,7 @@ impl<'a> Draft<'a> {
             })
         };
         match &self.target.release {
+            _ if wanted.first_write.is_some() => {}
             Some(run)
                 if is_same
                     && run.state.is_active()
@@ -385,7 +419,7 @@ impl<'a> Draft<'a> {
                 self.target.adopted_routes.insert(route);
             }
         }
-        let verification = self.verification(&wanted.kind)?;
+        let verification = self.verification(&wanted)?;
         let mut number = self.next_number();
         let observed = (has_drifted && !is_idle)
             .then(|| self.observe(number, &wanted, &mut specs))
@@ -405,7 +439,8 @@ impl<'a> Draft<'a> {
             view.record(job).is_some_and(|live| live.stopped || content.service(job).is_none())
         });
         self.target.dropped.extend(wanted.stop.iter().cloned());
-        let Wanted { kind, commit, promoted_from, has_own_source, takes_over, .. } = wanted;
+        let Wanted { kind, commit, promoted_from, has_own_source, takes_over, first_write, .. } =
+            wanted;
         let returns_to = if let ReleaseKind::Rollback(to) = kind { to } else { None };
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
@@ -424,26 +459,52 @@ impl<'a> Draft<'a> {
         }));
         let undoes_failure = wanted.undoes_failure && self.target.last_success().is_some();
         let run = self.new_run(RunKind::Release(number), steps);
-        self.target.release = Some(Run {
+        let mut run = Run {
             undoes_failure,
             returns_to,
             carried,
             verification,
             takes_over: takes_over && !run.is_confined,
             ..run
-        });
+        };
+        if let Some(write) = first_write {
+            self.take_first_step(&mut run, write);
+        }
+        self.target.release = Some(run);
         self.submission.plan.release = Some(number);
         self.store(specs)
     }
 
-    fn verification(&self, kind: &ReleaseKind) -> Result<Verification, JobError> {
+    fn take_first_step(&mut self, run: &mut Run, mut write: JobWrite) {
+        let job = write.record.as_ref().map(|record| record.job.name.clone());
+        let Some(index) = run.steps.iter().position(|step| Some(&step.job) == job.as_ref()) else {
+            return;
+        };
+
+        let policy = &run.steps[index].policy;
+        write.edit_record(|JobRecord { rollout, .. }| {
+            if rollout.previous.is_some() && !rollout.has_returned() {
+                rollout.caution = policy.caution(rollout.caution);
+            }
+        });
+        self.submission.plan.version = Some(write.version());
+
+        let mut round = Round { cluster: self.cluster, archive: self.archive, txn: &mut self.txn };
+        round.write_step(run, index, write);
+        round.log(&run.kind, &run.steps[index]);
+        self.target.dropped.remove(&run.steps[index].job);
+    }
+
+    fn verification(&self, wanted: &Wanted) -> Result<Verification, JobError> {
+        // Nothing may keep a rollback from restoring its routes and secrets.
+        if wanted.is_rollback() {
+            return Ok(Verification::advisory());
+        }
+
         let unfinished =
             self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
-        match kind {
-            // Nothing may keep a rollback from restoring its routes and secrets.
-            ReleaseKind::Rollback(_) => Ok(Verification::advisory()),
-            _ => self.cluster.verification(self.archive.application, unfinished),
-        }
+        let is_checked = |job: &str| !wanted.is_partial() || wanted.covered.contains(job);
+        self.cluster.verification(self.archive.application, unfinished, is_checked)
     }
 
     /// Records what is running as a release, so that a rollback can return to it.

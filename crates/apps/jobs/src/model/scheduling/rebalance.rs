@@ -126,7 +126,7 @@ fn has_unfinished_move(view: &JobSnapshot, now_ms: u64) -> bool {
 /// Returns whether nothing else is happening to a service.
 fn is_calm(view: &JobSnapshot, record: &JobRecord, placed: &[Placed<'_>], now_ms: u64) -> bool {
     let job = &record.job;
-    let target = view.targets.get(job.application_name());
+    let target = view.targets.get(&job.released_as());
     let is_releasing = record.rollout.release.is_some()
         || target.is_some_and(|stored| stored.record.needs_leader())
         || view.check_target_readable(job.application_name()).is_err();

@@ -1,10 +1,10 @@
 //! `synod release` and `synod env`: an application's releases, without its checkout.
 
 use super::changes::find_running_service;
-use super::releases::{parse_version, print_differences};
+use super::releases::print_differences;
 use super::target::{Finder, FoundJob, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::follow::{print_notices, print_widenings};
+use crate::job::follow::{Application, print_notices, print_widenings};
 use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_changes::differences::{compare, route_notes};
 use synod_cli_base::{line, note, printable};
 use synod_formats::format_timestamp_ms;
-use synod_jobs_records::Scope;
 use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs_records::releases::{self, has_point};
+use synod_jobs_records::releases::{self, Number, has_point};
+use synod_jobs_records::{Scope, owner_of_releases};
 
 /// The subcommands of `synod release`.
 #[derive(Subcommand)]
@@ -24,7 +24,7 @@ pub enum ReleaseCommand {
     /// Print the Compose files of a release
     Show {
         /// Release [default: the newest]
-        #[arg(value_parser = parse_version)]
+        #[arg(value_parser = parse_release)]
         number: Option<u64>,
         #[command(flatten)]
         project: ProjectArgs,
@@ -32,7 +32,7 @@ pub enum ReleaseCommand {
     /// Show the settings, routes and secrets that differ between two releases
     Diff {
         /// Releases [default: the one before the newest, and the newest]
-        #[arg(num_args = 0..=2, value_parser = parse_version, value_name = "NUMBER")]
+        #[arg(num_args = 0..=2, value_parser = parse_release, value_name = "NUMBER")]
         numbers: Vec<u64>,
         /// Also show the values of variables. Those of secrets are never shown
         #[arg(long)]
@@ -46,33 +46,37 @@ pub enum ReleaseCommand {
     Cancel(ProjectArgs),
 }
 
+fn parse_release(text: &str) -> CliResult<u64> {
+    text.parse().map(Number::release)
+}
+
 async fn read(
-    finder: &Finder,
+    application: Application<'_>,
     number: Option<u64>,
     with_source: bool,
 ) -> CliResult<Vec<ReleaseStatus>> {
-    let application = finder.application()?.to_owned();
+    let Application { connect, jobs, name } = application;
+    let application = name.to_owned();
     let missing = match number {
         Some(number) => format!("{application} has no release {number}; see `synod release list`"),
         None => format!("{application} has no releases: `synod deploy` records one"),
     };
     let request = ReleasesRequest { application, number, with_source };
-    let statuses = with_timeout(&finder.connect, finder.jobs.releases(&request)).await?;
+    let statuses = with_timeout(connect, jobs.releases(&request)).await?;
     if statuses.is_empty() { Err(missing) } else { Ok(statuses) }
 }
 
-fn to_json(finder: &Finder, status: &ReleaseStatus) -> Value {
+fn to_json(application: &str, status: &ReleaseStatus) -> Value {
     let ReleaseStatus { release, outcome, assessment, .. } = status;
     json!({
-        "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
+        "application": owner_of_releases(application), "release": release.number, "state": outcome.state.name(),
         "kind": release.origin(), "user": release.user, "time": format_timestamp_ms(release.at_ms),
         "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
         "verdict": assessment.as_ref().map(|one| one.to_json()),
     })
 }
 
-async fn note_restore_points(finder: &Finder) -> CliResult {
-    let application = finder.application()?;
+async fn note_restore_points(finder: &Finder, application: &str) -> CliResult {
     let jobs = finder.jobs.scoped(Scope::Application(application.to_owned()));
     let view = with_timeout(&finder.connect, jobs.view()).await?;
 
@@ -89,8 +93,8 @@ async fn note_restore_points(finder: &Finder) -> CliResult {
     Ok(())
 }
 
-async fn list(finder: &Finder) -> CliResult {
-    let statuses = read(finder, None, false).await?;
+async fn list(finder: &Finder, application: &str) -> CliResult {
+    let statuses = read(finder.whole(application), None, false).await?;
     let cells = |row: Value| {
         let [state, kind, time, user, commit, error] =
             ["state", "kind", "time", "user", "commit", "error"]
@@ -112,20 +116,20 @@ async fn list(finder: &Finder) -> CliResult {
         .map(printable)
     };
     let headings = ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "VERDICT", "ERROR"];
-    let rows = statuses.iter().map(|one| to_json(finder, one));
+    let rows = statuses.iter().map(|one| to_json(application, one));
     finder.connect.print_list(rows, |row| row, headings, cells);
-    note_restore_points(finder).await?;
-    super::verdicts::note_worse(finder, finder.application()?, &statuses).await
+    note_restore_points(finder, application).await?;
+    super::verdicts::note_worse(finder, application, &statuses).await
 }
 
-async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
+async fn show(finder: &Finder, application: &str, number: Option<u64>) -> CliResult {
     let number = match number {
         Some(number) => number,
-        None => read(finder, None, false).await?[0].release.number,
+        None => read(finder.whole(application), None, false).await?[0].release.number,
     };
-    let status = read(finder, Some(number), true).await?.swap_remove(0);
+    let status = read(finder.whole(application), Some(number), true).await?.swap_remove(0);
     if finder.connect.is_json() {
-        let mut object = to_json(finder, &status);
+        let mut object = to_json(application, &status);
         object["files"] = status
             .source
             .iter()
@@ -154,13 +158,14 @@ async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
     Ok(())
 }
 
-async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult {
-    let kept =
-        Vec::from_iter(read(finder, None, false).await?.iter().map(|one| one.release.number));
+async fn diff(finder: &Finder, application: &str, numbers: &[u64], show_values: bool) -> CliResult {
+    let kept = Vec::from_iter(
+        read(finder.whole(application), None, false).await?.iter().map(|one| one.release.number),
+    );
     let to = numbers.get(1).unwrap_or(&kept[0]);
     let from = numbers.first().or(kept.get(1)).ok_or("there is only one release")?;
-    let old = read(finder, Some(*from), false).await?;
-    let new = read(finder, Some(*to), false).await?;
+    let old = read(finder.whole(application), Some(*from), false).await?;
+    let new = read(finder.whole(application), Some(*to), false).await?;
     let differences = compare(&old[0].release.content, &new[0].release.content, show_values);
     for change in route_notes(&old[0].release.content, &new[0].release.content) {
         if change.widens {
@@ -173,8 +178,8 @@ async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult 
     Ok(())
 }
 
-async fn follow(finder: &Finder) -> CliResult {
-    let application = finder.whole(finder.application()?);
+async fn follow(finder: &Finder, application: &str) -> CliResult {
+    let application = finder.whole(application);
     let jobs = finder.jobs.scoped(Scope::Application(application.name.to_owned()));
     let view = with_timeout(&finder.connect, jobs.view()).await?;
     let run = view.targets.get(application.name).and_then(|stored| stored.record.release.as_ref());
@@ -195,17 +200,20 @@ impl ReleaseCommand {
         | Follow(project)
         | Cancel(project)) = &self;
         let finder = project.open(Intent::Change).await?;
+        let application = &finder.released_application().await?;
         match &self {
-            List(_) => list(&finder).await,
-            Show { number, .. } => show(&finder, *number).await,
-            Diff { numbers, show_values, .. } => diff(&finder, numbers, *show_values).await,
-            Follow(_) => follow(&finder).await,
+            List(_) => list(&finder, application).await,
+            Show { number, .. } => show(&finder, application, *number).await,
+            Diff { numbers, show_values, .. } => {
+                diff(&finder, application, numbers, *show_values).await
+            }
+            Follow(_) => follow(&finder, application).await,
             Cancel(_) => {
-                let application = finder.whole(finder.application()?);
+                let application = finder.whole(application);
                 let plan = application.submit(releases::Intent::Cancel, false).await?;
                 let name = application.name;
                 finder.connect.print(
-                    json!({ "application": name, "release": plan.release, "state": "cancelled" }),
+                    json!({ "application": owner_of_releases(name), "release": plan.release, "state": "cancelled" }),
                     format!("{name}: cancelled; `synod ps` shows what was changed"),
                 );
                 Ok(())
@@ -281,9 +289,6 @@ impl EnvArgs {
         }
 
         let job = find_running_service(&finder, &self.target, "env").await?;
-        if job.application() == synod_jobs_records::DEFAULT_APPLICATION {
-            return Err("a service without an application has no releases: use `synod deploy SERVICE --env NAME=VALUE`".into());
-        }
 
         let undo = variables.keys().fold(synod_advice::env(job.target()), |command, name| {
             command.option("--reset", Some(name))
@@ -294,7 +299,8 @@ impl EnvArgs {
             false => releases::Intent::ResetVariables { job: job.name.clone(), names: self.reset },
         };
 
-        let application = finder.whole(job.application());
+        let application = job.spec().released_as();
+        let application = finder.whole(&application);
         let plan = application.submit(intent, false).await?;
         print_widenings(&plan);
         print_notices(&plan);
@@ -302,6 +308,7 @@ impl EnvArgs {
 
         match is_kept {
             true => note(&format!("later deployments keep this change, until {undo}")),
+            false if job.application() == synod_jobs_records::DEFAULT_APPLICATION => {}
             false => note("the next `synod deploy` applies the Compose file's variables again"),
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! `synod releases`: the versions that a service's record keeps.
+//! `synod releases`: the releases that have changed each service.
 
 use super::changes::ServicesArgs;
 use super::target::{FoundJob, Intent, short_name};
@@ -12,25 +12,20 @@ use synod_changes::differences::{HIDDEN, differences};
 use synod_cli_base::note;
 use synod_formats::format_timestamp_ms;
 use synod_jobs_records::Release;
+use synod_jobs_records::releases::{Goal, Number};
 
 /// Arguments of `synod releases`.
 #[derive(Args)]
 pub struct ReleasesArgs {
     #[command(flatten)]
     services: ServicesArgs,
-    /// Show the settings that differ between two versions of a service [default: the one before the
+    /// Show the settings that differ between two releases of a service [default: the one before the
     /// current one, and the current one]
-    #[arg(long, num_args = 0..=2, value_parser = parse_version, value_name = "VERSION")]
-    diff: Option<Vec<u64>>,
+    #[arg(long, num_args = 0..=2, value_name = "VERSION")]
+    diff: Option<Vec<Number>>,
     /// With --diff, also show the values of variables. Those of secrets are never shown
     #[arg(long, requires = "diff")]
     show_values: bool,
-}
-
-/// Parses `3` or `v3`.
-pub(super) fn parse_version(text: &str) -> CliResult<u64> {
-    let number = text.strip_prefix('v').unwrap_or(text).parse();
-    number.map_err(|_| "expected a version from `synod releases`, after the service's name".into())
 }
 
 /// Prints the differences between the two sides of `subject`. Each line of JSON begins like `head`.
@@ -59,10 +54,10 @@ impl ReleasesArgs {
         let jobs = selections.iter().flat_map(|selection| &selection.jobs);
         let services: Vec<&FoundJob> = jobs.filter(|job| job.spec().is_service).collect();
         match (&services[..], &self.diff) {
-            ([], _) => Err("found no long-running service, and only those have versions".into()),
+            ([], _) => Err("found no long-running service, and only those have releases".into()),
             ([job], Some(numbers)) => self.compare(&finder.connect, job, numbers),
             (_, Some(_)) => {
-                Err("each service has its own versions: `synod releases SERVICE --diff`".into())
+                Err("name one service, or compare whole releases with `synod release diff`".into())
             }
             (_, None) => {
                 let statuses = read_statuses(&finder, &services).await;
@@ -76,39 +71,43 @@ impl ReleasesArgs {
         }
     }
 
-    fn compare(&self, connect: &ConnectArgs, job: &FoundJob, numbers: &[u64]) -> CliResult {
-        let kept = job.record().versions();
+    fn compare(&self, connect: &ConnectArgs, job: &FoundJob, numbers: &[Number]) -> CliResult {
+        let record = job.record();
+        let kept = record.versions();
         let label = job.label();
-        let find = |given: Option<&u64>, default: usize| {
-            let found = match given {
-                Some(number) => kept.iter().find(|version| version.0 == *number),
-                None => kept.get(default),
+        let find = |given: Option<&Number>, default: usize| {
+            let version = match given.map(|number| number.goal_for(record)).transpose()? {
+                Some(Goal::Release(number)) => record.version_from(number),
+                Some(Goal::Version(version)) => Some(version),
+                None => kept.get(default).map(|one| one.0),
             };
-            found.ok_or_else(|| {
-                let numbers = Vec::from_iter(kept.iter().map(|version| version.0.to_string()));
-                format!("{label} has only the settings of version {}", numbers.join(", "))
+            kept.iter().find(|one| Some(one.0) == version).ok_or_else(|| {
+                let known = Vec::from_iter(kept.iter().map(|one| record.version_label(one.0)));
+                format!("{label} has only the settings of {}", known.join(", "))
             })
         };
         let ((from, old, _), (to, new, _)) = (find(numbers.first(), 1)?, find(numbers.get(1), 0)?);
-        // Scaling creates no version.
+
+        // Scaling makes no release.
         let differences = differences(&old.with_size_of(new), new, self.show_values);
-        let subject = format!("versions {from} and {to} of {label}");
+        let subject =
+            format!("{} and {} of {label}", record.version_label(*from), record.version_label(*to));
         let head = json!({ "job": job.name, "from": from, "to": to });
         print_differences(connect, &subject, head, differences);
         Ok(())
     }
 }
 
-/// Prints each service's versions, newest first.
+/// Prints each service's releases, newest first.
 fn print_releases(connect: &ConnectArgs, services: &[&FoundJob], statuses: &Statuses) {
     let assessment = |job: &FoundJob, at_ms: Option<u64>| {
-        assessment_at(statuses.get(job.application())?, at_ms?)
+        assessment_at(statuses.get(&job.spec().released_as())?, at_ms?)
     };
     let releases = services.iter().flat_map(|job| repeat(*job).zip(job.record().releases()));
     let json = |(job, one): (&FoundJob, Release)| {
         json!({
             "application": job.application(), "service": short_name(job.spec()),
-            "version": one.version, "state": one.state, "image": one.image, "changes": one.changes,
+            "release": one.release, "version": one.version, "state": one.state, "image": one.image, "changes": one.changes,
             "error": one.error, "user": one.user, "time": one.at_ms.map(format_timestamp_ms),
             "verdict": assessment(job, one.at_ms).map(|found| found.to_json()),
         })
@@ -121,7 +120,7 @@ fn print_releases(connect: &ConnectArgs, services: &[&FoundJob], statuses: &Stat
         let changes = one.error.unwrap_or_else(|| one.changes.join(", "));
         [
             job.label(),
-            one.version.to_string(),
+            one.release.map_or(format!("v{}", one.version), |number| number.to_string()),
             one.state.into(),
             image,
             time,
@@ -130,6 +129,6 @@ fn print_releases(connect: &ConnectArgs, services: &[&FoundJob], statuses: &Stat
             changes,
         ]
     };
-    let headings = ["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "VERDICT", "CHANGES"];
+    let headings = ["SERVICE", "RELEASE", "STATE", "IMAGE", "DEPLOYED", "BY", "VERDICT", "CHANGES"];
     connect.print_list(releases, json, headings, row);
 }

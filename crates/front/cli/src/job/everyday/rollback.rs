@@ -1,20 +1,18 @@
-//! `synod rollback`: returns an application to a release, or a service to a version.
+//! `synod rollback`: returns an application, or one of its services, to an earlier release.
 
 use super::changes::find_running_service;
-use super::releases::parse_version;
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::follow::{print_notices, print_widenings};
-use crate::job::{deploy, operations, with_timeout};
+use crate::client::ConnectArgs;
+use crate::job::follow::{Application, print_notices, print_steps, print_widenings};
+use crate::job::{operations, with_timeout};
 use clap::Args;
 use synod_cli_base::input::{confirm, is_attended, require_yes};
 use synod_cli_base::{note, printable};
-use synod_jobs_records::Scope;
-use synod_jobs_records::releases::{
-    self, Action, keep_passwords, keep_ports_closed, opened_ports, withheld_ports,
-};
+use synod_jobs_client::JobClient;
+use synod_jobs_records::releases::{self, Goal, Number, Plan, WayBack, way_back};
 use synod_jobs_records::volumes::operations::{Command, DataRollback};
-use synod_jobs_rules::changed_settings::of_jobs as changed_settings;
+use synod_jobs_records::{DEFAULT_APPLICATION, Scope};
 use synod_operations::data_rollback;
 
 const DRY_RUN: &str = "dry run: nothing was changed";
@@ -27,12 +25,11 @@ pub struct RollbackArgs {
     #[arg(value_name = "SERVICE")]
     target: Option<String>,
     /// The same as --to
-    #[arg(value_name = "VERSION", value_parser = parse_version, conflicts_with = "to")]
-    number: Option<u64>,
-    /// An application's release from `synod release list`, or a service's version from `synod releases`
-    /// [default: the one before the last change]
-    #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
-    to: Option<u64>,
+    #[arg(value_name = "VERSION", conflicts_with = "to")]
+    number: Option<Number>,
+    /// A release from `synod releases` [default: the one before the last change]
+    #[arg(long, value_name = "NUMBER")]
+    to: Option<Number>,
     /// Leave an application's secrets as they are, which is the default
     #[arg(id = "keep_secrets", long = "keep-secrets")]
     _keep_secrets: bool,
@@ -72,76 +69,50 @@ impl RollbackArgs {
     pub(super) async fn run(self) -> CliResult {
         let finder = self.project.open(Intent::Change).await?;
         let to = self.number.or(self.to);
-        let selection = finder.find_all(self.target.as_slice()).await?.swap_remove(0);
-        if self.with_data {
-            if !selection.is_application {
-                return Err("--with-data returns a whole application: leave out the service".into());
+        let (word, to) = match (&self.target, finder.lone_service()) {
+            // With -p, a number has always been that of a release.
+            (None, Some(job)) => {
+                let to = to.map(|number| Number::Exact(Goal::Release(number.release())));
+                (Some(synod_advice::service(DEFAULT_APPLICATION, job)), to)
             }
-            return Box::pin(self.roll_back_with_data(
-                &finder,
-                selection.jobs[0].application(),
-                to,
-            ))
-            .await;
-        }
+            (word, _) => (word.clone(), to),
+        };
+
+        let selection = finder.find_all(word.as_slice()).await?.swap_remove(0);
         if selection.is_application {
-            return self.roll_back(&finder, selection.jobs[0].application(), to).await;
+            let application = selection.jobs[0].application();
+            let to = to.map(Number::release);
+            return match self.with_data {
+                true => Box::pin(self.roll_back_with_data(&finder, application, to)).await,
+                false => self.roll_back_application(&finder, application, to).await,
+            };
+        }
+        if self.with_data {
+            return Err("--with-data returns a whole application: leave out the service".into());
         }
 
-        let job =
-            find_running_service(&finder, self.target.as_deref().unwrap_or_default(), "rollback")
-                .await?;
-        let rollout = &job.record().rollout;
-        if to.is_none() && rollout.has_returned() {
-            note(&format!(
-                "{} was rolled back already; to go elsewhere, name a version from `synod releases`",
-                job.label()
-            ));
+        let job = find_running_service(&finder, &word.unwrap_or_default(), "rollback").await?;
+        let to = to.map(|number| number.goal_for(job.record())).transpose()?;
+        let application = job.spec().released_as();
+        self.options().roll_back_service(finder.whole(&application), &job.name, to).await
+    }
+
+    fn options(&self) -> Rollback {
+        Rollback { dry_run: self.dry_run, widen_access: self.widen_access }
+    }
+
+    async fn roll_back_application(
+        &self,
+        finder: &Finder,
+        application: &str,
+        to: Option<u64>,
+    ) -> CliResult {
+        let application = finder.whole(application);
+        let intent = |widen_access| releases::Intent::Rollback { to, widen_access };
+        match self.options().submit(application, &intent).await? {
+            Some(plan) => application.follow(&plan, false).await,
+            None => Ok(()),
         }
-        if to.map_or(rollout.has_returned(), |to| to == rollout.version) {
-            if self.dry_run {
-                note(DRY_RUN);
-                return Ok(());
-            }
-            return deploy::wait_serving(&finder.connect, &finder.jobs, &job.name, rollout.version)
-                .await;
-        }
-        let number = to.or(rollout.previous_version());
-        if let Some(number) = number.filter(|_| to.is_none()) {
-            note(&format!("returning {} to version {number}", job.label()));
-        }
-
-        // Without that version, the cluster refuses the rollback, and lists those that it has.
-        let versions = job.record().versions();
-        let earlier = versions.iter().find(|(version, ..)| Some(*version) == number);
-        let serving = job.record().serving_specs();
-        let ports = earlier.map_or(Vec::new(), |(_, spec, _)| opened_ports(&serving, spec));
-        let widens = self.approves(&Vec::from_iter(ports.iter().map(ToString::to_string)))?;
-
-        if self.dry_run {
-            let (_, spec, _) =
-                earlier.ok_or("there is no such earlier version; see `synod releases`")?;
-            let mut spec = spec.with_size_of(job.spec());
-            if !widens {
-                let narrow = keep_ports_closed(&serving, &spec).map_err(|e| e.to_string())?;
-                withheld_ports(&serving, &spec).iter().for_each(|port| note(&port.to_string()));
-                spec = narrow.unwrap_or(spec);
-            }
-
-            let current = job.view.settled_spec(job.record());
-            if !rollout.is_abandoned_by(number) {
-                let kept = keep_passwords(&mut spec, current).map_err(|e| e.to_string())?;
-                kept.iter().for_each(|notice| note(&printable(notice)));
-            }
-
-            for setting in changed_settings(job.spec(), &spec) {
-                note(&printable(&setting.to_string()));
-            }
-            note(DRY_RUN);
-            return Ok(());
-        }
-
-        deploy::revert(&finder.connect, &finder.jobs, &job.name, number, widens).await
     }
 
     async fn roll_back_with_data(
@@ -166,7 +137,7 @@ impl RollbackArgs {
                 "the data has returned to release {} already, and stays as it is",
                 returned.to
             ));
-            return self.roll_back(finder, application, Some(returned.to)).await;
+            return self.roll_back_application(finder, application, Some(returned.to)).await;
         }
 
         let request =
@@ -183,6 +154,56 @@ impl RollbackArgs {
             require_yes("Discard these writes?", "nothing was changed")?;
         }
         operate(finder, application, request).await
+    }
+}
+
+/// Runs `synod job revert`.
+pub(in crate::job) async fn revert(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    to: Option<Number>,
+) -> CliResult {
+    let view = with_timeout(connect, jobs.for_job(name).view()).await?;
+    let record = &view.running_service(name).map_err(|error| error.to_string())?.record;
+
+    // Unlike `synod rollback`, each call goes one step further.
+    let to = match to {
+        Some(number) => Some(number.goal_for(record)?),
+        None => record.rollout.previous_version().map(Goal::Version),
+    };
+    let application = Application { connect, jobs, name: &record.job.released_as() };
+    Rollback { dry_run: false, widen_access: false }.roll_back_service(application, name, to).await
+}
+
+#[derive(Clone, Copy)]
+struct Rollback {
+    dry_run: bool,
+    widen_access: bool,
+}
+
+impl Rollback {
+    async fn roll_back_service(
+        self,
+        application: Application<'_>,
+        job: &str,
+        to: Option<Goal>,
+    ) -> CliResult {
+        let intent =
+            |widen_access| releases::Intent::RollbackService { job: job.into(), to, widen_access };
+        let Some(plan) = self.submit(application, &intent).await? else { return Ok(()) };
+        let Err(error) = application.follow_service(&plan, job).await else { return Ok(()) };
+
+        // The data may be why the earlier code fails.
+        let whole = application.jobs.scoped(Scope::Application(application.name.into()));
+        let view = with_timeout(application.connect, whole.view()).await.map_err(|_| &error)?;
+        Err(match way_back(&view.offers, &view.targets, application.name) {
+            Some(way) => {
+                let way = WayBack { has_tried_code: true, ..way };
+                format!("{error}\n{}", way.after_failed_rollback())
+            }
+            None => error,
+        })
     }
 
     fn may_widen(&self) -> bool {
@@ -203,10 +224,12 @@ impl RollbackArgs {
             .map_err(|e| format!("cannot read the answer: {e}"))
     }
 
-    async fn roll_back(&self, finder: &Finder, application: &str, to: Option<u64>) -> CliResult {
-        let application = finder.whole(application);
-        let intent = |widen_access| releases::Intent::Rollback { to, widen_access };
-
+    /// Asks whether to widen access, and submits the rollback. Returns `None` after a dry run.
+    async fn submit(
+        self,
+        application: Application<'_>,
+        intent: &dyn Fn(bool) -> releases::Intent,
+    ) -> CliResult<Option<Plan>> {
         // The narrow plan fails if the release cannot serve without a closed port.
         let has_choice = self.may_widen()
             && match application.submit(intent(false), true).await {
@@ -235,20 +258,16 @@ impl RollbackArgs {
 
         let plan = application.submit(intent(!approved.is_empty()), self.dry_run).await?;
         plan.destination.iter().for_each(|destination| note(&printable(destination)));
+        if self.dry_run {
+            application.print_dry_run(&plan);
+            return Ok(None);
+        }
+
         if plan.widenings != approved {
             print_widenings(&plan);
         }
-
-        for step in plan.steps.iter().filter(|step| step.action != Action::Unchanged) {
-            note(&crate::job::compose::describe_step(step));
-        }
-        plan.deletions.iter().for_each(|deletion| note(&format!("{deletion}: remove")));
+        print_steps(&plan);
         print_notices(&plan);
-        if self.dry_run {
-            note(DRY_RUN);
-            return Ok(());
-        }
-
-        application.follow(&plan, false).await
+        Ok(Some(plan))
     }
 }

@@ -20,7 +20,9 @@ pub(super) use synod_changes::{label, short_name};
 use synod_cli_base::note;
 use synod_compose::{PRODUCTION, Project};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, qualified_name};
+use synod_jobs_records::{
+    DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, Scope, lone_application, qualified_name,
+};
 
 /// Maximum names in an error message.
 const LISTED_MAX: usize = 10;
@@ -63,8 +65,9 @@ impl ProjectArgs {
             return Err("-p names the application; `synod port-forward` reaches a port".into());
         }
 
+        let lone = self.project_name.as_ref().and_then(|name| name.strip_prefix("default/"));
         let search = Search {
-            application: self.project_name.as_deref(),
+            application: lone.map(|_| DEFAULT_APPLICATION).or(self.project_name.as_deref()),
             environment: self.environment.name.as_deref(),
             file: self.file.as_deref(),
             env_files: &self.env_files,
@@ -79,7 +82,17 @@ impl ProjectArgs {
         }
 
         let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
-        Ok(Finder { connect, jobs, intent, application, environment, project, unselected })
+        let lone_service = lone.map(str::to_owned);
+        Ok(Finder {
+            connect,
+            jobs,
+            intent,
+            application,
+            lone_service,
+            environment,
+            project,
+            unselected,
+        })
     }
 
     /// Returns the service that a word names, if the Compose file has it and no deployment keeps it current.
@@ -288,6 +301,8 @@ pub(super) struct Finder {
     intent: Intent,
     /// The application that bare names refer to.
     application: Option<String>,
+    /// The service that `-p default/NAME` selects as an application of one.
+    lone_service: Option<String>,
     /// That application's environment, if one is selected.
     environment: Option<String>,
     /// That application's Compose file, if it is at hand.
@@ -302,6 +317,28 @@ impl Finder {
         self.check_selected()?;
         let missing = "name the application with -p, because this directory has no Compose file";
         Ok(self.application.as_deref().ok_or(missing)?)
+    }
+
+    pub fn lone_service(&self) -> Option<&str> {
+        self.lone_service.as_deref()
+    }
+
+    /// Returns the application whose releases a command is about. That is an application of one if the
+    /// name is only that of a service.
+    pub async fn released_application(&self) -> CliResult<String> {
+        if let Some(job) = self.lone_service() {
+            return Ok(lone_application(job));
+        }
+
+        let name = self.application()?;
+        let read = async |name: &str| {
+            let jobs = self.jobs.scoped(Scope::Application(name.to_owned()));
+            let view = with_timeout(&self.connect, jobs.view()).await?;
+            CliResult::Ok(view.targets.contains_key(name))
+        };
+        let lone = lone_application(name);
+        let is_lone = self.project.is_none() && !read(name).await? && read(&lone).await?;
+        Ok(if is_lone { lone } else { name.to_owned() })
     }
 
     fn check_selected(&self) -> CliResult {
@@ -420,6 +457,10 @@ impl Finder {
         if !words.is_empty() {
             return Ok(selections);
         }
+        if let Some(job) = self.lone_service() {
+            return Ok(vec![self.find(&synod_advice::service(DEFAULT_APPLICATION, job)).await?]);
+        }
+
         self.check_selected()?;
         match (&self.application, self.intent) {
             (Some(name), _) => {

@@ -5,18 +5,16 @@ use crate::CliResult;
 use crate::job::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_cli_base::{note, printable};
+use synod_jobs_records::Scope;
 use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs_records::releases::verdict::{Assessment, Verdict, remedy_if_worse};
-use synod_jobs_records::{DEFAULT_APPLICATION, Scope};
 
 /// The releases of each application, newest first.
 pub(super) type Statuses = BTreeMap<String, Vec<ReleaseStatus>>;
 
-/// Reads the releases of some services' applications. Their versions are worth listing without them.
+/// Reads the releases of some services' applications. The services' records are worth listing without them.
 pub(super) async fn read_statuses(finder: &Finder, services: &[&FoundJob]) -> Statuses {
-    let mut applications =
-        BTreeSet::from_iter(services.iter().map(|job| job.application().to_owned()));
-    applications.remove(DEFAULT_APPLICATION);
+    let applications = BTreeSet::from_iter(services.iter().map(|job| job.spec().released_as()));
 
     let mut all = Statuses::new();
     for name in applications {

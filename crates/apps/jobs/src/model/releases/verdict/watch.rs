@@ -237,7 +237,7 @@ fn is_disturbed(
 
     let held = jobs.jobs_with(jobs.volume_holds.keys().chain(jobs.pending_loads.keys()));
     has_fault
-        || held.iter().any(|job| job.application_name() == application)
+        || held.iter().any(|job| job.belongs_to(application))
         || target.operation.as_ref().is_some_and(|run| run.state.is_active())
 }
 
