@@ -203,6 +203,7 @@ impl JobSnapshot {
                 let end = last.map_or_else(String::new, |last| last.end.to_string());
                 let reason = format!("an instance exited {} times in a row: {end}", backoff.exits);
                 return Some(RolloutFailure {
+                    release: 0,
                     version,
                     task: number,
                     node,
