@@ -1,6 +1,6 @@
 //! Plants leaks in traces of memory use, and counts the warnings with and without them.
 //!
-//! `docs/operate/forecasts.md` has the method and the results. To evaluate a file:
+//! `docs/internals/evaluations.md` has the method and the results. To evaluate a file:
 //!
 //! ```text
 //! SYNOD_TRACES=$PWD/usage.tsv cargo test -p synod-forecast --test traces -- --ignored --nocapture

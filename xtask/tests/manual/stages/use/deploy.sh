@@ -23,6 +23,5 @@ pgrep -u synod-worker -f http.server
 ## after: systemctl kill
 eventually '! pgrep -u synod-worker'
 eventually 'systemctl show synod-worker | grep -x ActiveState=inactive'
-## sample: requests to the new version failed
 ## before: grant-permission shop read
 synod role add shop

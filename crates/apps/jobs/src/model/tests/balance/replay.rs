@@ -1,5 +1,5 @@
 //! Replays ten days of memory use through the meter, the scheduler and the rebalancer. The method is in
-//! `docs/operate/placement.md`.
+//! `docs/internals/evaluations.md`.
 
 use super::{Fleet, MIB, service};
 use crate::TaskRecord;
