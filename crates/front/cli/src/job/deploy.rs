@@ -42,8 +42,8 @@ const LONG_WAIT: Duration = Duration::from_secs(15);
 pub struct DeployArgs {
     #[command(flatten)]
     given: ServiceOptions,
-    /// Name of the job and of the service that its instances register as, or a job file (NAME.hcl)
-    /// or Compose file (compose.yaml) [default: the Compose file in the current directory]
+    /// A service's name, a job file (NAME.hcl) or a Compose file (compose.yaml) [default: the
+    /// Compose file in the current directory]
     #[arg(value_name = "NAME|FILE", default_value = CURRENT_DIRECTORY, hide_default_value = true)]
     name: String,
     #[command(flatten)]
@@ -116,11 +116,11 @@ pub struct DeployArgs {
     /// Replace a service, or mount a volume, that has the same name in another application
     #[arg(long)]
     pub(super) take_over: bool,
-    /// How long a new version must stay healthy before it counts as deployed. In a Compose file,
+    /// How long a new instance must stay healthy before it counts as deployed. In a Compose file,
     /// deploy.update_config.monitor takes precedence [default: 10s]
     #[arg(long, env = "SYNOD_MIN_HEALTHY_TIME", value_parser = parse_millis, value_name = "DURATION")]
     pub(super) min_healthy_time: Option<u64>,
-    /// Return to the previous version if a new one fails, even if that may have migrated a volume
+    /// Roll back a release that fails, even if it may have migrated a volume
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     auto_rollback: Option<bool>,
     /// Return immediately instead of waiting for all instances to become healthy

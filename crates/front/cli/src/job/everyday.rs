@@ -41,7 +41,7 @@ use target::{Intent, ProjectArgs};
 /// The everyday commands.
 #[derive(Subcommand)]
 pub enum EverydayCommand {
-    /// List the instances of services, with health, version and ports
+    /// List the instances of services, with health, release and ports
     Ps(ps::PsArgs),
     /// Print the output of an application, a service or an instance
     Logs(logs::LogsArgs),
@@ -62,7 +62,7 @@ pub enum EverydayCommand {
     Restart(changes::ServicesArgs),
     /// Set the number of instances of services
     Scale(changes::ScaleArgs),
-    /// Undo the last change of a service or an application
+    /// Undo the last release of an application or a service
     Rollback(rollback::RollbackArgs),
     /// Release the images that one environment runs in another
     Promote(Box<PromoteArgs>),
@@ -73,7 +73,7 @@ pub enum EverydayCommand {
     Release(release::ReleaseCommand),
     /// Print or change the variables of a service
     Env(release::EnvArgs),
-    /// List the versions of services, and compare them
+    /// List and compare the releases of each service
     Releases(releases::ReleasesArgs),
     /// List who has changed an application or a service, and when
     History(history::HistoryArgs),

@@ -51,8 +51,8 @@ pub(super) struct ServiceArgs {
     /// During an update, stop each instance before its replacement starts
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     stop_first: Option<bool>,
-    /// Shell command that runs once for each new version, such as a database migration. The version
-    /// starts only if it succeeds; '' removes it
+    /// Shell command that runs once for each release, such as a database migration. New instances
+    /// start only if it succeeds; '' removes it
     #[arg(long, value_name = "COMMAND")]
     release_command: Option<String>,
     /// Run one instance on every machine that meets the constraints, instead of --count

@@ -10,7 +10,8 @@ use std::sync::LazyLock;
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args, Default, PartialEq, Eq)]
 pub(in crate::job) struct ComposeArgs {
-    /// Show what would change and which options are ignored, without changing anything
+    /// Show what would change and which options are ignored, without changing anything. Also for a
+    /// service from flags or a job file
     #[arg(long, help_heading = "Compose files")]
     pub dry_run: bool,
     /// Stop all of the application's services, and keep its volumes

@@ -84,7 +84,7 @@ pub struct PromoteArgs {
     /// Submit even if no current node can run it, in case a suitable node joins
     #[arg(long)]
     anyway: bool,
-    /// How long a new version must stay healthy before it counts as deployed [default: 10s]
+    /// How long a new instance must stay healthy before it counts as deployed [default: 10s]
     #[arg(long, env = "SYNOD_MIN_HEALTHY_TIME", value_parser = parse_millis, value_name = "DURATION")]
     min_healthy_time: Option<u64>,
     /// Return as soon as the cluster has the release
