@@ -1,7 +1,10 @@
 //! Console actions: `POST /synod/action/WHAT?name=NAME`. `table.rs` lists them.
+//! `POST /synod/action/plan/WHAT` returns the plan of an action that makes a release.
 //!
 //! **Invariants**
 //! - An action calls the same functions as its command, through a client that has the caller's rights.
+//! - A plan needs the right of its action. It has a path of its own, so that a node which does not know
+//!   plans refuses the request instead of carrying it out.
 //! - The value of a variable or a secret arrives in the body, and is neither logged nor returned.
 //! - A response says only that the work was accepted, if it has a query for the progress.
 //! - Cross-origin pages cannot trigger an action, whatever `cors` says. The request must carry
@@ -12,6 +15,7 @@ mod backups;
 mod call;
 mod cluster;
 mod once;
+mod plan;
 mod releases;
 mod rights;
 mod services;
@@ -37,9 +41,10 @@ use synod_jobs_records::api::Subjects;
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_services::Keyspace;
 use synod_kv_services::audit::log_rejected;
-use table::{ACTIONS, Action, HARMLESS, Subject};
+use table::{ACTIONS, Action, HARMLESS, PLANNED, Subject};
 
 const PATH_PREFIX: &str = "/synod/action/";
+const PLAN_PREFIX: &str = "plan/";
 const CSRF_HEADER: &str = "synod-action";
 /// It leaves room for the escapes in the largest secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -68,12 +73,17 @@ struct RequestBody {
     value: Option<String>,
 }
 
-fn find(path: &str) -> Result<&'static Action, Refusal> {
+/// Returns the action of a path, and whether only its plan is asked for.
+fn find(path: &str) -> Result<(&'static Action, bool), Refusal> {
     let name = path.strip_prefix(PATH_PREFIX).unwrap_or_default();
-    ACTIONS.iter().find(|action| action.name == name).ok_or_else(|| {
-        let names = Vec::from_iter(ACTIONS.iter().map(|action| action.name)).join(", ");
+    let (name, is_plan) = name.strip_prefix(PLAN_PREFIX).map_or((name, false), |name| (name, true));
+    let offered = || ACTIONS.iter().filter(|action| !is_plan || PLANNED.contains(&action.name));
+
+    let action = offered().find(|action| action.name == name).ok_or_else(|| {
+        let names = Vec::from_iter(offered().map(|action| action.name)).join(", ");
         Refusal(StatusCode::NOT_FOUND, format!("unknown action {name:?}; expected one of {names}"))
-    })
+    })?;
+    Ok((action, is_plan))
 }
 
 fn value_in(body: Result<Bytes, BodyError>) -> Result<Option<String>, Refusal> {
@@ -170,7 +180,7 @@ impl ConsoleActions {
 
     async fn execute(&self, request: Request, caller: Caller) -> Outcome {
         let (head, body) = request.into_parts();
-        let action = find(head.uri.path())?;
+        let (action, is_plan) = find(head.uri.path())?;
         let query = head.uri.query().unwrap_or_default();
         let mut query: BTreeMap<String, String> =
             form_urlencoded::parse(query.as_bytes()).into_owned().collect();
@@ -199,7 +209,11 @@ impl ConsoleActions {
         let confirmed = query.get("confirm").cloned().unwrap_or_default();
         let work = async move {
             let jobs = node.client_for(caller.clone()).await?;
-            let call = Call { node, jobs, name, query, value };
+            let call = Call { node, jobs, name, query, value, is_plan };
+            if is_plan {
+                return (action.handler)(call).await;
+            }
+
             check_confirmed(action, &call).await?;
             let once = Once::of(action.name, &call, &caller.identity)?;
 
@@ -217,5 +231,21 @@ impl ConsoleActions {
             return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, reason));
         };
         outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_actions_that_honour_a_dry_run_have_a_plan() {
+        let is_plan = |name: &str| find(&format!("{PATH_PREFIX}{name}")).map(|found| found.1).ok();
+
+        for name in PLANNED {
+            assert_eq!(is_plan(name), Some(false));
+            assert_eq!(is_plan(&format!("plan/{name}")), Some(true));
+        }
+        assert_eq!(is_plan("plan/stop"), None);
     }
 }

@@ -12,8 +12,7 @@ use synod_changes::progress::{Report, State};
 use synod_http::{Caller, Request, RequiredAccess, Router, respond};
 use synod_jobs::api::ReleasesRequest;
 use synod_jobs::model::releases::{
-    Cluster, Progress, ReplacedPasswords, RouteNote, RunKind, completion_progress,
-    rollback_warning, rollout_progress,
+    Cluster, Progress, RouteNote, RunKind, completion_progress, rollback_warning, rollout_progress,
 };
 use synod_jobs::model::volumes::operations::OperationQuery;
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
@@ -40,9 +39,8 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
         Ok(status.release.content)
     };
     let old = content(parameter(query, "from")?)?;
-    let mut new = content(parameter(query, "to")?)?;
-    let mut known =
-        masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
+    let new = content(parameter(query, "to")?)?;
+    let known = masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
 
     // A rollback starts from the routes as they are, and does not restore all that differs.
     let is_rollback = query.contains_key("rollback") && parameter::<bool>(query, "rollback")?;
@@ -52,27 +50,6 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
         let jobs = replica.view(&Scope::Application(application.clone()), visibility)?;
         if let Some(text) = rollback_warning(&jobs, &application, parameter(query, "to")?) {
             by_setting.insert("data".into(), vec![json!({ "text": text, "widens": false })]);
-        }
-
-        if let Some(number) =
-            jobs.targets.get(&application).and_then(|one| one.record.last_success())
-        {
-            let settled = content(number)?;
-            let specs =
-                [&new, &settled].map(|it| Vec::from_iter(it.services.iter().map(|one| &one.spec)));
-            let replaced = ReplacedPasswords::between(&specs[0], &specs[1]);
-            known = masking::secrets_of(
-                specs.into_iter().flatten().chain(old.services.iter().map(|one| &one.spec)),
-            );
-
-            for service in &mut new.services {
-                for text in replaced.keep(&mut service.spec)? {
-                    by_setting
-                        .entry("passwords".into())
-                        .or_default()
-                        .push(json!({ "text": text, "widens": false }));
-                }
-            }
         }
 
         let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
@@ -167,10 +144,11 @@ fn progress(
 async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result<Value, JobError> {
     if path == STATE_PATH {
         let name = parameter::<String>(&query, "name")?;
+        let job = query.get("job").cloned();
         let has_backups = api.abilities.has_backups;
         let operations = api.operations(OperationQuery::default(), &caller).await;
         let read = api.with_state(&caller, move |replica, permissions| {
-            state::report(replica, permissions, &name, operations, has_backups)
+            state::report(replica, permissions, (&name, job.as_deref()), operations, has_backups)
         });
         let mut report = read.await?;
         report["backup_max_age_s"] = api.backup_max_age_s.into();

@@ -14,7 +14,7 @@ use synod_api_records::routes::{ROUTES, RouteKind, certificate_key, host_of, wil
 use synod_changes::progress::Report;
 use synod_diagnose::CertificateRecord;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs::model::releases::{Cluster, PortReport, Run, secret_file};
+use synod_jobs::model::releases::{Cluster, PortReport, ReleaseKind, Run, secret_file};
 use synod_jobs::model::spec::routed::{HTTP, HTTPS};
 use synod_jobs::model::volumes::operations::Operation;
 use synod_jobs::{JobError, JobSnapshot, Scope, Visibility, now_ms};
@@ -28,6 +28,17 @@ struct Reader<'a> {
     permissions: Permissions<'a>,
     view: &'a JobSnapshot,
     name: &'a str,
+    /// The name under which its releases are kept.
+    released_as: &'a str,
+}
+
+/// Returns the release to which a rollback returns, and the service if it concerns only one.
+fn describe_return(kind: &ReleaseKind) -> Value {
+    match kind {
+        ReleaseKind::Rollback(to) => json!({ "to": to, "job": null }),
+        ReleaseKind::ServiceRollback { job, to } => json!({ "to": to, "job": job }),
+        _ => Value::Null,
+    }
 }
 
 /// Returns the URL of `HOST/PATH`. It names a port if the balancers listen only at unusual ones.
@@ -115,8 +126,8 @@ impl Reader<'_> {
     }
 
     fn releases(&self) -> Result<Value, JobError> {
-        let request =
-            ReleasesRequest { application: self.name.into(), number: None, with_source: false };
+        let application = self.released_as.to_owned();
+        let request = ReleasesRequest { application, number: None, with_source: false };
         let statuses = releases::list(self.replica, &request, Visibility::All)?.into_iter();
         Ok(Value::from_iter(statuses.map(
             |ReleaseStatus { release, outcome, assessment, .. }| {
@@ -124,6 +135,7 @@ impl Reader<'_> {
                     "number": release.number, "kind": release.origin(), "state": outcome.state,
                     "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
                     "commit": release.commit, "verdict": assessment.map(|one| one.to_json()),
+                    "rollback": describe_return(&release.kind),
                 })
             },
         )))
@@ -145,11 +157,12 @@ impl Reader<'_> {
     }
 }
 
-/// Describes an application. `operations` are all that the caller may see. Blocks.
+/// Describes an application, with the releases that have `job`. `operations` are all that the caller
+/// may see. Blocks.
 pub(super) fn report(
     replica: &Replica,
     permissions: Permissions<'_>,
-    name: &str,
+    (name, job): (&str, Option<&str>),
     operations: Result<Vec<Operation>, JobError>,
     has_backups: bool,
 ) -> Result<Value, JobError> {
@@ -157,8 +170,10 @@ pub(super) fn report(
         return Err(JobError::Denied(format!("none of your roles may see application {name:?}")));
     }
     let view = replica.view(&Scope::Application(name.into()), Visibility::All)?.without_trials();
-    let reader = Reader { replica, permissions, view: &view, name };
-    let target = view.targets.get(name).map(|stored| &stored.record);
+    let service = view.jobs_of(name).find(|record| Some(record.job.name.as_str()) == job);
+    let released_as = service.map_or_else(|| name.to_owned(), |record| record.job.released_as());
+    let reader = Reader { replica, permissions, view: &view, name, released_as: &released_as };
+    let target = view.targets.get(&released_as).map(|stored| &stored.record);
     let describe = |run: &Run| Report::of_run(&view, run);
     let progress = target.and_then(|target| target.release.as_ref()).map(describe);
     let operation = target.and_then(|target| target.operation.as_ref()).map(describe);
@@ -173,6 +188,7 @@ pub(super) fn report(
     let mut state = json!({
         "name": name, "unknown": {}, "progress": progress, "operation": operation,
         "variables": Vec::from_iter(variables), "has_backups": has_backups,
+        "released_as": released_as,
     });
     let operations = operations.map(|mut all| {
         all.retain(|one| one.request.application.as_deref() == Some(name));

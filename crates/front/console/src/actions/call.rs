@@ -1,6 +1,6 @@
 //! The request of an action, and its response.
 
-use super::ConsoleActions;
+use super::{ConsoleActions, plan};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
 use synod_facts::{Error, ErrorKind};
 use synod_jobs_client::JobClient;
+use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs_records::releases::{Intent, ReleaseRequest, RunKind};
 use synod_jobs_records::{JobError, JobRecord, JobSnapshot, Scope};
 
@@ -26,6 +27,8 @@ pub(super) struct Call {
     pub name: String,
     pub query: BTreeMap<String, String>,
     pub value: Option<String>,
+    /// Whether to return the plan, and change nothing.
+    pub is_plan: bool,
 }
 
 /// The response to an action that the cluster has accepted.
@@ -37,11 +40,13 @@ pub(super) struct Receipt {
     pub follow: Option<Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plan: Option<Value>,
 }
 
 impl Receipt {
     pub fn following(query: Value) -> Receipt {
-        Receipt { follow: Some(query), notices: Vec::new() }
+        Receipt { follow: Some(query), ..Receipt::default() }
     }
 
     /// `goal` is a service's version, `stopped` or `finished`.
@@ -137,20 +142,51 @@ impl Call {
         Ok(view.without_trials())
     }
 
-    /// Submits work for a whole application, unless it has a newer release than the parameter `seen`.
+    pub async fn newest_release(
+        &self,
+        application: &str,
+    ) -> Result<Option<ReleaseStatus>, Refusal> {
+        let request =
+            ReleasesRequest { application: application.into(), number: None, with_source: false };
+        Ok(self.jobs.releases(&request).await?.into_iter().next())
+    }
+
+    /// Submits work, or only plans it, unless the application has a newer release than the parameter
+    /// `seen`.
     pub async fn submit(&self, application: &str, intent: Intent) -> Outcome {
         if application == synod_jobs_records::DEFAULT_APPLICATION {
-            return Err(Refusal::conflict("the jobs without an application have no releases"));
+            return Err(Refusal::conflict(
+                "each service without an application has releases of its own: name the service",
+            ));
         }
+
+        let mut seen = self.optional::<u64>("seen")?;
+        if self.is_plan && seen.is_none() {
+            let newest = self.newest_release(application).await?;
+            seen = Some(newest.map_or(0, |status| status.release.number));
+        }
+
+        let service = match &intent {
+            Intent::RollbackService { job, .. } => Some(job.clone()),
+            _ => None,
+        };
         let id = self.request_id()?;
-        let seen = self.optional::<u64>("seen")?;
-        let request =
-            ReleaseRequest { application: application.into(), id, dry_run: false, intent, seen };
+        let dry_run = self.is_plan;
+        let request = ReleaseRequest { application: application.into(), id, dry_run, intent, seen };
         let plan = self.jobs.send_release(request).await?;
-        let receipt = plan.run.map(|run| match run.kind {
-            RunKind::Release(number) => Receipt::for_release(application, number),
-            _ => Receipt::following(json!({ "name": application, "run": run.id.to_string() })),
-        });
+        if dry_run {
+            let plan = Some(plan::describe(&plan, seen.unwrap_or_default()));
+            return Ok(Receipt { plan, ..Receipt::default() });
+        }
+
+        // A release of another service supersedes the run, but not this service's rollout.
+        let receipt = match service.zip(plan.version) {
+            Some((job, version)) => Some(Receipt::for_job(&job, version)),
+            None => plan.run.map(|run| match run.kind {
+                RunKind::Release(number) => Receipt::for_release(application, number),
+                _ => Receipt::following(json!({ "name": application, "run": run.id.to_string() })),
+            }),
+        };
         Ok(Receipt { notices: plan.notices, ..receipt.unwrap_or_default() })
     }
 }

@@ -27,7 +27,7 @@ pub(super) async fn set_variable(call: Call, is_set: bool) -> Outcome {
         return Err(format!("{} is not a running service", call.name).into());
     }
     let intent = Intent::SetVariables { job: call.name.clone(), variables: [(key, value)].into() };
-    call.submit(record.job.application_name(), intent).await
+    call.submit(&record.job.released_as(), intent).await
 }
 
 async fn write_secret(call: &Call, files: &Files, key: &str, users: &[String]) -> Outcome {
@@ -45,7 +45,7 @@ async fn write_secret(call: &Call, files: &Files, key: &str, users: &[String]) -
     if !is_sealed {
         notices.push("Secrets are stored in clear text, because sealing is not enabled.".into());
     }
-    Ok(Receipt { follow: None, notices })
+    Ok(Receipt { notices, ..Receipt::default() })
 }
 
 async fn remove_secret(call: &Call, files: &Files, key: &str, users: &[String]) -> Outcome {

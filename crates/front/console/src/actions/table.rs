@@ -33,6 +33,10 @@ const fn action(name: &'static str, subject: Subject, right: Right, handler: Han
 pub(super) const HARMLESS: [&str; 5] =
     ["backup", "ignore-error", "list-backups", "plan-restore", "unignore-error"];
 
+/// The actions that have a plan. Each changes nothing but through [`Call::submit`].
+pub(super) const PLANNED: [&str; 4] =
+    ["revert", "rollback-release", "set-variable", "unset-variable"];
+
 pub(super) static ACTIONS: &[Action] = &[
     action("start", Job, Jobs, |call| Box::pin(services::start(call))),
     action("stop", Job, Jobs, |call| Box::pin(services::stop(call))),

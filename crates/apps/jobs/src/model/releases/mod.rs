@@ -58,7 +58,6 @@ pub use data_return::{DataReturn, ReturnPlan, Returned};
 pub use expiry::{EXPIRY_STEP_MAX_MS, Expirer, Expiry, expiry};
 pub use finish::Chores;
 pub use migrations::awaited_seeder;
-pub use passwords::ReplacedPasswords;
 pub use points::{
     PointReport, PointSettings, RestorePoint, RestorePoints, has_point, migration_warning,
     point_bytes, point_report, rollback_warning,

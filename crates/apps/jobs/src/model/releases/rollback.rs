@@ -3,7 +3,7 @@
 use super::environments::inherit_own_variables;
 use super::passwords::ReplacedPasswords;
 use super::plan::runs_the_same;
-use super::points::has_point;
+use super::points::{has_point, rollback_warning};
 use super::progress::has_completed;
 use super::record::{guarded, size_of, sized};
 use super::route_plan::RouteSource;
@@ -32,7 +32,7 @@ impl Cluster<'_> {
         let Some(run) = &stored.record.release else { return };
         overview.newest_release = Some(run.number());
         let archive = Archive { read: self.read, application };
-        let draft = Draft {
+        let mut draft = Draft {
             cluster: *self,
             archive,
             authority: &Unrestricted,
@@ -44,59 +44,73 @@ impl Cluster<'_> {
             submission: Submission::default(),
             txn: guarded(application, Some(stored)),
         };
-        let has_succeeded = run.state == RunState::Succeeded;
-        overview.rollback_release = match (&draft.latest, draft.has_drifted()) {
-            (_, Ok(true)) => return,
-            (Some(latest), Ok(false)) => match latest.kind {
-                ReleaseKind::Rollback(to) => to.filter(|_| run.state == RunState::Cancelled),
-                ReleaseKind::ServiceRollback { .. } if has_succeeded => None,
-                _ => draft.release_before(latest, has_succeeded).ok(),
-            },
-            _ => None,
+
+        let drift = draft.has_drifted();
+        if matches!(drift, Ok(true)) {
+            overview.has_drifted = true;
+            return;
+        }
+
+        let is_offered = |latest: &Release<Job>| {
+            let is_rollback = matches!(latest.kind, ReleaseKind::Rollback(_));
+            drift.is_ok() && (!is_rollback || run.state == RunState::Cancelled)
         };
+        let latest = draft.latest.clone().filter(is_offered);
+        let goal = latest.and_then(|latest| draft.default_goal(latest).ok().flatten());
+        overview.rollback_release = goal.and_then(|(_, to)| to);
         if overview.rollback_release.is_none() {
             overview.rollback.clear();
         }
     }
 }
 
+/// What a rollback returns to, and the number that it records as its goal.
+type Destination = (Release<Job>, Option<u64>);
+
 impl Draft<'_> {
+    /// Returns what undoes the newest release, or `None` if that is a rollback which has succeeded.
+    fn default_goal(&mut self, latest: Release<Job>) -> Result<Option<Destination>, JobError> {
+        let state = self.target.release.as_ref().map(|run| run.state);
+        Ok(Some(match latest.kind {
+            // The command may be the repetition of one that was interrupted.
+            ReleaseKind::Rollback(to) if state == Some(RunState::Succeeded) => {
+                let application = self.archive.application;
+                let number = latest.number;
+                let goal = to.map_or(String::new(), |to| format!(" to release {to}"));
+                self.notice(format!(
+                        "{application} was rolled back{goal} already, in release {number}; to go elsewhere, pass --to with a number from `synod release list`"
+                    ));
+                return Ok(None);
+            }
+            ReleaseKind::Rollback(Some(to)) if self.whole_release(to).is_ok() => {
+                (self.whole_release(to)?, Some(to))
+            }
+            ReleaseKind::Rollback(to) => (latest, to),
+            ReleaseKind::ServiceRollback { job, .. } if state != Some(RunState::Failed) => {
+                return Err(rolled_back_already(&job));
+            }
+            _ => {
+                let number = self.release_before(&latest, state == Some(RunState::Succeeded))?;
+                let release = self.archive.whole_release(number)?;
+                if state == Some(RunState::Succeeded) {
+                    self.refuse_former_database(&release)?;
+                }
+                (release, Some(number))
+            }
+        }))
+    }
+
     /// Returns `None` if the application has been rolled back already.
     pub fn rollback(
         &mut self,
         to: Option<u64>,
         widen_access: bool,
     ) -> Result<Option<Wanted>, JobError> {
-        let state = self.target.release.as_ref().map(|run| run.state);
         let (release, to) = match (to, self.latest.clone()) {
             (Some(number), _) => (self.whole_release(number)?, to),
-            (None, Some(latest)) if !self.has_drifted()? => match latest.kind {
-                // The command may be the repetition of one that was interrupted.
-                ReleaseKind::Rollback(to) if state == Some(RunState::Succeeded) => {
-                    let application = self.archive.application;
-                    let number = latest.number;
-                    let goal = to.map_or(String::new(), |to| format!(" to release {to}"));
-                    self.notice(format!(
-                        "{application} was rolled back{goal} already, in release {number}; to go elsewhere, pass --to with a number from `synod release list`"
-                    ));
-                    return Ok(None);
-                }
-                ReleaseKind::Rollback(Some(to)) if self.whole_release(to).is_ok() => {
-                    (self.whole_release(to)?, Some(to))
-                }
-                ReleaseKind::Rollback(to) => (latest, to),
-                ReleaseKind::ServiceRollback { job, .. } if state != Some(RunState::Failed) => {
-                    return Err(rolled_back_already(&job));
-                }
-                _ => {
-                    let number =
-                        self.release_before(&latest, state == Some(RunState::Succeeded))?;
-                    let release = self.archive.whole_release(number)?;
-                    if state == Some(RunState::Succeeded) {
-                        self.refuse_former_database(&release)?;
-                    }
-                    (release, Some(number))
-                }
+            (None, Some(latest)) if !self.has_drifted()? => match self.default_goal(latest)? {
+                Some(goal) => goal,
+                None => return Ok(None),
             },
             (None, _) => (self.previous_versions()?, None),
         };
@@ -120,6 +134,9 @@ impl Draft<'_> {
                 .is_some_and(|point| has_point(&self.cluster.jobs.offers, point))
         {
             self.notice(format!("the data may have been migrated since release {number}, and stays as it is unless you pass --with-data"));
+        } else if let Some(to) = to {
+            let warning = rollback_warning(self.cluster.jobs, self.archive.application, to);
+            self.submission.plan.notices.extend(warning);
         }
         self.keep_secrets((&mut content, &covered), number)?;
         self.keep_passwords((&mut content, &covered), number)?;

@@ -107,7 +107,7 @@ pub fn submit(
         let plan = Plan { run: Some(run.to_id()), version, ..plan };
         return Ok(Submission { plan, ..Submission::default() });
     }
-    if let Some(seen) = request.seen.filter(|seen| Some(*seen) != number) {
+    if let Some(seen) = request.seen.filter(|seen| *seen != number.unwrap_or(0)) {
         return Err(JobError::Invalid(format!(
             "nothing was changed, because {application} has moved on from release {seen}: look at its releases first"
         )));

@@ -21,9 +21,11 @@ pub struct ApplicationOverview {
     /// The services of the last change, each with the version before it.
     pub rollback: Vec<(String, u64)>,
     /// The release that undoes the last change, if a release has made that. It is set by
-    /// [`crate::model::releases::Cluster::offer_rollback`], like the next field.
+    /// [`crate::model::releases::Cluster::offer_rollback`], like the next two fields.
     pub rollback_release: Option<u64>,
     pub newest_release: Option<u64>,
+    /// Whether a service has a spec that no release accounts for.
+    pub has_drifted: bool,
     pub releases: Vec<Release>,
     pub volumes: Vec<Volume>,
 }
@@ -41,9 +43,12 @@ pub struct Part {
     /// The error of an instance's health check.
     pub unhealthy: Option<String>,
     pub version: u64,
+    /// The release that has made that version, if one has.
+    pub release: Option<u64>,
     pub is_deploying: bool,
     /// The version that a rollback returns to, unless the last change was a rollback.
     pub previous_version: Option<u64>,
+    pub previous_release: Option<u64>,
     /// The fewest and the most instances of a service that autoscales.
     pub scaling: Option<(u32, u32)>,
     /// The latest crash of the current version.
@@ -158,6 +163,8 @@ fn part(view: &JobSnapshot, record: &JobRecord, with_details: bool) -> Part {
     let wanted = (0..job.count).filter(|number| !view.is_vacant(job, *number)).count();
     let wanted = wanted.saturating_sub(view.finished_count(job));
     let crashes = tasks().filter_map(|task| last_crash(task, rollout.version));
+    let previous_version =
+        rollout.previous_version().filter(|_| !record.stopped && !rollout.has_returned());
     Part {
         kind: if is_called { "service" } else { "worker" },
         state: if view.is_finished(job) && !record.stopped { "done" } else { state },
@@ -165,10 +172,10 @@ fn part(view: &JobSnapshot, record: &JobRecord, with_details: bool) -> Part {
         healthy: tasks().filter(|task| task.healthy_ms.is_some()).count().min(wanted),
         unhealthy: tasks().map(|task| task.health_error.clone()).find(|it| !it.is_empty()),
         version: rollout.version,
+        release: record.release_of(rollout.version),
         is_deploying: rollout.in_progress,
-        previous_version: rollout
-            .previous_version()
-            .filter(|_| !record.stopped && !rollout.has_returned()),
+        previous_version,
+        previous_release: previous_version.and_then(|version| record.release_of(version)),
         scaling: job.scaling.as_ref().map(|scaling| (scaling.min, scaling.max)),
         crash: crashes.max_by_key(|crash| crash.at_ms),
         runs: if with_details { earlier_runs(view, record) } else { Vec::new() },
@@ -224,6 +231,7 @@ pub fn application_overviews(
             parts: listed.map(|record| part(view, record, with_details)).collect(),
             rollback_release: None,
             newest_release: None,
+            has_drifted: false,
             rollback: changed
                 .into_iter()
                 .filter(|it| !it.rollout.has_returned())
