@@ -36,9 +36,10 @@ def _check_words(command: Sequence[str], options: Sequence[str]) -> None:
         raise TypeError('pass a list of arguments, such as ["sh", "-c", "echo hello"]')
 
 
-def _failed(name: str, failure: dict[str, Any]) -> Refused:
+def _failed(name: str, failure: dict[str, Any], release: Optional[int]) -> Refused:
     where = f"{name}/{failure['task']} at {failure['node']}: " if failure["node"] else ""
-    text = f"version {failure.get('version', 0)} of {name} is unhealthy: {where}{failure['why']}"
+    subject = f"release {release} of {name}" if release else name
+    text = f"{subject} is unhealthy: {where}{failure['why']}"
     return Refused(f"{text}\n{failure.get('stderr', '')}".strip())
 
 
@@ -84,17 +85,21 @@ class Job:
         answer = await self._get()
         while True:
             rollout = answer["status"]["rollout"] or {}
-            if rollout.get("failed", {}).get("version") == version:
-                raise _failed(self._name, rollout["failed"])
+            # After a rollback, the status has the release that runs again.
+            is_current = rollout.get("version") == version
+            release = answer["status"].get("release") if is_current else None
+            failed = rollout.get("failed", {})
+            if failed.get("version") == version:
+                raise _failed(self._name, failed, failed.get("release", release))
             is_stopped = answer["status"]["state"] in ("stopping", "stopped")
-            if is_stopped or rollout.get("version") != version:
+            if is_stopped or not is_current:
                 raise Refused(f"{self._name} was stopped or changed before it became healthy")
             if answer.get("is_healthy"):
                 return
             # Where a rollback is possible, the scheduler decides on it.
             rolls_back = "before" in rollout and rollout.get("caution") != "keep"
             if answer.get("failure") and not rolls_back:
-                raise _failed(self._name, answer["failure"])
+                raise _failed(self._name, answer["failure"], release)
             answer = await self._get(answer["fingerprint"])
 
     async def _output(self, task: int, stderr: bool) -> bytes:

@@ -58,7 +58,7 @@ class Jobs(OnOneNode):
             self.addCleanup(web.stop)
             jobs.deploy("api", env={"B": "2"}, count="2..3")
             self.assertIn("1| 1 2\n", web.logs())
-            with self.assertRaisesRegex(synod.Refused, "(?s)version 3 of api is unhealthy.*oops"):
+            with self.assertRaisesRegex(synod.Refused, "(?s)release 3 of api is unhealthy.*oops"):
                 jobs.deploy("api", ["sh", "-c", "echo oops >&2; exit 7"])
             self.assertLessEqual({"shop-once", "api"}, {one.name for one in jobs.all()})
         placed = jobs.run(["true"], cores=0.1, options=["--where", "node=n1"])

@@ -38,7 +38,11 @@ fn describe_instances(view: &JobSnapshot, record: &JobRecord, now_ms: u64) -> St
     // An update may run one spare instance.
     let [started, passing] = [tasks.len(), healthy.len()].map(|count| count.min(wanted));
     let version = rollout.version;
-    let mut text = format!("{started} of {wanted} on version {version}, {passing} healthy");
+    let state = match record.is_restart(version) {
+        true => "restarted".to_owned(),
+        false => format!("on {}", record.version_label(version)),
+    };
+    let mut text = format!("{started} of {wanted} {state}, {passing} healthy");
     // A return to the previous version has no time of its own.
     if rollout.in_progress && version == rollout.newest_version() {
         text += &format!(", after {} s", now_ms.saturating_sub(record.submitted_ms) / 1_000);

@@ -194,7 +194,7 @@ pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
     };
     if is_held {
         return Err(format!(
-            "it waits for space or a new version, after it was killed: {}",
+            "it waits for space or a new release, after it was killed: {}",
             verdict.reason
         ));
     }

@@ -102,7 +102,7 @@ pub(crate) const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "instances",
-        description: "Lists the instances of services, with their health, versions and machines.",
+        description: "Lists the instances of services, with their health, releases and machines.",
         command: "ps --all",
         parameters: &[SERVICE],
         ..DEFAULTS
@@ -118,7 +118,7 @@ pub(crate) const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "versions",
-        description: "Lists the versions of services, with their images and what each changed.",
+        description: "Lists the releases of each service, with their images and what each changed.",
         command: "releases",
         parameters: &[SERVICE],
         ..DEFAULTS

@@ -515,6 +515,7 @@ fn collector_config(
         settings: timeline::settings(settings),
         tracked_objects: timeline::tracked_objects,
         check_output: synod_console::check_output,
+        version_label: timeline::version_label,
         rare_writes: keyspace.rare_writes().clone(),
         clients: clients.clone(),
         jobs: Arc::new(move || jobs.signals()),

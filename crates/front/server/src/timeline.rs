@@ -6,8 +6,10 @@ use synod_api_jobs::status;
 use synod_diagnose::ChangeKind;
 use synod_diagnose_collector::TrackedObjects;
 use synod_diagnose_services::JobFacts;
+use synod_jobs::state::keys;
 use synod_jobs::{JobRecord, now_ms};
 use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::single_key;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::RangeRequest;
 use synod_proxy::RouteTarget;
@@ -86,12 +88,24 @@ pub(crate) fn job_facts(handle: &MemberHandle) -> BTreeMap<String, JobFacts> {
     status::read_production(handle).map(facts).unwrap_or_default()
 }
 
+/// Names a version that a service's instances have registered, if the service is a deployed one.
+pub(crate) fn version_label(handle: &MemberHandle, service: &str, version: &str) -> Option<String> {
+    let version = version.parse().ok()?;
+    let key = single_key(keys::job(service));
+    let stored = handle.published().page(&key, 1, usize::MAX).ok()?.pop()?;
+
+    let record: JobRecord = synod_facts::if_readable(&stored.value)?;
+    record.job.is_service.then(|| record.version_label(version))
+}
+
 /// Summarizes a deployment without its command, which requires permission to see jobs.
 fn deployment(record: &JobRecord) -> String {
-    if record.stopped {
-        "stopped".into()
-    } else {
-        format!("version {}, count {}", record.rollout.version, record.job.count)
+    let (version, count) = (record.rollout.version, record.job.count);
+    match record.release_of(version) {
+        _ if record.stopped => "stopped".into(),
+        Some(release) => format!("release {release}, count {count}"),
+        // The timeline has stored these words, and would take others for a change.
+        None => format!("version {version}, count {count}"),
     }
 }
 
@@ -99,5 +113,10 @@ fn deployment(record: &JobRecord) -> String {
 fn rollback(record: &JobRecord) -> Option<String> {
     let current = record.rollout.version;
     let failed = record.rollout.failed.as_ref().filter(|failed| failed.version > current)?;
-    Some(format!("was rolled back from version {} to {current}: {}", failed.version, failed.reason))
+    let setback = match failed.release {
+        // The timeline has stored these words too.
+        0 => format!("was rolled back from version {} to {current}", failed.version),
+        _ => record.describe_setback()?,
+    };
+    Some(format!("{setback}: {}", failed.reason))
 }

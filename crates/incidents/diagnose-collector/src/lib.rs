@@ -60,6 +60,8 @@ pub struct CollectorConfig {
     pub tracked_objects: fn(&MemberHandle) -> TrackedObjects,
     /// Returns the error of a deployed instance's health check, given its service and its name.
     pub check_output: fn(&MemberHandle, &str, &str) -> Option<String>,
+    /// Returns the name by which people know a version of a deployed service, given both as registered.
+    pub version_label: fn(&MemberHandle, &str, &str) -> Option<String>,
     /// The writes that this node contributes to the timeline.
     pub rare_writes: Arc<RareWrites>,
     /// Client statistics.

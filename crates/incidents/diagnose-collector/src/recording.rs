@@ -202,7 +202,7 @@ impl Recording {
             }
             self.track_writes(&nodes, &mut seen_writes).await;
             let findings = Arc::unwrap_or_clone((self.0.findings)());
-            self.track_changes(unix_ms(now), tracked, &findings);
+            self.track_changes(unix_ms(now), tracked, &all_services, &findings);
             let mut diagnosis = analyze_with(nodes, &all_services, &findings);
             if !diagnosis.verdicts.is_empty() {
                 self.timeline().attach_suspects(&mut diagnosis, unix_ms(now));
@@ -263,11 +263,18 @@ impl Recording {
     }
 
     /// Adds any changes in `objects` to the timeline, and saves the timeline if it changed.
-    fn track_changes(&self, at_ms: u64, objects: TrackedObjects, findings: &MonitorFindings) {
+    fn track_changes(
+        &self,
+        at_ms: u64,
+        objects: TrackedObjects,
+        services: &[ServiceSummary],
+        findings: &MonitorFindings,
+    ) {
         let mut timeline = self.timeline();
         objects
             .into_iter()
             .for_each(|(kind, of_kind)| timeline.observe_objects(at_ms, kind, of_kind));
+        timeline.name_releases(at_ms, services);
         timeline.sign(at_ms, |change| crate::history::sign(&self.0.members.handle, change));
         timeline.observe_verdicts(at_ms, &findings.verdicts);
         if timeline.take_unsaved() {

@@ -14,12 +14,14 @@ use synod_kv_services::registry;
 pub(crate) struct ServiceView {
     handle: MemberHandle,
     check_output: fn(&MemberHandle, &str, &str) -> Option<String>,
+    version_label: fn(&MemberHandle, &str, &str) -> Option<String>,
     checks: Arc<Mutex<CheckHistory>>,
 }
 
 impl ServiceView {
     pub fn new(handle: MemberHandle, config: &CollectorConfig) -> ServiceView {
-        ServiceView { handle, check_output: config.check_output, checks: Arc::default() }
+        let CollectorConfig { check_output, version_label, .. } = *config;
+        ServiceView { handle, check_output, version_label, checks: Arc::default() }
     }
 
     /// See [`CheckHistory::transitions`].
@@ -78,6 +80,12 @@ impl ServiceView {
                 service.failure_message = instance.silent.unwrap_or(instance.record.why);
             }
         }
+
+        for service in &mut summaries {
+            for release in &mut service.releases {
+                release.label = (self.version_label)(&self.handle, &service.name, &release.version);
+            }
+        }
         summaries
     }
 }
@@ -89,6 +97,11 @@ fn count_release(releases: &mut Vec<ReleaseSummary>, version: &str, healthy: u32
             release.healthy += healthy;
         }
         None if version.is_empty() => {}
-        None => releases.push(ReleaseSummary { version: version.into(), instances: 1, healthy }),
+        None => releases.push(ReleaseSummary {
+            version: version.into(),
+            label: None,
+            instances: 1,
+            healthy,
+        }),
     }
 }

@@ -137,7 +137,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
                 .filter_map(|version| Some(version.origin.as_ref()?.at_ms))
                 .collect(),
             changes: older.filter(|_| is_recent).map_or(String::new(), |older| {
-                format!("version {} changes {}", record.rollout.version, differences(older, job))
+                format!("{} changes {}", record.version_label(version), differences(older, job))
             }),
         }
     };

@@ -27,6 +27,13 @@ impl ServiceSummary {
     }
 }
 
+impl ReleaseSummary {
+    /// Returns `release 4` for a deployed service, and otherwise the version that its instances declare.
+    fn name(&self) -> String {
+        self.label.clone().unwrap_or_else(|| format!("version {}", self.version))
+    }
+}
+
 /// Adjacency lists by service name.
 type Edges<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
@@ -229,24 +236,31 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
     if bad.is_empty() || good.is_empty() || good.iter().any(|r| r.healthy < r.instances) {
         return None;
     }
+    // The two sides of a restart have one release, so there is nothing to roll back to.
+    if bad.iter().any(|failing| good.iter().any(|healthy| healthy.name() == failing.name())) {
+        return None;
+    }
+
     let versions = |releases: &[&ReleaseSummary]| {
-        join_names(&releases.iter().map(|r| &r.version[..]).collect::<Vec<_>>())
+        let names = BTreeSet::from_iter(releases.iter().map(|release| release.name()));
+        join_names(&names.iter().map(String::as_str).collect::<Vec<_>>())
     };
     let failing: u32 = bad.iter().map(|release| release.instances).sum();
     let name = &service.name;
     let left = service.instances - failing;
     let describe = |release: &&ReleaseSummary| {
         format!(
-            "{} of {} instances with version {} are healthy",
-            release.healthy, release.instances, release.version
+            "{} of {} instances with {} are healthy",
+            release.healthy,
+            release.instances,
+            release.name()
         )
     };
     let mut evidence: Vec<String> = bad.iter().chain(&good).map(describe).collect();
     if !service.failure_message.is_empty() {
         evidence.push(format!("one check reports: {}", service.failure_message));
     }
-    let summary =
-        format!("{name} fails with version {}, but not with {}", versions(&bad), versions(&good));
+    let summary = format!("{name} fails with {}, but not with {}", versions(&bad), versions(&good));
     let impact = format!("{left} of {} instances serve its requests", service.instances);
     Some(Incident {
         // A single instance may fail for an unrelated reason.
@@ -401,6 +415,7 @@ mod tests {
     fn failure_limited_to_one_version_blames_that_version() {
         let release = |version: &str, instances, healthy| ReleaseSummary {
             version: version.into(),
+            label: None,
             instances,
             healthy,
         };
@@ -413,7 +428,17 @@ mod tests {
             let found = incidents(&[web]).pop().map(|i| (i.summary, i.certainty));
             found.unwrap_or_else(|| (String::new(), Certainty::Certain))
         };
-        let reports = "web fails with version 1.8, but not with 1.7";
+        let deployed = |version, number: u32, healthy| ReleaseSummary {
+            label: Some(format!("release {number}")),
+            ..release(version, 1, healthy)
+        };
+        assert_eq!(
+            diagnose_releases(vec![deployed("2", 5, 1), deployed("3", 9, 0)]).0,
+            "web fails with release 9, but not with release 5"
+        );
+        assert_eq!(diagnose_releases(vec![deployed("2", 5, 1), deployed("3", 5, 0)]).0, "");
+
+        let reports = "web fails with version 1.8, but not with version 1.7";
         let bad_release = || release("1.8", 2, 0);
         assert_eq!(
             diagnose_releases(vec![release("1.7", 1, 1), bad_release()]),

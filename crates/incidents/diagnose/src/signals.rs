@@ -534,6 +534,9 @@ pub struct ServiceSummary {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReleaseSummary {
     pub version: String,
+    /// For a deployed service, the name by which people know that version, such as `release 4`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
     /// The number of instances.
     pub instances: u32,
     /// The number of healthy instances.

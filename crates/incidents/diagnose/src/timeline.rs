@@ -3,10 +3,10 @@
 //! **Invariant**: the first observation is the baseline and yields no changes.
 
 use crate::diagnosis::{GRACEFUL_STOP, reporting};
-use crate::signals::{Node, Signals};
+use crate::signals::{Node, ServiceSummary, Signals};
 use crate::verdict::ServiceVerdict;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum changes retained. Eviction takes from the most frequent kind, so a noisy kind cannot
 /// displace the others.
@@ -28,6 +28,8 @@ const CLOCK_JUMP_MS: u64 = 2_000;
 const VERDICT_LAG_MS: u64 = 60_000;
 /// The tag before a service's stored versions. Another would look like a change after an upgrade.
 const VERSIONS_TAG: &str = "release ";
+/// The tag before the stored version of a deployment that no release has made.
+const UNRELEASED_TAG: &str = "version ";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -88,8 +90,9 @@ impl ChangeKind {
 
     /// Describes the stored state of an object of this kind.
     fn describe(self, state: &str) -> String {
-        match (self, state.strip_prefix(VERSIONS_TAG)) {
-            (ChangeKind::Service, Some(versions)) => format!("version {versions}"),
+        match (self, state.strip_prefix(VERSIONS_TAG), state.strip_prefix(UNRELEASED_TAG)) {
+            (ChangeKind::Service, Some(versions), _) => format!("version {versions}"),
+            (ChangeKind::Deployment, _, Some(rest)) => format!("v{rest}"),
             _ => state.to_owned(),
         }
     }
@@ -102,6 +105,19 @@ pub fn service_state(mut versions: Vec<&str>) -> String {
     }
     versions.sort_unstable();
     format!("{VERSIONS_TAG}{}", versions.join(" and "))
+}
+
+/// Says which releases the instances of a deployed service run. Returns `None` for any other service.
+fn describe_releases(ServiceSummary { name, releases, .. }: &ServiceSummary) -> Option<String> {
+    let labels = releases.iter().map(|release| release.label.as_deref());
+    let labels = Vec::from_iter(labels.collect::<Option<BTreeSet<_>>>()?);
+
+    Some(match labels[..] {
+        [] => return None,
+        [_] if releases.len() > 1 => format!("Service {name} is restarting"),
+        [label] => format!("Service {name}: all instances run {label}"),
+        _ => format!("Service {name}: instances run {}", labels.join(" and ")),
+    })
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -265,6 +281,18 @@ impl Timeline {
         }
     }
 
+    /// Names releases in the changes of deployed services that were just observed, at `at_ms`. Their
+    /// instances register the scheduler's versions, which mean nothing to people.
+    pub fn name_releases(&mut self, at_ms: u64, services: &[ServiceSummary]) {
+        let new = self.changes.iter_mut().rev().take_while(|change| change.at_ms == at_ms);
+        for change in new.filter(|change| change.kind == ChangeKind::Service) {
+            let service = services.iter().find(|service| service.name == change.object);
+            if let Some(summary) = service.and_then(describe_releases) {
+                change.summary = summary;
+            }
+        }
+    }
+
     /// Lets `sign` add authors and settings to the changes that were just observed, at `at_ms`.
     pub fn sign(&mut self, at_ms: u64, sign: impl Fn(&mut ChangeEvent)) {
         let new = self.changes.iter_mut().rev().take_while(|change| change.at_ms == at_ms);
@@ -416,7 +444,7 @@ impl Timeline {
 mod tests {
     use super::*;
     use crate::diagnosis::tests::cluster;
-    use crate::signals::{ClientPattern, NodeExit};
+    use crate::signals::{ClientPattern, NodeExit, ReleaseSummary};
 
     fn summaries(timeline: &Timeline) -> Vec<&str> {
         timeline.changes.iter().map(|change| &*change.summary).collect()
@@ -431,10 +459,10 @@ mod tests {
         };
         observe(1, &[("db", "version 1"), ("web", "version 1")]);
         observe(2, &[("db", "version 1"), ("web", "version 1")]);
-        observe(3, &[("api", "version 1"), ("web", "version 2")]);
+        observe(3, &[("api", "release 1"), ("web", "release 2")]);
         let expected = [
-            "Deployment api is new: version 1",
-            "Deployment web: version 2 (before: version 1)",
+            "Deployment api is new: release 1",
+            "Deployment web: release 2 (before: v1)",
             "Deployment db was removed",
         ];
         assert_eq!(summaries(&timeline), expected);
@@ -447,6 +475,37 @@ mod tests {
             timeline.observe_objects(1, ChangeKind::Service, vec![("web".into(), state.into())]);
         }
         assert_eq!(summaries(&timeline), ["Service web: version 4 (before: version 3)"]);
+    }
+
+    #[test]
+    fn instances_of_a_deployed_service_are_described_by_their_releases() {
+        let mut timeline = Timeline::default();
+        let steps: [&[(&str, u64)]; 4] =
+            [&[("1", 4)], &[("1", 4), ("2", 7)], &[("2", 7)], &[("2", 7), ("3", 7)]];
+
+        for (at_ms, versions) in (1..).zip(steps) {
+            let releases = versions.iter().map(|(version, number)| ReleaseSummary {
+                version: (*version).into(),
+                label: Some(format!("release {number}")),
+                ..ReleaseSummary::default()
+            });
+            let web = ServiceSummary {
+                name: "web".into(),
+                releases: releases.collect(),
+                ..ServiceSummary::default()
+            };
+
+            let state = service_state(versions.iter().map(|(version, _)| *version).collect());
+            timeline.observe_objects(at_ms, ChangeKind::Service, vec![("web".into(), state)]);
+            timeline.name_releases(at_ms, &[web]);
+        }
+
+        let expected = [
+            "Service web: instances run release 4 and release 7",
+            "Service web: all instances run release 7",
+            "Service web is restarting",
+        ];
+        assert_eq!(summaries(&timeline), expected);
     }
 
     #[test]

@@ -195,18 +195,24 @@ fn symptom(finding: Finding, delay_ms: u64) -> Symptom {
 }
 
 /// Describes the change that has made a service's version.
-fn describe_version(JobRecord { job, rollout, .. }: &JobRecord, minutes: u64) -> String {
+fn describe_version(record: &JobRecord, minutes: u64) -> String {
+    let JobRecord { job, rollout, submitted_ms, .. } = record;
+
+    // A restart keeps the origin of the version before it.
+    if rollout.origin.as_ref().is_some_and(|origin| origin.at_ms < *submitted_ms) {
+        return crate::harms::change_line(&format!("a restart {minutes} min ago"), &[]);
+    }
+
     let earlier = rollout.past.iter().find(|past| past.number < rollout.version);
     let earlier = rollout.previous.as_deref().or(earlier);
     let settings = earlier.into_iter().flat_map(|old| changed_settings(&old.job, job));
     let names = Vec::from_iter(settings.map(|setting| setting.name));
 
-    // A restart keeps the origin of the version before it.
-    let origin = rollout
-        .origin
-        .as_ref()
-        .filter(|own| earlier.is_some_and(|old| old.origin.as_ref() != Some(*own)));
-    let mut summary = format!("a change {minutes} min ago (version {})", rollout.version);
+    let origin = rollout.origin.as_ref().filter(|_| earlier.is_some());
+    let mut summary = match record.release_of(rollout.version) {
+        Some(number) => format!("a change {minutes} min ago (release {number})"),
+        None => format!("a change {minutes} min ago"),
+    };
     if let Some(user) = origin.and_then(|origin| origin.user.as_ref()) {
         summary += &format!(", by {user}");
     }
@@ -462,13 +468,7 @@ impl Observation {
         if *submitted_ms < self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS) {
             return None;
         }
-        let predicate = match failed.version.cmp(&rollout.version) {
-            std::cmp::Ordering::Less => return None,
-            std::cmp::Ordering::Equal => format!("cannot start version {}", failed.version),
-            std::cmp::Ordering::Greater => {
-                format!("was rolled back from version {} to {}", failed.version, rollout.version)
-            }
-        };
+        let predicate = record.describe_setback()?;
         let mut finding = Finding {
             key: format!("release/{}/{}", job.name, failed.version),
             details: vec![failed.describe(&job.name)],

@@ -133,7 +133,7 @@ fn rolling_update_under_load_drops_no_requests() {
             error.contains("failed with exit code 7") && error.contains("no database"),
             "{error}"
         );
-        assert!(error.contains("the previous version keeps running (version 2)"), "{error}");
+        assert!(error.contains("web keeps running release 2"), "{error}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
         assert!(answered.load(SeqCst) > 200, "{answered:?}");
     });
@@ -217,7 +217,7 @@ fn earlier_runs_keep_their_logs_and_version() {
     }
     let earlier = run(&at, &["job", "logs", "web", "--earlier"]);
     assert_eq!(assert_success(&earlier), "begins\nno database\n");
-    let failed = "earlier run on n0, version 1: failed with exit code 3";
+    let failed = "earlier run on n0, release 1: failed with exit code 3";
     assert!(text(&earlier.stderr).contains(&format!("web/0 {failed}")), "{earlier:?}");
     let printed = assert_success(&run(&at, &["explain", "job", "web"]));
     assert!(printed.contains(failed), "{printed}");
@@ -236,8 +236,8 @@ fn release_that_crashes_after_a_while_is_rolled_back_unless_it_has_data() {
     until("its offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
     // With a volume, the old instance stops first, and no canary is on trial.
     for (name, flags, outcome) in [
-        ("worker", &[][..], "the previous version keeps running"),
-        ("db", &["--volume", "data"][..], "db stays on the new version"),
+        ("worker", &[][..], "worker keeps running release 1"),
+        ("db", &["--volume", "data"][..], "db stays on the new release"),
     ] {
         let deploy = |script: &str| {
             let args = [&["deploy", name, "--no-port"], flags, &["--command", "sh", "-c", script]];
@@ -349,11 +349,11 @@ fn errors_trigger_rollback_and_latency_triggers_scaling() {
         let error = text(&broken.stderr);
         assert_eq!(broken.status.code(), Some(1), "{error}");
         assert!(
-            error.contains("requests to the new version failed, compared with 0 of"),
+            error.contains("requests to the new instances failed, compared with 0 of"),
             "{error}"
         );
         let reported = explained();
-        assert!(reported.contains("  version 1\n  version 2 was rolled back"), "{reported}");
+        assert!(reported.contains("  release 1\n  release 2 failed"), "{reported}");
         until("the same process", || (0..4).all(|_| get() == before));
 
         let sized = ["deploy", "web", "--count", "1..2", "--latency", "100ms"];

@@ -74,7 +74,7 @@ fn shop_loses_nothing_through_releases_and_failures() {
     orders.extend(order_during(&shop, proxy_address, "two bad releases", || {
         fails_with(&endpoints, "deploy web --env SCHEMA=3", &[], "contains null values");
         let crashes = "deploy web --env GUNICORN_CMD_ARGS=--no-such-option";
-        fails_with(&endpoints, crashes, &[], "the previous version keeps running (version 2)");
+        fails_with(&endpoints, crashes, &[], "web keeps running release 2");
     }));
     let migrations = shop.query("SELECT name FROM django_migrations ORDER BY id");
     assert_eq!(migrations, "0001_initial\n0002_note");

@@ -120,7 +120,7 @@ fn worker_without_a_port_deploys_and_updates() {
     assert!(one.exists(), "the first version did not get its signal or its grace period");
 
     let failing_deploy = "deploy mailer --command sh -c";
-    fails_with(&at, failing_deploy, &["exit 7"], "the previous version keeps running (version 2)");
+    fails_with(&at, failing_deploy, &["exit 7"], "mailer keeps running release 2");
     wait_for("one instance of version 2", TIMEOUT, || {
         let grants = succeeds(&at, "get --prefix synod/job/grant/", &[]);
         let is_settled =

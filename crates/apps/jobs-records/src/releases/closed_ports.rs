@@ -76,7 +76,7 @@ pub fn keep_ports_closed(serving: &[&Job], spec: &Job) -> Result<Option<Job>, Jo
         && running.is_some_and(|running| first_name(running) != first_name(&narrow));
     if is_cut_off || narrow.validate().is_err() && spec.validate().is_ok() {
         return Err(JobError::Invalid(format!(
-            "nothing was changed, because the earlier version of {} needs port {}, which has been closed since; a rollback with --widen-access publishes it again",
+            "nothing was changed, because the earlier release of {} needs port {}, which has been closed since; a rollback with --widen-access publishes it again",
             spec.name,
             first_closed.number.unwrap_or_default()
         )));

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_formats::format_timestamp;
 
 const UNREADABLE_DATA: &str =
-    ", but the previous version may be unable to read data that this one has migrated";
+    ", but the previous release may be unable to read data that this one has migrated";
 /// How long a full disk spares the newest point, although its release has succeeded, ms.
 pub const PROTECTION_MS: u64 = 24 * 3_600_000;
 

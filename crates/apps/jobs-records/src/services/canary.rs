@@ -42,7 +42,6 @@ impl RequestCounts {
 pub struct CanaryComparison {
     new: RequestCounts,
     old: RequestCounts,
-    old_version: u64,
 }
 
 impl CanaryComparison {
@@ -74,10 +73,10 @@ impl CanaryComparison {
 
 impl fmt::Display for CanaryComparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CanaryComparison { new, old, old_version } = self;
+        let CanaryComparison { new, old } = self;
         write!(
             f,
-            "{} of {} requests to the new version failed, compared with {} of {} for version {old_version}",
+            "{} of {} requests to the new instances failed, compared with {} of {} for the old ones",
             new.failed, new.requests, old.failed, old.requests
         )
     }
@@ -94,10 +93,6 @@ impl JobSnapshot {
                 .filter_map(|responses| responses.get(&version))
                 .fold(RequestCounts::default(), |sum, counts| sum.plus(*counts))
         };
-        Some(CanaryComparison {
-            new: stats_for(job.rollout.version),
-            old: stats_for(old_version),
-            old_version,
-        })
+        Some(CanaryComparison { new: stats_for(job.rollout.version), old: stats_for(old_version) })
     }
 }

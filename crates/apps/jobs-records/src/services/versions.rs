@@ -274,23 +274,24 @@ impl JobRecord {
         if self.rollout.is_abandoned_by(target_version) {
             let failed = RolloutFailure {
                 version: *version,
-                reason: "the version was reverted".into(),
+                reason: "a user has rolled it back".into(),
                 is_deliberate: true,
                 ..RolloutFailure::default()
             };
             return self
                 .rolled_back(failed)
-                .ok_or_else(|| format!("{name} has no earlier version"));
+                .ok_or_else(|| format!("{name} has no earlier release"));
         }
         let stored = || before.into_iter().map(|before| &**before).chain(past);
         let found = stored().find(|stored| {
             target_version.is_none_or(|target_version| target_version == stored.number)
         });
         let Some(found) = found else {
-            let stored: Vec<String> = stored().map(|version| version.number.to_string()).collect();
+            let stored: Vec<String> =
+                stored().map(|version| self.version_label(version.number)).collect();
             return Err(match stored.is_empty() {
-                true => format!("{name} has no other healthy version to revert to"),
-                false => format!("{name} can only be reverted to versions {}", stored.join(", ")),
+                true => format!("{name} has no earlier healthy release"),
+                false => format!("{name} can only return to {}", stored.join(", ")),
             });
         };
         let mut record = self.with_update(&found.job.with_size_of(&self.job), false, now_ms);
@@ -325,6 +326,43 @@ mod tests {
         record.rollout.complete(&job("a"));
         let reverted = record.with_update(&job("b"), false, 2).with_rollback(None, 3).unwrap();
         assert!(reverted.rollout.failed.unwrap().is_deliberate);
+    }
+
+    /// Returns a healthy service whose first version comes from release 5.
+    fn released() -> JobRecord {
+        let mut record = JobRecord::from_submission(&Job::service("web"), None, 1);
+        record.rollout.complete(&Job::service("web"));
+        record.rollout.origin.as_mut().unwrap().release = 5;
+        record
+    }
+
+    fn after_failure(record: &JobRecord) -> JobRecord {
+        let failed = RolloutFailure { version: record.rollout.version, ..Default::default() };
+        record.rolled_back(failed).unwrap()
+    }
+
+    #[test]
+    fn failed_release_is_described_without_versions() {
+        let job = Job { command: vec!["older".into()], ..Job::service("web") };
+        let mut record = released().with_update(&job, false, 2);
+        record.rollout.mark_as_revert();
+        record.rollout.origin.as_mut().unwrap().release = 6;
+        assert_eq!(record.change_label(2), "release 6");
+        assert_eq!(record.describe_setback(), None);
+
+        let failed = after_failure(&record).describe_setback().unwrap();
+        assert_eq!(failed, "failed in release 6, and was rolled back to release 5");
+
+        let abandoned = record.with_rollback(None, 3).unwrap().describe_setback().unwrap();
+        assert_eq!(abandoned, "abandoned release 6, and was rolled back to release 5");
+    }
+
+    #[test]
+    fn restart_is_not_described_as_a_release() {
+        let record = released().with_update(&Job::service("web"), true, 2);
+
+        assert_eq!([1, 2].map(|version| record.change_label(version)), ["release 5", "a restart"]);
+        assert_eq!(after_failure(&record).describe_setback().unwrap(), "failed to restart");
     }
 
     #[test]

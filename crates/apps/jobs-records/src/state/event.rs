@@ -81,8 +81,8 @@ pub enum JobEvent {
         /// The instance's number.
         task: u32,
         node: String,
-        /// The replacing version.
-        version: u64,
+        /// The release that replaces it, or `a restart`.
+        change: String,
     },
     /// A service instance is being moved off a draining node.
     Moved {
@@ -127,13 +127,15 @@ pub enum JobEvent {
         /// The service name.
         job: String,
         version: u64,
+        /// That version, as people know it.
+        label: String,
     },
     /// A service is rolling back from a failed version.
     RollingBack {
         /// The service name.
         job: String,
-        /// The version being restored.
-        to: u64,
+        /// What has failed, and what the service returns to.
+        setback: String,
         failed: RolloutFailure,
     },
     /// A run of a scheduled job was submitted.
@@ -155,19 +157,22 @@ pub enum JobEvent {
     ReleaseSubmitted {
         /// The service name.
         job: String,
-        /// The version that waits for the step.
-        version: u64,
+        /// The release that waits for the step.
+        label: String,
     },
     /// A service's release step succeeded, so its rollout starts.
     ReleaseSucceeded {
         /// The service name.
         job: String,
-        version: u64,
+        /// The release that has waited for the step.
+        label: String,
     },
     /// A service's release step failed.
     ReleaseFailed {
         /// The service name.
         job: String,
+        /// The release that has waited for the step.
+        label: String,
         failed: RolloutFailure,
     },
     /// An application's release or operation began or ended.
@@ -370,7 +375,7 @@ fn stop_reason(reason: &StopReason) -> String {
     let StopReason::Preempted { preemptor } = reason else { return "its job was stopped".into() };
     match preemptor {
         Preemptor::Job { name } => format!("preempted by {name}"),
-        Preemptor::Update { job, version } => format!("preempted by {job}, version {version}"),
+        Preemptor::Update { job, .. } => format!("a new instance of {job} replaces it"),
         Preemptor::Drain => "its node is drained with --now".into(),
         Preemptor::Shutdown => "its machine shuts down".into(),
         Preemptor::Restart => "a user restarts it".into(),
@@ -417,8 +422,8 @@ impl fmt::Display for JobEvent {
             JobEvent::Pruned { job } => {
                 write!(f, "job {job} is pruned: it has ended, and there are too many finished jobs")
             }
-            JobEvent::Replaced { job, task, node, version } => {
-                write!(f, "{job}/{task} on {node} is stopping: version {version} replaces it")
+            JobEvent::Replaced { job, task, node, change } => {
+                write!(f, "{job}/{task} on {node} is stopping: {change} replaces it")
             }
             JobEvent::Moved { job, task, node } => {
                 write!(f, "{job}/{task} on {node} is stopping, to move to another node")
@@ -444,24 +449,22 @@ impl fmt::Display for JobEvent {
             JobEvent::Surplus { job, task, node } => {
                 write!(f, "{job}/{task} on {node} is stopping: it is no longer needed")
             }
-            JobEvent::Updated { job, version } => {
-                write!(f, "all instances of {job} are healthy with version {version}")
+            JobEvent::Updated { job, label, .. } => {
+                write!(f, "all instances of {job} are healthy with {label}")
             }
-            JobEvent::RollingBack { job, to, failed } => {
-                let version = failed.version;
-                let reason = failed.describe(job);
-                write!(f, "rolling {job} back to version {to}: version {version} failed: {reason}")
+            JobEvent::RollingBack { job, setback, failed } => {
+                write!(f, "{job} {setback}: {}", failed.describe(job))
             }
             JobEvent::RunSubmitted { job, run } => write!(f, "{job} is due: submitted {run}"),
             JobEvent::RunSkipped { run, reason, .. } => write!(f, "skipped {run}: {reason}"),
-            JobEvent::ReleaseSubmitted { job, version } => {
-                write!(f, "version {version} of {job} waits for its release command")
+            JobEvent::ReleaseSubmitted { job, label } => {
+                write!(f, "{label} of {job} waits for its release command")
             }
-            JobEvent::ReleaseSucceeded { job, version } => {
-                write!(f, "rolling out version {version} of {job}: its release command succeeded")
+            JobEvent::ReleaseSucceeded { job, label } => {
+                write!(f, "rolling out {label} of {job}: its release command succeeded")
             }
-            JobEvent::ReleaseFailed { job, failed } => {
-                write!(f, "version {} of {job} does not start: {}", failed.version, failed.reason)
+            JobEvent::ReleaseFailed { job, label, failed } => {
+                write!(f, "{label} of {job} does not start: {}", failed.reason)
             }
             JobEvent::RunChanged { application, run, state, error } => {
                 f.write_str(format!("{run} of {application}: {} {error}", state.name()).trim_end())

@@ -362,7 +362,7 @@ impl fmt::Display for RunEnd {
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { preemptor } => match preemptor {
                 Preemptor::Job { name } => write!(f, "preempted by job {name}"),
-                Preemptor::Update { version, .. } => write!(f, "version {version} replaced it"),
+                Preemptor::Update { .. } => write!(f, "a new instance replaced it"),
                 Preemptor::Drain => write!(f, "it was moved off its node"),
                 Preemptor::Shutdown => write!(f, "its machine shut down"),
                 Preemptor::Restart => write!(f, "restarted by a user"),

@@ -68,6 +68,36 @@ impl JobRecord {
         self.release_of(version).map_or(format!("v{version}"), |number| format!("release {number}"))
     }
 
+    /// Returns whether a version only restarts one that the record still keeps.
+    pub fn is_restart(&self, version: u64) -> bool {
+        let Some(release) = self.release_of(version) else { return false };
+        let mut older = self.versions().into_iter().filter(|(number, ..)| *number < version);
+        older.any(|(.., origin)| origin.is_some_and(|origin| origin.release == release))
+    }
+
+    /// Names the change that has made a version: its release, or `a restart`.
+    pub fn change_label(&self, version: u64) -> String {
+        if self.is_restart(version) { "a restart".into() } else { self.version_label(version) }
+    }
+
+    /// Says how the newest version has ended, in words that follow the service's name. Returns `None`
+    /// unless it has failed or was abandoned.
+    ///
+    /// The failure comes first, because the release that has failed may itself be a rollback.
+    pub fn describe_setback(&self) -> Option<String> {
+        let version = self.rollout.version;
+        let failed = self.rollout.failed.as_ref().filter(|failed| failed.version >= version)?;
+        let [lost, kept] = [failed.version, version].map(|version| self.version_label(version));
+
+        Some(match (failed.is_deliberate, self.is_restart(failed.version)) {
+            _ if failed.version == version => format!("cannot start {lost}"),
+            (true, true) => "abandoned a restart".into(),
+            (true, false) => format!("abandoned {lost}, and was rolled back to {kept}"),
+            (false, true) => "failed to restart".into(),
+            (false, false) => format!("failed in {lost}, and was rolled back to {kept}"),
+        })
+    }
+
     /// Returns the newest kept version that a release has made.
     pub fn version_from(&self, release: u64) -> Option<u64> {
         let is_wanted = |origin: &Origin| origin.release == release;

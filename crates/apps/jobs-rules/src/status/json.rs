@@ -51,6 +51,7 @@ pub fn status_json(view: &JobSnapshot, stored: &Stored<JobRecord>, now_ms: u64) 
         "schedule": job.job.schedule.as_ref().map(|_| &job.schedule),
         "runs": job.job.schedule.as_ref().map(|_| runs),
         "why": view.explain_pending_at(stored, now_ms).as_ref().map(explanation_json),
+        "release": job.release_of(job.rollout.version),
         "rollout": job.job.is_service.then_some(&job.rollout),
         "open_requests": job.job.scaling.as_ref().and_then(|_| view.in_flight(&job.job.name)),
         "latency": job.job.scaling.as_ref().and_then(|_| view.latency(&job.job.name)),

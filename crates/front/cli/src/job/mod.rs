@@ -129,7 +129,7 @@ enum JobCommand {
         /// Service name, as given to `synod deploy`
         job: String,
         /// A release from `synod releases` [default: the one before the last change]
-        #[arg(value_name = "VERSION")]
+        #[arg(value_name = "RELEASE")]
         number: Option<synod_jobs_records::releases::Number>,
     },
     /// Restart a service's instances one at a time, or stop a job and run it again

@@ -113,52 +113,53 @@ pub(super) fn format_task_state(view: &JobSnapshot, job: &JobRecord, number: u32
     display_inline(task_status(view, job, number, now_ms()).as_bytes())
 }
 
-/// Formats an earlier run's node, outcome and age, and its version if that is not current.
+/// Formats an earlier run's node, outcome and age, and its release if that is known and not current.
 pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
-    let version = match run.version {
-        version if version == 0 || version == job.rollout.version => String::new(),
-        version => format!(", version {version}"),
-    };
+    let release = job.release_of(run.version);
+    let release = release.filter(|_| release != job.release_of(job.rollout.version));
+    let release = release.map_or(String::new(), |number| format!(", release {number}"));
     let age = format_age(now_ms().saturating_sub(run.at_ms));
-    display_inline(format!("earlier run on {}{version}: {run} ({age} ago)", run.node).as_bytes())
+    display_inline(format!("earlier run on {}{release}: {run} ({age} ago)", run.node).as_bytes())
 }
 
-/// Prints a service's current version and the versions it can revert to.
-fn print_versions(
-    job: &Job,
-    Rollout { version, in_progress: open, previous: before, failed, past, .. }: &Rollout,
-) {
-    let replaced = before.as_ref().filter(|_| *open);
-    match replaced {
+/// Prints a service's current release, those that it can return to, and the last that has failed.
+fn print_releases(record: &JobRecord) {
+    let Rollout { version, in_progress, previous, failed, past, .. } = &record.rollout;
+    let current = record.version_label(*version);
+    match previous.as_ref().filter(|_| *in_progress) {
+        Some(_) if record.is_restart(*version) => line!("  {current} is restarting"),
         Some(replaced) => line!(
-            "  version {version} is replacing version {}; {} cancels the update",
-            replaced.number,
-            scoped(&synod_advice::rollback(target_of(job)).to_string())
+            "  {current} is replacing {}; {} cancels the update",
+            record.version_label(replaced.number),
+            scoped(&synod_advice::rollback(target_of(&record.job)).to_string())
         ),
-        None if *open => line!("  version {version} is starting"),
-        None => line!("  version {version}"),
+        None if *in_progress => line!("  {current} is starting"),
+        None => line!("  {current}"),
     }
-    let earlier: Vec<String> = past.iter().map(|version| version.number.to_string()).collect();
+
+    let earlier = Vec::from_iter(past.iter().map(|old| record.version_label(old.number)));
     if !earlier.is_empty() {
-        line!("  earlier versions: {}", earlier.join(", "));
+        line!("  earlier: {}", earlier.join(", "));
     }
+
     if let Some(failed) = failed {
-        line!(
-            "  version {} {}: {}",
-            failed.version,
-            if failed.version == *version { "cannot start" } else { "was rolled back" },
-            display_inline(failed.reason.as_bytes())
-        );
+        let change = record.change_label(failed.version);
+        let reason = display_inline(failed.reason.as_bytes());
+        match failed.version == *version {
+            true => line!("  {change} cannot start: {reason}"),
+            false if failed.is_deliberate => line!("  {change} was abandoned"),
+            false => line!("  {change} failed: {reason}"),
+        }
     }
 }
 
 /// Describes the release step that a service waits for, if any.
 pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
     let step = record.job.release_job_name();
-    let version = record.rollout.version;
+    let label = record.version_label(record.rollout.version);
     record.rollout.release.filter(|state| *state != ReleaseStep::Failed).map(|_| {
         format!(
-            "version {version} is waiting for its release command: see {}",
+            "{label} is waiting for its release command: see {}",
             synod_advice::job_status(step)
         )
     })
@@ -188,7 +189,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         line!("  image {} {digest}", display_inline(image.name.as_bytes()));
     }
     if job.job.is_service {
-        print_versions(&job.job, &job.rollout);
+        print_releases(job);
         if let Some(text) = describe_release_step(job) {
             line!("  {}", scoped(&text));
         }
@@ -199,9 +200,10 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     let runs_shown = if job.job.is_service { RUNS_SHOWN } else { usize::MAX };
     for number in 0..view.shown_tasks(job).min(TASKS_SHOWN) {
         let version = view.version_of(name, number).filter(|_| job.rollout.in_progress);
-        let version = version.map_or(String::new(), |version| format!(", version {version}"));
+        let label =
+            version.map_or(String::new(), |version| format!(", {}", job.version_label(version)));
         let extra = if number < job.job.count { "" } else { " (extra instance during the update)" };
-        line!("  task {number}  {}{version}{extra}", format_task_state(view, job, number));
+        line!("  task {number}  {}{label}{extra}", format_task_state(view, job, number));
         let Some(task) = view.task(name, number) else { continue };
         if !task.health_error.is_empty() {
             line!("    health check failed: {}", display_inline(task.health_error.as_bytes()));

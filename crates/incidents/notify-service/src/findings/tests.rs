@@ -206,10 +206,7 @@ fn crash_loop_names_the_change_before_it_and_obeys_silences() {
         Observation { jobs: Arc::new(jobs), silences, now_ms: 60_000, ..Observation::default() };
     let [blog, shop] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
     assert_eq!((blog.is_silenced, shop.is_silenced), (false, true));
-    assert_eq!(
-        (blog.details.len(), &*shop.details[1]),
-        (1, "after: a change 1 min ago (version 2)")
-    );
+    assert_eq!((blog.details.len(), &*shop.details[1]), (1, "after: a change 1 min ago"));
     assert!(shop.remedy.contains("`synod rollback shop/web`") && !blog.remedy.contains("rollback"));
 }
 

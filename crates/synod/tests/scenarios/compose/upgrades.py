@@ -48,7 +48,7 @@ def migration() -> None:
 
     ends_with(0, upgrade(1, "true"))
     ends_with(1, upgrade(2, "exit 1"))
-    advice = re.search("stays on the new version.*`synod (rollback[^`]*)`", output())
+    advice = re.search("stays on the new release.*`synod (rollback[^`]*)`", output())
     assert advice and "is not rolled back" in output(), output()
 
     client = upgrade(3, "echo converting tables; until test -e /data/done; do sleep 0.3; done")
@@ -86,7 +86,7 @@ def pause() -> None:
     ends_with(0, deploy("page", {"web": box(IDLE, deploy=settings)}))
 
     ends_with(1, deploy("page", {"web": box("exit 1", deploy=settings)}))
-    assert "stays on the new version" in output(), output()
+    assert "stays on the new release" in output(), output()
 
     synod("rollback")
     assert inside("web", "echo back") == "back"

@@ -217,7 +217,7 @@ def mistakes() -> None:
     Path("crash.yaml").write_text("services: { worker: { command: sh -c 'sleep 2; exit 1' } }")
     files: list[str | Path] = [REFERENCE / "compose.yaml", "--override", "crash.yaml"]
     crashed = synod("deploy", *files, env=os.environ | site.environment, check=False)
-    assert "the previous version keeps running" in crashed, crashed
+    assert "shop-worker keeps running release" in crashed, crashed
     add_data(site, "second.jpg")
 
 

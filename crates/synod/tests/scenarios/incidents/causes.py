@@ -63,7 +63,7 @@ def test() -> None:
     [exception] = [one for one in incident["errors"] if f"InternalError: {message}" in one["message"]]
     assert exception["is_new"] and exception["location"].startswith("orders/views.py:"), exception
     changes = [one["what"] for one in incident["changes"]]
-    assert any(what.startswith("Deployment shop-web: version 2") for what in changes), changes
+    assert any(what.startswith("Deployment shop-web: release 2") for what in changes), changes
     assert "Job shop-migrate was submitted" in changes, changes
     assert PLANTED not in json.dumps(incident)
 

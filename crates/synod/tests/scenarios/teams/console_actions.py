@@ -258,7 +258,7 @@ def lifecycle() -> None:
     assert {one["state"] for one in overview()["parts"]} == {"stopped"}, overview()
     act("start-application")
     assert [part(name)["state"] for name in ("db", "web", "report")] == ["runs", "runs", "scheduled"]
-    assert "2 of 2 on version" in act("scale")[0]
+    assert "2 of 2 on release" in act("scale")[0]
     assert part("web")["healthy"] == 2
 
 

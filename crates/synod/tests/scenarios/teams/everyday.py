@@ -187,7 +187,7 @@ def make_mistakes() -> None:
         ("secret set -p blog A=b", "permission denied"),
         ("secret remove -p blog KEY", "permission denied"),
         ("secret list -p blog", "permission denied"),
-        ("rollback web", "no other healthy version"),
+        ("rollback web", "no earlier healthy release"),
         ("scale web=2 db=0", "synod stop"),
         ("scale web=2 migrate=2", "not a long-running service"),
         ("start migrate", "runs to completion"),
@@ -221,11 +221,11 @@ def change_things() -> None:
     follower = start("follow", SYNOD, "logs", "-f", "--tail=0", "web")
     deploy("2")
     assert release() == "2"
-    history = [(one["version"], one["state"], one["changes"]) for one in objects("releases web")]
+    history = [(one["release"], one["state"], one["changes"]) for one in objects("releases web")]
     assert history == [(2, "current", ["env"]), (1, "earlier", [])], history
     for _ in range(2):
         assert objects("rollback web 1")[0]["version"] == 3 and release() == "1"
-    refused("rollback web 9", "can only be reverted to")
+    refused("rollback web 9", "can only return to releases")
     synod("rollback", "web")
     assert release() == "1"
     synod("rollback", "web", "2")
@@ -236,6 +236,8 @@ def change_things() -> None:
     assert [one["job"] for one in objects("restart", env=os.environ | {"RELEASE": "2"})] == ["shop-db", "shop-web"]
     assert all(column("version", "ps")[name] > before[name] for name in ("shop/db/0", "shop/web/0"))
     assert synod("logs", "migrate").count("migrated") == 1
+    # A restart makes a version, but no release.
+    assert column("release", "ps db") == {"shop/db/0": 1} and "\n  release 1\n" in synod("job", "status", "shop-db")
 
     for _ in range(2):
         assert objects("stop web") == [{"job": "shop-web", "state": "stopped"}]
@@ -371,7 +373,7 @@ def undo_a_deployment() -> None:
     synod("compose", "-f", "compose.yaml", "--env-file", "../production.env", "deploy")
     newest = objects("releases web --env-file ../production.env")[0]
     assert newest["user"] == "team" and newest["time"] > objects("releases web")[1]["time"], newest
-    [difference] = objects(f"releases web --diff {newest['version'] - 1} {newest['version']}")
+    [difference] = objects(f"releases web --diff r{objects('releases web')[1]['release']} r{newest['release']}")
     assert (difference["setting"], difference["new"]) == ("env.RELEASE", "(hidden)"), difference
     assert synod("releases", "web", "--diff", "--show-values") == 'env.RELEASE: "2" -> "third"\n'
     # A restart is no deployment.

@@ -30,14 +30,14 @@ pub(crate) fn advance(
         }
     }
     let job = record.job.name.clone();
-    let version = record.rollout.version;
+    let label = record.version_label(record.rollout.version);
     let with_state = |state: Option<ReleaseStep>, event: JobEvent| {
         let mut record = record.clone();
         record.rollout.release = state;
         update_job(stored, &record, event)
     };
     if state == ReleaseStep::Pending {
-        let event = JobEvent::ReleaseSubmitted { job, version };
+        let event = JobEvent::ReleaseSubmitted { job, label };
         let mut txn = with_state(Some(ReleaseStep::Submitted), event);
         let submitted = JobRecord::from_submission(&record.job.release_job(), None, now_ms);
         let key = keys::job(&name);
@@ -48,7 +48,7 @@ pub(crate) fn advance(
     }
     Some(match view.task(&name, 0).map(|task| &task.state) {
         Some(TaskState::Ended { end, .. }) if end.is_success() => {
-            with_state(None, JobEvent::ReleaseSucceeded { job, version })
+            with_state(None, JobEvent::ReleaseSucceeded { job, label })
         }
         Some(TaskState::Ended { end, stderr, .. }) => fail(stored, &end.to_string(), stderr),
         _ => fail(stored, "stopped", ""),
@@ -70,5 +70,6 @@ fn fail(stored: &Stored<JobRecord>, reason: &str, stderr: &str) -> Transaction {
         record
     });
     let job = record.job.name.clone();
-    update_job(stored, &record, JobEvent::ReleaseFailed { job, failed })
+    let label = record.version_label(failed.version);
+    update_job(stored, &record, JobEvent::ReleaseFailed { job, label, failed })
 }

@@ -143,8 +143,8 @@ fn advance(
             && let Some(failed) = view.failure(record, now_ms)
             && let Some(rollback) = record.rolled_back(failed.clone())
         {
-            let event =
-                JobEvent::RollingBack { job: name.clone(), to: rollback.rollout.version, failed };
+            let setback = rollback.describe_setback().unwrap_or_default();
+            let event = JobEvent::RollingBack { job: name.clone(), setback, failed };
             return vec![update_job(stored, &rollback, event)];
         }
         let healthy = |i: &&Instance<'_>| {
@@ -156,11 +156,9 @@ fn advance(
         {
             let mut done = record.clone();
             done.rollout.complete(&record.job);
-            return vec![update_job(
-                stored,
-                &done,
-                JobEvent::Updated { job: name.clone(), version },
-            )];
+            let label = record.version_label(version);
+            let event = JobEvent::Updated { job: name.clone(), version, label };
+            return vec![update_job(stored, &done, event)];
         }
     }
     let target_count = task_count(view, record, instances);
@@ -276,7 +274,7 @@ fn replace_next_instance(
     let task = next.number;
     step.events = vec![match is_move {
         true => JobEvent::Moved { job, task, node },
-        false => JobEvent::Replaced { job, task, node, version },
+        false => JobEvent::Replaced { job, task, node, change: record.change_label(version) },
     }];
     Some(step)
 }

@@ -53,7 +53,7 @@ fn update(seed: u64, request_interval: u64, failure_percent: [u64; 2]) -> Option
 fn version_with_a_higher_error_rate_is_rolled_back() {
     for percent in [[0, 100], [0, 40], [30, 100]] {
         let failed = update(1, 1, percent).expect("the rollout is abandoned");
-        assert!(failed.version == 2 && failed.reason.contains("for version 1"), "{failed:?}");
+        assert!(failed.version == 2 && failed.reason.contains("for the old ones"), "{failed:?}");
     }
 }
 

@@ -56,6 +56,8 @@ struct Row {
     state: &'static str,
     /// The state in words, with its reason.
     status: String,
+    /// The release that the instance runs, if one has made its version.
+    release: Option<u64>,
     version: Option<u64>,
     node: Option<String>,
     ports: Vec<PublishedPort>,
@@ -153,6 +155,7 @@ fn instance_row(job: &FoundJob, number: u32) -> Row {
         instance: Some(number),
         state,
         status,
+        release: record.release_of(version),
         version: record.job.is_service.then_some(version),
         node: node.cloned(),
         ports: grant.map_or_else(Vec::new, |grant| ports(job, &grant.record)),
@@ -195,10 +198,15 @@ fn cells(row: Row) -> [String; 7] {
         None => port.published.to_string(),
     };
     let ports: Vec<String> = row.ports.iter().map(port).collect();
+    let release = match (row.release, row.version) {
+        (Some(number), _) => number.to_string(),
+        (None, Some(version)) => format!("v{version}"),
+        (None, None) => "-".into(),
+    };
     [
         row.name,
         row.state.into(),
-        or_dash(row.version.map(|version| version.to_string()).unwrap_or_default()),
+        release,
         or_dash(row.node.unwrap_or_default()),
         or_dash(ports.join(",")),
         row.restarts.to_string(),
@@ -267,7 +275,7 @@ impl PsArgs {
                 }
             }
         } else {
-            let headings = ["NAME", "STATE", "VERSION", "NODE", "PORTS", "RESTARTS", "STATUS"];
+            let headings = ["NAME", "STATE", "RELEASE", "NODE", "PORTS", "RESTARTS", "STATUS"];
             table::print(headings, shown.into_iter().map(cells));
         }
         standings.iter().filter(|_| !self.quiet && !self.services).for_each(|text| note(text));

@@ -43,7 +43,7 @@ impl fmt::Display for Obstacle {
             }
             Obstacle::NoCopy => "no machine that is up has a usable copy",
             Obstacle::NotFenced => {
-                "one of its services runs a version without `failover`, which has no fence"
+                "one of its services runs a release without `failover`, which has no fence"
             }
             Obstacle::Unconfirmed => {
                 "Synod has not confirmed that every instance on its machine has a fence"

@@ -172,7 +172,7 @@ fn automatic_rollback_is_synods_and_has_its_reason() {
     let lines = Vec::from_iter(history(&world).0.iter().map(line));
     for expected in [
         "bob: shop-worker was changed (release 2)",
-        "Synod: shop-worker was rolled back (version 2 failed)",
+        "Synod: shop-worker was rolled back (release 2 failed)",
         "Synod: release 2 of shop has failed",
         "Synod: release 3 of shop was requested (rollback to 1, because release 2 failed)",
     ] {
