@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_jobs::model::releases::{
-    Cluster, EXPIRY_STEP_MAX_MS, Expirer, Expiry, ReleaseRequest, Target, expiry, submit,
+    Cluster, ClusterAuthority, EXPIRY_STEP_MAX_MS, Expiry, ReleaseRequest, Target, expiry, submit,
 };
 use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys::TARGETS;
@@ -53,7 +53,7 @@ fn plan_removal(
     let jobs = replica.view(&Scope::All, Visibility::All)?;
     let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
     let read_file = |file: &str| files::read(keyspace, replica, file);
-    Ok(submit(cluster, (request, 0), &Expirer, &read_file)?.transactions)
+    Ok(submit(cluster, (request, 0), &ClusterAuthority::Confined, &read_file)?.transactions)
 }
 
 impl Expiries {

@@ -253,16 +253,23 @@ pub trait Authority {
     fn check_file(&self, file: &str) -> Result<(), JobError>;
 }
 
-/// The cluster itself, when it returns to what ran before a failed release.
-pub struct Unrestricted;
+/// The cluster itself, which needs no rights.
+pub enum ClusterAuthority {
+    /// For a return to what ran before a failed release.
+    Unrestricted,
+    /// For what a team may have ordered, such as an expiry, which must leave its quotas in place.
+    Confined,
+}
 
-impl Authority for Unrestricted {
+pub use ClusterAuthority::Unrestricted;
+
+impl Authority for ClusterAuthority {
     fn user(&self) -> Option<String> {
         None
     }
 
     fn is_confined(&self) -> bool {
-        false
+        matches!(self, ClusterAuthority::Confined)
     }
 
     fn check_change(&self, _: &JobSnapshot, _: &JobChange) -> Result<(), JobError> {

@@ -6,9 +6,9 @@
 //! - The removal is conditional on the target, so a deployment that comes first prevents it.
 
 use super::record::{guarded, put_target};
-use super::{Authority, Intent, ReleaseRequest, Target};
+use super::{Intent, ReleaseRequest, Target};
 use crate::model::scheduling::decide::Transaction;
-use crate::{JobChange, JobError, JobSnapshot, Stored};
+use crate::Stored;
 
 /// The number of steps in which a short lifetime is recorded.
 const STEPS: u64 = 8;
@@ -20,7 +20,7 @@ pub const EXPIRY_STEP_MAX_MS: u64 = 600_000;
 pub enum Expiry {
     /// Record the time that was watched.
     Count(Transaction),
-    /// Submit this removal as [`Expirer`].
+    /// Submit this removal as [`super::ClusterAuthority::Confined`].
     Remove(ReleaseRequest),
 }
 
@@ -60,31 +60,6 @@ pub fn expiry(
     let mut txn = guarded(application, Some(stored));
     txn.changes.push(put_target(application, &target));
     Some(Expiry::Count(txn))
-}
-
-/// The cluster itself, when it removes an environment. A team can set an expiry, so the quotas stay.
-pub struct Expirer;
-
-impl Authority for Expirer {
-    fn user(&self) -> Option<String> {
-        None
-    }
-
-    fn is_confined(&self) -> bool {
-        true
-    }
-
-    fn check_change(&self, _: &JobSnapshot, _: &JobChange) -> Result<(), JobError> {
-        Ok(())
-    }
-
-    fn check_route(&self, _: &str) -> Result<(), JobError> {
-        Ok(())
-    }
-
-    fn check_file(&self, _: &str) -> Result<(), JobError> {
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub use archive::release_key;
 pub use archive::{Archive, forget_releases, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use data_return::{DataReturn, ReturnPlan, Returned};
-pub use expiry::{EXPIRY_STEP_MAX_MS, Expirer, Expiry, expiry};
+pub use expiry::{EXPIRY_STEP_MAX_MS, Expiry, expiry};
 pub use finish::Chores;
 pub use migrations::awaited_seeder;
 pub use points::{
@@ -72,7 +72,7 @@ pub use record::{
     Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
-    Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
+    Authority, ClusterAuthority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
     Unrestricted, Update,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
