@@ -29,7 +29,7 @@ pub struct Environment {
     pub is_protected: bool,
     /// The time without a deployment after which the leader removes it, with its data.
     pub expires_after_ms: Option<u64>,
-    /// What it may have in common with production.
+    /// What it may have in common with production, or with another environment.
     #[serde(skip_serializing_if = "is_default")]
     pub shares: BTreeSet<String>,
     /// The cluster sets this to the Unix time of the last deployment. No decision depends on it.

@@ -160,6 +160,9 @@ pub struct Deployment {
     /// The environment that the application is, if the file declares environments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub environment: Option<super::Environment>,
+    /// Whether an application that exists, and is not that environment, becomes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub use_existing: bool,
     /// Whether a failure is followed by a rollback of the whole application.
     pub undoes_failure: bool,
     #[serde(skip_serializing_if = "super::record::is_default")]

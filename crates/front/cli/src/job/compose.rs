@@ -138,6 +138,7 @@ async fn prepare(
         commit: load::git_commit(file),
         anyway: deploy.anyway,
         take_over: deploy.take_over,
+        use_existing: args.use_existing,
         starts_closed,
         ..project.deployment(&view)
     };
@@ -155,6 +156,8 @@ async fn prepare(
         false => Upgrades::default(),
     };
     let checked = upgrades.leave_out(&deployment);
+    // An adoption creates the application's volumes between this check and the release.
+    deployment.use_existing |= args.adopt.is_some() && deployment.environment.is_some();
     let intent = Intent::Deploy(Box::new(deployment));
     let plan = application.submit(checked, true).await.map_err(|reason| {
         project.findings.ignored.retain(|_| connect.is_json());

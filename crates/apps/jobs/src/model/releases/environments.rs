@@ -1,5 +1,5 @@
-//! What a release does for an application that is an environment: it stays that environment, keeps
-//! away from production, and keeps its own variables.
+//! What a release does for an application that is an environment: it becomes one only on purpose,
+//! stays that environment, keeps away from the others, and keeps its own variables.
 
 use super::routes::host_of;
 use super::submit::{Draft, Wanted};
@@ -32,15 +32,15 @@ impl Draft<'_> {
         let new = deployment.environment.as_ref();
 
         // A file without environments reads production's variables.
-        let is_same =
-            |old: &Environment| new.map_or(old.is_production(), |new| new.name == old.name);
-        if let Some(Environment { project, name, .. }) = old.as_ref().filter(|old| !is_same(old)) {
+        if let Some(Environment { project, name, .. }) =
+            old.as_ref().filter(|old| new.is_none() && !old.is_production())
+        {
             return Err(JobError::Invalid(format!(
                 "{application} is the environment {name} of {project}: deploy it with --env {name}, from a file that declares it"
             )));
         }
 
-        let was_protected = old.is_some_and(|old| old.is_protected);
+        let was_protected = old.as_ref().is_some_and(|old| old.is_protected);
         if was_protected && !new.is_some_and(|new| new.is_protected) {
             let warning = format!("{application} is no longer protected");
             self.submission.plan.widenings.push(warning.clone());
@@ -56,13 +56,54 @@ impl Draft<'_> {
                 new.application()
             )));
         }
+
+        self.check_conversion(old.as_ref(), new, deployment.use_existing)?;
         if !new.is_production() {
             self.spare_production(deployment, new)?;
+            self.cluster.check_apart(deployment, new)?;
         }
 
         let deployed_ms = self.cluster.now_ms;
         self.target.environment = Some(Environment { deployed_ms, idle_ms: 0, ..new.clone() });
         Ok(())
+    }
+
+    /// Returns whether the application has anything that a deployment or an expiry could destroy.
+    fn exists(&self) -> bool {
+        let (view, application) = (self.cluster.jobs, self.archive.application);
+
+        self.latest.is_some()
+            || view.jobs_of(application).any(|live| live.job.is_lasting() || !view.has_ended(live))
+            || view.volumes.values().any(|stored| stored.record.application_name() == application)
+    }
+
+    /// An environment's name can be that of an unrelated application, such as `shop-admin`.
+    fn check_conversion(
+        &mut self,
+        old: Option<&Environment>,
+        new: &Environment,
+        is_wanted: bool,
+    ) -> Result<(), JobError> {
+        let application = self.archive.application;
+        let Environment { project, name, .. } = new;
+
+        let state = match old {
+            Some(old) if old.project == *project => return Ok(()),
+            Some(old) => format!("is the environment {} of {}", old.name, old.project),
+            // The file has had this application before it declared environments.
+            None if new.is_production() || !self.exists() => return Ok(()),
+            None => "exists, and is no environment".to_owned(),
+        };
+        if is_wanted {
+            self.notice(format!("{application} becomes the environment {name} of {project}"));
+            return Ok(());
+        }
+
+        let expiry = if new.lifetime_ms().is_some() { ", and expire with it" } else { "" };
+        Err(JobError::Invalid(format!(
+            "the application {application} {state}. If it is unrelated, choose another name for the environment or the project. \
+             If its services and data are to become {name} of {project}{expiry}, deploy once with --use-existing"
+        )))
     }
 
     /// The submitter may lack production's variables, and then cannot tell its hosts from the file.

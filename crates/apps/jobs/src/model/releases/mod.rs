@@ -39,6 +39,7 @@ mod room;
 mod route_plan;
 mod routes;
 mod service_rollback;
+mod sharing;
 mod submit;
 mod turns;
 mod update;

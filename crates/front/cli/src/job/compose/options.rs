@@ -70,6 +70,9 @@ pub(in crate::job) struct ComposeArgs {
     /// Environment of the project, such as staging; also --env NAME [env: SYNOD_ENV=]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     pub environment: Option<String>,
+    /// Make an existing application that has the environment's name that environment, with its data
+    #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
+    pub use_existing: bool,
     /// Also run the services in this profile
     #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
     pub profiles: Vec<String>,
