@@ -2,8 +2,8 @@
 //! task. clap can only print one flat list.
 
 use crate::nouns;
-use clap::Command;
 use clap::builder::styling::Style;
+use clap::{Arg, Command};
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::io::IsTerminal;
@@ -79,6 +79,63 @@ const GROUPS: &[Group] = &[
 
 /// The subcommands of `job` that a main command covers.
 const JOB_TWINS: [&str; 5] = ["exec", "restart", "scale", "revert", "nodes"];
+
+/// The commands that may change a protected environment.
+const MAY_ASK: &[&str] = &[
+    "application discard",
+    "application remove",
+    "backup recover",
+    "cp",
+    "deploy",
+    "env",
+    "job restart",
+    "job revert",
+    "job run",
+    "job scale",
+    "job stop",
+    "promote",
+    "release cancel",
+    "restart",
+    "rollback",
+    "route certificates",
+    "route maintenance",
+    "route remove",
+    "route set",
+    "run",
+    "scale",
+    "secret import",
+    "secret remove",
+    "secret set",
+    "start",
+    "stop",
+    "volume adopt",
+    "volume cancel-load",
+    "volume import",
+    "volume move",
+    "volume prune",
+    "volume remove",
+    "volume restore",
+];
+
+/// Lists `--confirm`, which every client command accepts, in the help of those that may ask for it.
+pub fn show_confirm(command: Command) -> Command {
+    show_confirm_below("", None, command)
+}
+
+fn show_confirm_below(parent: &str, inherited: Option<&Arg>, command: Command) -> Command {
+    let is_flag = |arg: &Arg| arg.get_id() == "confirm";
+    let path = format!("{parent} {}", command.get_name());
+    let own = command.get_arguments().find(|arg| is_flag(arg)).cloned();
+
+    if !MAY_ASK.contains(&path.trim_start()) {
+        let flag = own.as_ref().or(inherited);
+        return command.mut_subcommands(|inner| show_confirm_below(&path, flag, inner));
+    }
+    match inherited.filter(|_| own.is_none()) {
+        Some(flag) => command.arg(flag.clone().hide(false)),
+        None => command.mut_args(|arg| if is_flag(&arg) { arg.hide(false) } else { arg }),
+    }
+}
 
 /// Returns a function that sets a command's help for this command line, and rewrites `help --all`,
 /// which clap's own `help` would refuse. Output that goes to a pipe is that
@@ -163,6 +220,20 @@ mod tests {
         let template = super::short_template(&command);
         let help = command.help_template(template).render_help().to_string();
         assert!(help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80), "{help}");
+    }
+
+    #[test]
+    fn only_commands_that_may_ask_list_confirm() {
+        let lists = |path: &str| {
+            let line = format!("synod {path} --help");
+            let help = command_for(&line).try_get_matches_from(line.split(' ')).unwrap_err();
+            help.to_string().contains("--confirm <ENVIRONMENT>")
+        };
+
+        for path in super::MAY_ASK {
+            assert!(lists(path), "{path}");
+        }
+        assert!(!lists("ps") && !lists("volume list"));
     }
 
     fn command_for(line: &str) -> clap::Command {

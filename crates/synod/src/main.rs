@@ -31,6 +31,7 @@ use synod_cli_base::{access, note};
 #[derive(Parser)]
 #[command(name = "synod", version = client_limits::VERSION, max_term_width = 100, propagate_version = true)]
 #[command(mut_subcommands(cli_compat::add_synonyms))]
+#[command(mut_subcommands(help::show_confirm))]
 struct Cli {
     #[command(subcommand)]
     command: Command,

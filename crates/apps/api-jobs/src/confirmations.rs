@@ -82,6 +82,9 @@ fn subjects_of_operation(request: &OperationRequest) -> Option<Subjects> {
             subjects.is_everything =
                 recovery.volumes && subjects.applications.is_empty() && subjects.jobs.is_empty();
         }
+        Command::VolumeMove(relocation) if request.evacuation.is_none() => {
+            subjects.volumes.extend(relocation.volume.split('/').next().map(str::to_owned));
+        }
         Command::DatabaseUpgrade(_) | Command::DataRollback(_) => {}
         _ => return None,
     }

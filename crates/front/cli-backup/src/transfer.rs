@@ -3,6 +3,8 @@
 use crate::CliResult;
 use clap::Args;
 use serde_json::json;
+use synod_jobs_client::JobClient;
+use synod_jobs_records::api::Subjects;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use synod_cli::client::ConnectArgs;
@@ -45,12 +47,29 @@ pub(super) struct ExportArgs {
     orphan: Option<u64>,
 }
 
+/// Asks before a protected environment gets other data, since an import does not pass the job API.
+fn confirm_import(connect: &ConnectArgs, volume: &str, application: Option<String>) -> CliResult {
+    let subjects = Subjects {
+        applications: Vec::from_iter(application),
+        volumes: Vec::from_iter(volume.split('/').next().map(str::to_owned)),
+        ..Subjects::default()
+    };
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
+        let jobs = JobClient::new(connect.client().await?);
+        connect.await_quorum(jobs.confirm(&subjects)).await?.map_err(|e| e.to_string())
+    })
+}
+
 impl ImportArgs {
     pub fn run(self, connect: &ConnectArgs) -> CliResult {
         let ImportArgs { volume, source, replace, strip_components, node, application } = self;
         if source == Path::new("-") && io::stdin().is_terminal() {
             return Err("stdin is a terminal: pipe a tar archive into the command".into());
         }
+
+        confirm_import(connect, &volume, application.clone())?;
 
         let import = Import { volume, source, replace, strip_components, node, application };
         import.run(&host::context(connect))

@@ -12,6 +12,7 @@ use synod_cli_base::{line, note, printable};
 use synod_formats::format_bytes;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::JobChange;
+use synod_jobs_records::api::Subjects;
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::volumes::placement::{check_one_node, check_volume_removal};
 use synod_jobs_records::volumes::replicas::database_with;
@@ -116,6 +117,9 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
             }
             VolumeCommand::Remove { volume, orphan, .. } if !orphan.is_empty() => {
                 let connect = connect.reachable_first().await;
+                let name = volume.split('/').next().map(str::to_owned);
+                confirm_volumes(&connect, &jobs, Vec::from_iter(name)).await?;
+
                 for created_ms in orphan {
                     let view = with_timeout(&connect, jobs.view()).await?;
                     remove_orphan(&connect, &jobs, &view, &volume, created_ms).await?;
@@ -146,6 +150,15 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
 /// Returns whether a volume is the one that the user wrote as `NAME` or `NAME/NUMBER`.
 pub(super) fn is_named(key: &VolumeKey, volume: &str) -> bool {
     key.0 == volume || label(key) == volume
+}
+
+/// Asks before a change of protected volumes that does not pass the job API.
+pub(super) async fn confirm_volumes(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    volumes: Vec<String>,
+) -> CliResult {
+    with_timeout(connect, jobs.confirm(&Subjects { volumes, ..Subjects::default() })).await
 }
 
 /// Returns a volume's state as one word.
@@ -331,6 +344,8 @@ async fn adopt_as_primary(
     orphans: &[VolumeId],
 ) -> CliResult {
     let [orphan] = orphans else { return Err("several orphans match: name one instance".into()) };
+    confirm_volumes(connect, jobs, vec![orphan.name.clone()]).await?;
+
     let jobs = &JobClient::new(jobs.client());
     let view = with_timeout(connect, jobs.view()).await?;
     let job = database_with(&view.jobs, &orphan.name).ok_or_else(|| {

@@ -1,6 +1,7 @@
 //! `synod volume prune`: lists the orphans, and deletes those that were replaced.
 
-use super::volume_command::{await_unlisted, is_named};
+use super::compose::environment::{EnvironmentFlag, application_or_environment};
+use super::volume_command::{await_unlisted, confirm_volumes, is_named};
 use super::with_timeout;
 use crate::CliResult;
 use crate::client::{ConnectArgs, format_timestamp, table};
@@ -9,9 +10,10 @@ use clap::Args;
 use serde_json::json;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note};
+use synod_compose::ENVIRONMENT_VARIABLE;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
-use synod_jobs_records::{JobSnapshot, VolumeId, volume_label};
+use synod_jobs_records::{JobSnapshot, VolumeId, VolumeKey, volume_label};
 use synod_jobs_rules::volumes::orphans::check_orphan_removal;
 use synod_operations::model::pruning::{Standing, standing};
 use synod_operations::volume_move::delete_replaced;
@@ -31,6 +33,11 @@ pub struct PruneArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    /// Delete only the orphans of this application's volumes
+    #[arg(long, short, value_name = "NAME")]
+    project_name: Option<String>,
+    #[command(flatten)]
+    environment: EnvironmentFlag,
 }
 
 struct Orphan<'a> {
@@ -69,16 +76,33 @@ impl PruneArgs {
         }
     }
 
+    /// Returns the application to which the command is limited, if any.
+    fn application(&self) -> CliResult<Option<String>> {
+        let is_limited = self.project_name.is_some()
+            || self.environment.name.is_some()
+            || std::env::var_os(ENVIRONMENT_VARIABLE).is_some();
+        let find = || application_or_environment(self.project_name.as_deref(), &self.environment);
+        is_limited.then(find).transpose()
+    }
+
     fn select<'a>(&self, view: &'a JobSnapshot) -> CliResult<Vec<Orphan<'a>>> {
+        let application = self.application()?;
+        let is_selected = |key: &VolumeKey| {
+            let owner = view.volumes.get(key).map(|stored| stored.record.application_name());
+            application.is_none() || owner == application.as_deref()
+        };
+
         for name in &self.volumes {
             let orphaned = orphaned_volumes(view).map(|(_, id)| id.key());
-            if !view.volumes.keys().cloned().chain(orphaned).any(|key| is_named(&key, name)) {
-                return Err(format!("volume {name:?} not found; see `synod volume list`"));
+            let mut keys = view.volumes.keys().cloned().chain(orphaned);
+            if !keys.any(|key| is_named(&key, name) && is_selected(&key)) {
+                let place = application.as_ref().map_or(String::new(), |name| format!(" in {name}"));
+                return Err(format!("volume {name:?} not found{place}; see `synod volume list`"));
             }
         }
 
         let mut orphans = Vec::new();
-        for (node, id) in orphaned_volumes(view) {
+        for (node, id) in orphaned_volumes(view).filter(|(_, id)| is_selected(&id.key())) {
             if self.volumes.is_empty() || self.volumes.iter().any(|name| is_named(&id.key(), name))
             {
                 orphans.push(Orphan { node, id, reason: self.reason_to_keep(view, node, id) });
@@ -132,6 +156,8 @@ impl PruneArgs {
             crate::count(chosen.len() as u64, "orphan")
         );
         Confirmation::of(self.yes).require(&question, "nothing was deleted")?;
+        let volumes = chosen.iter().map(|orphan| orphan.id.name.clone()).collect();
+        confirm_volumes(connect, jobs, volumes).await?;
 
         let mut deleted = Vec::new();
         let mut failures = Vec::new();

@@ -3,12 +3,14 @@
 use super::session::{Instance, finish};
 use super::target::{Intent, ProjectArgs};
 use crate::CliResult;
+use crate::job::with_timeout;
 use clap::Args;
 use serde_json::json;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use synod_cli_base::note;
 use synod_jobs_client::exec::{Builtin, FRAME_BYTES_MAX, FrameKind};
+use synod_jobs_records::api::Subjects;
 use synod_volume_archive::copy::{Descriptors, Destination, Packer};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
@@ -57,6 +59,12 @@ impl CopyArgs {
         };
         let finder = self.project.open(Intent::Change).await?;
         let instance = Instance::find(&finder, service, self.index, "cp").await?;
+        if !is_download {
+            // A node cannot tell this session from that of an `exec`.
+            let subjects = Subjects::jobs(vec![instance.job.clone()]);
+            with_timeout(&finder.connect, finder.jobs.confirm(&subjects)).await?;
+        }
+
         let warnings = match is_download {
             true => download(&instance, path, destination.as_ref()).await?,
             false => upload(&instance, source, path).await?,
