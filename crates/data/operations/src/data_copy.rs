@@ -5,12 +5,13 @@
 //! - Unscrubbed data is only in a [workbench](crate::workbench) of the source's application, with the source's
 //!   spec. So the target's team has no say in what sees it, and the cluster deletes it however the attempt ends.
 //! - Whatever may quote that data is reported as output, which only the source's team sees. Errors are logged.
+//!   The output of a server that has that data is not stored.
 //! - One [`Sequence`] switches all of the target's volumes, after all parts have been scrubbed.
 
 mod scrubbing;
 
 use crate::cluster::Jobs;
-use crate::model::data_copy::{Part, kept_volumes, plan_copy};
+use crate::model::data_copy::{Part, check_deleted, kept_volumes, plan_copy};
 use crate::model::sequence::{Effect, Sequence};
 use crate::sequence::{Earlier, Runner, new_id};
 use crate::volume_move::wait_for_services;
@@ -134,16 +135,18 @@ fn copy(jobs: &Jobs<'_>, application: &str, request: &DataCopy) -> OpResult<Vec<
     let context = jobs.context;
     let claim = crate::trial::take_claim(context, &jobs.runtime, &jobs.client)?;
 
+    let mut has_begun = false;
     let switched = workbench::clear(jobs).and_then(|()| {
         let (view, parts) = plan(jobs, application, request)?;
         describe(&view, application, &parts).iter().for_each(|line| context.note(line));
 
+        has_begun = true;
         let mut copies = Vec::new();
         for part in &parts {
             copies.push(Scrubbed::prepare(jobs, part).map_err(|reason| {
                 reason.lines().for_each(|line| context.note(&printable(line)));
                 format!(
-                    "the copy of {} has failed, and is deleted. {application} keeps its data",
+                    "the copy of {} has failed. {application} keeps its data",
                     part.service
                 )
             })?);
@@ -152,7 +155,14 @@ fn copy(jobs: &Jobs<'_>, application: &str, request: &DataCopy) -> OpResult<Vec<
     });
 
     // Once the claim has ended, the leader removes whatever is left.
-    let _ = workbench::clear(jobs);
+    match workbench::clear(jobs).and_then(|()| check_deleted(&jobs.view()?)) {
+        Err(reason) if has_begun => context.warn(&format!(
+            "the temporary copy, which may have unscrubbed data, is not deleted yet: {reason}. \
+             The cluster deletes it when it can, and `synod volume list` shows it until then"
+        )),
+        Ok(()) if has_begun && switched.is_err() => context.note("the temporary copy is deleted"),
+        _ => {}
+    }
     let _ = jobs.call(claim.release());
     switched
 }

@@ -93,7 +93,7 @@ impl TaskRunner {
                 event = load_gate::next_event(&mut gate) => {
                     (health, is_dirty) = (TaskHealth::default(), true);
                     match event {
-                        GateEvent::Ready(is_ready) => health = TaskHealth::unloaded(is_ready),
+                        GateEvent::Ready(is_ready) => health = TaskHealth::unloaded(job, is_ready),
                         GateEvent::Opened => (instance, gate) = self.expose(job, &health),
                     }
                 }

@@ -114,6 +114,11 @@ impl<'a> Scrubbed<'a> {
             job.command.push("--event-scheduler=OFF".into());
         }
 
+        // A server logs the rows in its errors, and the log archive would outlast the copy.
+        if let Some(isolation) = &mut job.isolation {
+            isolation.discards_output |= side == Side::Old && part.scrub != Scrub::Unneeded;
+        }
+
         let view = jobs.view()?;
         let sizes = part
             .inputs

@@ -150,6 +150,14 @@ pub fn kept_volumes(view: &JobSnapshot, application: &str, parts: &[Part]) -> BT
     names
 }
 
+/// Fails if a temporary volume is left, as one is while its node is down.
+pub fn check_deleted(view: &JobSnapshot) -> Result<(), String> {
+    match view.pending_loads.iter().find(|(_, mark)| mark.record.is_trial) {
+        Some((key, _)) => Err(format!("volume {} is out of reach", volume_label(key))),
+        None => Ok(()),
+    }
+}
+
 /// Lists the databases that have rows, by the inventory of a PostgreSQL.
 pub fn filled_databases(inventory: &str) -> impl Iterator<Item = &str> {
     let rows = inventory.lines().filter(|line| !line.ends_with("|0"));

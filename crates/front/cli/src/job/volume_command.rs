@@ -16,6 +16,7 @@ use synod_jobs_records::api::Subjects;
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::volumes::placement::{check_one_node, check_volume_removal};
 use synod_jobs_records::volumes::replicas::database_with;
+use synod_jobs_records::volumes::trial::is_trial_volume;
 use synod_jobs_records::{
     Job, JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord, volume_label as label,
 };
@@ -255,6 +256,7 @@ pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
                         synod_advice::volume_adopt_all(&node)
                     )
                 }
+                _ if is_trial_volume(&view.pending_loads, key) => ", which is temporary".into(),
                 VolumeCondition::Unloaded | VolumeCondition::Doubtful => {
                     ", which waits for `synod backup recover` to load it".into()
                 }

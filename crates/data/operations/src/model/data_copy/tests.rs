@@ -1,7 +1,7 @@
 use super::*;
 use serde_json::{from_value, json};
 use synod_jobs_records::releases::{Environment, Target};
-use synod_jobs_records::{Isolation, JobRecord, NodeOffer, PinnedImage, Stored, TaskState};
+use synod_jobs_records::{Isolation, JobRecord, NodeOffer, PendingLoad, PinnedImage, Stored, TaskState};
 
 const PRODUCTION: &str = "shop";
 const STAGING: &str = "shop-staging";
@@ -188,4 +188,15 @@ fn database_that_the_step_does_not_mention_is_not_copied() {
     }
     assert_eq!(check(script("psql -d shop -c 'TRUNCATE people'")), Ok(()));
     assert_eq!(check(Scrub::Unneeded), Ok(()));
+}
+
+#[test]
+fn copy_on_a_node_that_is_down_does_not_count_as_deleted() {
+    let mut view = JobSnapshot::default();
+    view.pending_loads.insert(("rows".into(), 0), stored(PendingLoad::default()));
+    assert_eq!(check_deleted(&view), Ok(()));
+
+    let mark = PendingLoad { is_trial: true, ..PendingLoad::default() };
+    view.pending_loads.insert(("copy".into(), 0), stored(mark));
+    assert!(check_deleted(&view).is_err());
 }

@@ -14,6 +14,31 @@ use synod_jobs_client::JobClient;
 use synod_jobs_records::volumes::operations::{Command, DataCopy, Scrub};
 use synod_operations::data_copy;
 
+/// The exit status after SIGINT.
+const EXIT_INTERRUPTED: i32 = 130;
+const GOES_ON: &str = "interrupted. If the cluster has taken the copy, it goes on, and deletes its \
+    temporary service and volumes at its end. `synod backup operations` shows it";
+const LEFT_BEHIND: &str = "interrupted. A temporary service and its volumes, with unscrubbed data, \
+    may be left: the cluster deletes them, and `synod volume list` shows them until then. To finish \
+    the copy, run the command again";
+
+/// Waits for `work`, or ends the process with a message at Ctrl-C.
+async fn explain_interrupt<T>(work: impl Future<Output = T>, message: &str, is_dry_run: bool) -> T {
+    // A handler stays for good, and would keep Ctrl-C from ending the question after the dry run.
+    if is_dry_run {
+        return work.await;
+    }
+
+    tokio::select! {
+        done = work => done,
+        Ok(()) = tokio::signal::ctrl_c() => {
+            note(message);
+            // The runtime would wait for a copy that runs in this process.
+            std::process::exit(EXIT_INTERRUPTED)
+        }
+    }
+}
+
 /// Arguments of `synod copy-data`.
 #[derive(Args)]
 pub struct CopyDataArgs {
@@ -66,15 +91,18 @@ impl CopyDataArgs {
 
     /// Has the cluster carry out the request, or else does so here.
     async fn operate(&self, jobs: &JobClient, application: &str, request: DataCopy) -> CliResult {
+        let is_dry_run = request.dry_run;
         let command = Command::DataCopy(request.clone());
-        if run_in_cluster(&self.connect, jobs, Some(application), command).await? {
+        let watched = run_in_cluster(&self.connect, jobs, Some(application), command);
+        if explain_interrupt(watched, GOES_ON, is_dry_run).await? {
             return Ok(());
         }
 
         let context = host::context(&self.connect);
         let application = application.to_owned();
         let work = move || data_copy::run(&context, &application, &request);
-        synod_task::spawn_blocking(work).await.map_err(|e| e.to_string())?
+        let done = explain_interrupt(synod_task::spawn_blocking(work), LEFT_BEHIND, is_dry_run);
+        done.await.map_err(|e| e.to_string())?
     }
 
     pub(in crate::job) async fn run(self) -> CliResult {
