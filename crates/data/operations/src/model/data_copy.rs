@@ -45,6 +45,24 @@ const KEEPS_PASSWORDS: [&str; 22] = [
 /// A service looks for its data under these names, so both environments need the same.
 const NAME_VARIABLES: [&str; 4] =
     ["POSTGRES_USER", "POSTGRES_DB", "MYSQL_DATABASE", "MARIADB_DATABASE"];
+/// The words of a scrubbing step that a database's name follows, in lower case.
+const BEFORE_DATABASE: [&str; 13] = [
+    "--database",
+    "--dbname",
+    "-d",
+    "\\c",
+    "\\connect",
+    "database",
+    "dbname",
+    "dropdb",
+    "mariadb",
+    "mysql",
+    "pgdatabase",
+    "psql",
+    "use",
+];
+/// The words that may stand between the two.
+const FILLERS: [&str; 5] = ["", "--force", "--if-exists", "exists", "if"];
 
 /// The way in which data reaches the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -166,11 +184,24 @@ pub fn filled_databases(inventory: &str) -> impl Iterator<Item = &str> {
     data.filter_map(|(_, rest)| rest.split('|').next())
 }
 
-/// Returns whether a text has a name other than as a part of a longer one.
-fn has_word(text: &str, word: &str) -> bool {
-    let is_part = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
-    text.match_indices(word).any(|(start, _)| {
-        !text[..start].ends_with(is_part) && !text[start + word.len()..].starts_with(is_part)
+/// Returns whether a script has a name in a comment line, or where only that of a database can stand.
+fn names_database(script: &str, name: &str, method: Method) -> bool {
+    let is_part = |c: char| c.is_alphanumeric() || "_-\\".contains(c);
+    let is_among = |list: &[&str], word: &str| list.contains(&word.to_ascii_lowercase().as_str());
+
+    script.match_indices(name).any(|(start, _)| {
+        let (before, after) = (&script[..start], &script[start + name.len()..]);
+        if before.ends_with(is_part) || after.starts_with(|c: char| c != '\\' && is_part(c)) {
+            return false;
+        }
+
+        let line = before.rsplit('\n').next().unwrap_or_default();
+        let mut words = line.rsplit(|c| !is_part(c));
+        let previous = words.find(|word| !is_among(&FILLERS, word));
+
+        line.trim_start().starts_with('#')
+            || previous.is_some_and(|word| is_among(&BEFORE_DATABASE, word))
+            || method == Method::Mysql && after.starts_with('.')
     })
 }
 
@@ -358,14 +389,15 @@ impl Part {
             _ => ["MARIADB_DATABASE", "MYSQL_DATABASE"].iter().find_map(variable),
         };
 
-        let is_overlooked = |name: &&str| Some(*name) != main && !has_word(script, name);
+        let is_overlooked = |name: &&str| Some(*name) != main && !names_database(script, name, self.method);
         let overlooked = BTreeSet::from_iter(databases.into_iter().filter(is_overlooked));
         if overlooked.is_empty() {
             return Ok(());
         }
         Err(format!(
-            "the scrubbing step does not mention these databases, so they would be copied as they are: {}. \
-             Scrub or drop each in the step, or name it in a comment there if it needs no scrubbing",
+            "the scrubbing step does not enter these databases, so they would be copied as they are: {}. \
+             Scrub each (`psql -d NAME`, `mysql NAME`) or drop it in the step. If it needs no scrubbing, or the step \
+             reaches it in another way, name it in a line that begins with #",
             Vec::from_iter(overlooked).join(", ")
         ))
     }

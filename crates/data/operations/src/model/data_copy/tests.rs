@@ -183,10 +183,18 @@ fn database_that_the_step_does_not_mention_is_not_copied() {
     let check = |scrub| Part { scrub, ..part.clone() }.check_covers(filled_databases(inventory));
     let script = |text: &str| Scrub::Script(text.into());
 
-    for text in ["psql -c 'TRUNCATE people'", "dropdb shop_old", "dropdb my-shop"] {
+    for text in ["psql -c 'TRUNCATE people'", "psql -c 'TRUNCATE shop'", "dropdb shop_old", "dropdb my-shop"] {
         assert!(check(script(text)).unwrap_err().contains("as they are: shop."), "{text}");
     }
-    assert_eq!(check(script("psql -d shop -c 'TRUNCATE people'")), Ok(()));
+    for text in [
+        "psql -d shop -c 'TRUNCATE people'",
+        "psql --dbname=shop -f scrub.sql",
+        "psql <<'END'\n\\c shop\nTRUNCATE people;\nEND",
+        "psql -c 'DROP DATABASE IF EXISTS \"shop\"'",
+        "true\n  # shop has only prices",
+    ] {
+        assert_eq!(check(script(text)), Ok(()), "{text}");
+    }
     assert_eq!(check(Scrub::Unneeded), Ok(()));
 }
 
