@@ -121,7 +121,7 @@ async fn prepare(
     let reported = project.findings.ignored.len();
     let (missing, promoted) = match &deploy.origin {
         Some(origin) => {
-            let (missing, promoted) = origin.pin(connect, jobs, &view, project).await?;
+            let (missing, promoted) = origin.pin(connect, jobs, &view, project, args.dry_run).await?;
             (missing, Some(promoted))
         }
         None => (images::pin(deploy, jobs, &view, project).await?, None),

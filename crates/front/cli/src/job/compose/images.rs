@@ -1,5 +1,6 @@
 //! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
+pub(super) mod promoted;
 mod team;
 
 use super::builder::{Builder, Outcome};

@@ -1,6 +1,6 @@
 //! `synod promote`: a deployment whose images are those that another environment runs.
 
-use super::images::Missing;
+use super::images::{self, Missing, promoted::store_as_own};
 use super::{ComposeArgs, discover, environment};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use synod_cli_base::{note, printable};
 use synod_compose::{Project, promotable_release};
 use synod_jobs_client::JobClient;
-use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest, Subjects};
 use synod_jobs_records::releases::{Deployment, Promotion};
 use synod_jobs_records::{JobError, JobSnapshot, PinnedImage, Scope};
 
@@ -155,6 +155,39 @@ impl Promoted {
     }
 }
 
+/// Returns the file's name for the image of each selected job whose image it builds.
+fn built_images(project: &Project) -> BTreeMap<String, String> {
+    let jobs = project.selected().map(|service| &service.job);
+    let names = jobs.filter_map(|job| Some((job.name.clone(), job.image.as_ref()?.name.clone())));
+    names.filter(|(_, image)| project.build_of(image).is_some()).collect()
+}
+
+/// Gives the built images that are new to the application names in its own repositories.
+async fn rename_built(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    project: &mut Project,
+    built: &BTreeMap<String, String>,
+) -> CliResult {
+    let registry = images::discover(jobs, connect.time_limit()).await?;
+
+    for job in project.services.iter_mut().map(|service| &mut service.job) {
+        let is_running = view.record(&job.name).is_some_and(|live| live.job.image == job.image);
+        let written = built.get(&job.name).filter(|_| !is_running);
+        let Some((image, written)) = job.image.as_mut().zip(written) else { continue };
+
+        match store_as_own(&registry, image, (&project.name, written)).await {
+            Ok(own) => image.name = own,
+            Err(reason) => note(&printable(&format!(
+                "warning: {} keeps its name, so a role needs the right to read it for a rollback: {reason}",
+                image.name
+            ))),
+        }
+    }
+    Ok(())
+}
+
 impl Origin {
     /// Reads a release, with its Compose files if the user may see them.
     async fn read(
@@ -187,6 +220,7 @@ impl Origin {
         jobs: &JobClient,
         view: &JobSnapshot,
         project: &mut Project,
+        is_dry_run: bool,
     ) -> CliResult<(Missing, Promoted)> {
         let from = &self.application;
         let refusal = |reason: String| format!("nothing was deployed: {reason}");
@@ -196,6 +230,7 @@ impl Origin {
         let status = self.read(connect, jobs, release).await?;
 
         note(&format!("promoting release {release} of {from} to {}", project.name));
+        let built = built_images(project);
         let mut remarks = project.take_images(from, &status, [&theirs, view]);
         if status.source.is_empty() {
             remarks.push(format!("the Compose files of {from} cannot be compared with yours"));
@@ -217,6 +252,12 @@ impl Origin {
             declared.insert(name.clone(), found.volumes);
         }
         synod_compose::add_image_volumes(project, &declared, view);
+
+        if !is_dry_run && !built.is_empty() && project.findings.refused.is_empty() {
+            // This moves the application's tags.
+            with_timeout(connect, jobs.confirm(&Subjects::application(&project.name))).await?;
+            rename_built(connect, jobs, view, project, &built).await?;
+        }
 
         let origin = Promotion { application: from.clone(), release };
         let promoted = Promoted { origin, commit: status.release.commit };
