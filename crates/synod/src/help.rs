@@ -82,7 +82,7 @@ const JOB_TWINS: [&str; 5] = ["exec", "restart", "scale", "revert", "nodes"];
 
 /// The commands that may change a protected environment.
 const MAY_ASK: &[&str] = &[
-    "application discard",
+    "application forget",
     "application remove",
     "backup recover",
     "cp",
@@ -97,7 +97,6 @@ const MAY_ASK: &[&str] = &[
     "release cancel",
     "restart",
     "rollback",
-    "route certificates",
     "route maintenance",
     "route remove",
     "route set",

@@ -197,3 +197,24 @@ impl JobApi {
         check.await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::model::volumes::operations::{Evacuation, OldData, Purpose, VolumeMove};
+
+    #[test]
+    fn move_needs_a_confirmation_unless_it_clears_a_machine() {
+        let command = Command::VolumeMove(VolumeMove {
+            volume: "shop_data/1".into(),
+            node: "n2".into(),
+            health_timeout_s: 1,
+            old_data: OldData::Delete,
+        });
+        let mut request = synod_changes::operation_request(None, command, false);
+        assert_eq!(subjects_of_operation(&request).unwrap().volumes, ["shop_data"]);
+
+        request.evacuation = Some(Evacuation { node: "n1".into(), purpose: Purpose::Drain });
+        assert!(subjects_of_operation(&request).is_none());
+    }
+}

@@ -41,8 +41,12 @@ impl TaskHealth {
     /// Returns the health of an instance whose volumes are unloaded.
     pub fn unloaded(job: &Job, accepts_load: bool) -> TaskHealth {
         let error = match job.has_trial_variable() {
-            true => "a temporary copy without clients, which the cluster deletes after its operation",
-            false => "it gets no clients until its dump is loaded. If that was interrupted, run `synod volume restore` or `synod backup recover` again",
+            true => {
+                "a temporary copy without clients, which the cluster deletes after its operation"
+            }
+            false => {
+                "it gets no clients until its dump is loaded. If that was interrupted, run `synod volume restore` or `synod backup recover` again"
+            }
         };
         TaskHealth { error: error.into(), accepts_load, ..TaskHealth::default() }
     }

@@ -145,10 +145,7 @@ fn copy(jobs: &Jobs<'_>, application: &str, request: &DataCopy) -> OpResult<Vec<
         for part in &parts {
             copies.push(Scrubbed::prepare(jobs, part).map_err(|reason| {
                 reason.lines().for_each(|line| context.note(&printable(line)));
-                format!(
-                    "the copy of {} has failed. {application} keeps its data",
-                    part.service
-                )
+                format!("the copy of {} has failed. {application} keeps its data", part.service)
             })?);
         }
         switch(jobs, &parts, &copies)

@@ -3,14 +3,14 @@
 use crate::CliResult;
 use clap::Args;
 use serde_json::json;
-use synod_jobs_client::JobClient;
-use synod_jobs_records::api::Subjects;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli_base::{note, printable};
 use synod_formats::format_bytes;
+use synod_jobs_client::JobClient;
+use synod_jobs_records::api::Subjects;
 use synod_jobs_records::volume_label;
 use synod_operations::transfer::{Export, Import};
 

@@ -389,7 +389,8 @@ impl Part {
             _ => ["MARIADB_DATABASE", "MYSQL_DATABASE"].iter().find_map(variable),
         };
 
-        let is_overlooked = |name: &&str| Some(*name) != main && !names_database(script, name, self.method);
+        let is_overlooked =
+            |name: &&str| Some(*name) != main && !names_database(script, name, self.method);
         let overlooked = BTreeSet::from_iter(databases.into_iter().filter(is_overlooked));
         if overlooked.is_empty() {
             return Ok(());

@@ -121,7 +121,8 @@ async fn prepare(
     let reported = project.findings.ignored.len();
     let (missing, promoted) = match &deploy.origin {
         Some(origin) => {
-            let (missing, promoted) = origin.pin(connect, jobs, &view, project, args.dry_run).await?;
+            let (missing, promoted) =
+                origin.pin(connect, jobs, &view, project, args.dry_run).await?;
             (missing, Some(promoted))
         }
         None => (images::pin(deploy, jobs, &view, project).await?, None),

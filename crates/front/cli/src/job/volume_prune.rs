@@ -96,7 +96,8 @@ impl PruneArgs {
             let orphaned = orphaned_volumes(view).map(|(_, id)| id.key());
             let mut keys = view.volumes.keys().cloned().chain(orphaned);
             if !keys.any(|key| is_named(&key, name) && is_selected(&key)) {
-                let place = application.as_ref().map_or(String::new(), |name| format!(" in {name}"));
+                let place =
+                    application.as_ref().map_or(String::new(), |name| format!(" in {name}"));
                 return Err(format!("volume {name:?} not found{place}; see `synod volume list`"));
             }
         }

@@ -7,8 +7,8 @@
 
 use super::record::{guarded, put_target};
 use super::{Intent, ReleaseRequest, Target};
-use crate::model::scheduling::decide::Transaction;
 use crate::Stored;
+use crate::model::scheduling::decide::Transaction;
 
 /// The number of steps in which a short lifetime is recorded.
 const STEPS: u64 = 8;

@@ -73,8 +73,8 @@ pub use record::{
     Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
-    Authority, ClusterAuthority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
-    Unrestricted, Update,
+    Authority, ClusterAuthority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId,
+    Submission, Unrestricted, Update,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
 pub use standing::{ROLLED_FORWARD, ReleaseStanding, ReleaseStandings};

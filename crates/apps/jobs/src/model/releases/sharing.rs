@@ -54,7 +54,8 @@ impl Cluster<'_> {
         let mut others = BTreeMap::from([(own.project.as_str(), None)]);
         for (application, stored) in &self.jobs.targets {
             let environment = stored.record.environment.as_ref();
-            if environment.is_some_and(|other| other.project == own.project && other.name != own.name)
+            if environment
+                .is_some_and(|other| other.project == own.project && other.name != own.name)
             {
                 others.insert(application.as_str(), environment);
             }

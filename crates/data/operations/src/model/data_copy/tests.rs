@@ -1,7 +1,9 @@
 use super::*;
 use serde_json::{from_value, json};
 use synod_jobs_records::releases::{Environment, Target};
-use synod_jobs_records::{Isolation, JobRecord, NodeOffer, PendingLoad, PinnedImage, Stored, TaskState};
+use synod_jobs_records::{
+    Isolation, JobRecord, NodeOffer, PendingLoad, PinnedImage, Stored, TaskState,
+};
 
 const PRODUCTION: &str = "shop";
 const STAGING: &str = "shop-staging";
@@ -183,7 +185,12 @@ fn database_that_the_step_does_not_mention_is_not_copied() {
     let check = |scrub| Part { scrub, ..part.clone() }.check_covers(filled_databases(inventory));
     let script = |text: &str| Scrub::Script(text.into());
 
-    for text in ["psql -c 'TRUNCATE people'", "psql -c 'TRUNCATE shop'", "dropdb shop_old", "dropdb my-shop"] {
+    for text in [
+        "psql -c 'TRUNCATE people'",
+        "psql -c 'TRUNCATE shop'",
+        "dropdb shop_old",
+        "dropdb my-shop",
+    ] {
         assert!(check(script(text)).unwrap_err().contains("as they are: shop."), "{text}");
     }
     for text in [

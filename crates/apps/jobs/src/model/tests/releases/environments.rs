@@ -132,8 +132,8 @@ fn enter(
     let intent = Intent::Deploy(deployment.into());
     let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };
 
-    let submission =
-        world.with_cluster(|cluster| submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None)))?;
+    let submission = world
+        .with_cluster(|cluster| submit(cluster, (&request, 0), &Unrestricted, &|_| Ok(None)))?;
     world.write_all(submission.transactions.into());
     Ok(())
 }
