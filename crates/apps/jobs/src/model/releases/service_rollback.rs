@@ -54,6 +54,11 @@ impl Draft<'_> {
             }
         };
 
+        // An earlier version may have the spec that runs now.
+        if write.version() == rollout.version {
+            return Ok(self.staying_at(live));
+        }
+
         let goal = match (release, version) {
             (Some(number), _) => format!("release {number}"),
             (None, version) => live.version_label(version.unwrap_or_default()),

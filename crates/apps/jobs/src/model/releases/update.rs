@@ -8,7 +8,7 @@
 use super::deployment::after_dependencies;
 use super::routes::{StoredRoute, conflict};
 use super::submit::{Draft, Wanted};
-use super::{Action, Dependency, PlannedStep, ReleaseKind, Service, Update, archive};
+use super::{Action, Content, Dependency, PlannedStep, ReleaseKind, Service, Update, archive};
 use crate::model::state::records::{decode, encode};
 use crate::{Job, JobChange, JobError, JobWrite};
 use std::collections::BTreeSet;
@@ -84,6 +84,7 @@ impl Draft<'_> {
     pub(super) fn changing(&self, kind: ReleaseKind, specs: &[Job]) -> Result<Wanted, JobError> {
         let mut content = self.current_content()?;
         let selected = BTreeSet::from_iter(specs.iter().map(|spec| spec.name.clone()));
+        self.withdraw_untried_secrets(&mut content, specs)?;
 
         for (index, spec) in specs.iter().enumerate() {
             let name = &spec.name;
@@ -104,6 +105,29 @@ impl Draft<'_> {
 
         content.services = after_dependencies(content.services);
         Ok(self.following(kind, content, selected))
+    }
+
+    /// Takes back the running release's new value of a secret, if a service no longer gets to try it.
+    /// Otherwise its next instance would start with a value that may be the very fault.
+    fn withdraw_untried_secrets(
+        &self,
+        content: &mut Content<Job>,
+        specs: &[Job],
+    ) -> Result<(), JobError> {
+        let mut settled = self.settled_content()?.secrets;
+
+        for (file, generation) in content.secrets.clone() {
+            let tries = |spec: &Job| spec.mounted_files().any(|used| used == (&*file, generation));
+            let gives_up = |spec: &Job| {
+                !tries(spec) && content.service(&spec.name).is_some_and(|old| tries(&old.spec))
+            };
+
+            if specs.iter().any(gives_up) {
+                content.secrets.remove(&file);
+                content.secrets.extend(settled.remove_entry(&file));
+            }
+        }
+        Ok(())
     }
 
     /// Adds the routes that do not exist yet.
