@@ -88,8 +88,7 @@ def check_release(application: Application, state: State) -> None:
     steps = state.targets[stored_name(application)]["release"]["steps"]
     expect("the stored steps", {step["job"]: step["action"] for step in steps if step["action"] != "unchanged"}, wanted.steps)
 
-    [answer] = objects(job_api("releases", application=stored_name(application), number=number))
-    [status] = answer["releases"]
+    [[status]] = objects(job_api("releases", application=stored_name(application), number=number))
     specs = {service["job"]: service["spec"] for service in status["release"]["content"]["services"]}
     found = {job: (spec["command"], spec.get("env", {}).get("NOTE"), spec["count"]) for job, spec in specs.items()}
     expect("the stored services", found, {job: (program(job, description), description.note, count) for job, (description, count) in wanted.services.items()})

@@ -85,7 +85,7 @@ def objects(interface: Interface, user: str = "root") -> list[Any]:
     """Returns the lines of JSON with which a command succeeds."""
     has_succeeded, said = interface.send(user)
     assert has_succeeded, f"{interface}: {said}"
-    return [json.loads(line) for line in said.splitlines() if line.startswith("{")]
+    return [json.loads(line) for line in said.splitlines() if line.startswith(("{", "["))]
 
 
 def job_api(method: str, **request: object) -> Post:

@@ -1,5 +1,6 @@
 //! Releases that get no visitors until all of their services are healthy.
 
+use super::updates::update;
 use super::world::{File, World, file};
 use super::{commands, deployed, probes, states, whole};
 use crate::model::releases::{Deployment, Intent, RunState};
@@ -46,6 +47,10 @@ fn broken_route_fails_the_release_after_it_has_opened() {
 fn only_a_deployment_starts_and_opens_it_after_a_failure() {
     let mut world = after_failure();
     let refusal = world.plan(Intent::Start(vec!["shop-web".into()])).unwrap_err();
+    assert!(refusal.to_string().contains("has not succeeded"), "{refusal}");
+
+    let fix = update(vec![world.edited("shop-worker", ["serve", "worker 7"])]);
+    let refusal = world.plan(fix).unwrap_err();
     assert!(refusal.to_string().contains("has not succeeded"), "{refusal}");
 
     world.deploy(&file(3));

@@ -1,8 +1,10 @@
 //! Concurrent releases, whose clients and leaders are killed or delayed after any write.
 
+use super::service_rollbacks::rollback;
+use super::updates::update;
 use super::world::{File, SHOP, TYPO, World, Writes, file, secret};
 use crate::model::releases::{
-    Archive, Intent, Release, RunState, unfinished_release, version_file,
+    Archive, Goal, Intent, Release, RunState, unfinished_release, version_file,
 };
 use crate::{Job, JobError};
 use std::collections::BTreeSet;
@@ -29,6 +31,27 @@ fn random_file(rng: &mut Rng, version: u64) -> File {
         only: rng.one_in(5).then_some("web"),
         undoes_failure: rng.one_in(3),
         keeps_failures: version.is_multiple_of(2),
+    }
+}
+
+/// Returns a change of one or two services, as flags or a job file make it.
+fn random_change(rng: &mut Rng, world: &World, tick: u64) -> Intent {
+    let mut names = ["web", "worker"];
+    names.rotate_left(rng.below(2) as usize);
+    let job = format!("shop-{}", names[0]);
+    let newest = world.target().release.as_ref().unwrap().number();
+
+    match rng.below(5) {
+        0 => rollback(&job, None),
+        1 => rollback(&job, Some(Goal::Release(1 + rng.below(newest)))),
+        kind => {
+            let edited = |name: &&str| {
+                let program = if rng.one_in(5) { "fail" } else { "serve" };
+                world.edited(&format!("shop-{name}"), [program, &format!("{name} at {tick}")])
+            };
+            let count = if kind == 2 { 2 } else { 1 };
+            update(names.iter().take(count).map(edited).collect())
+        }
     }
 }
 
@@ -79,6 +102,18 @@ fn assert_no_false_success(world: &World) {
     }
 }
 
+/// Checks that each service has the spec of the release whose number it shows.
+fn assert_numbers_are_true(world: &World) {
+    for job in ["shop-web", "shop-worker"] {
+        let number = world.release_of(job).unwrap();
+        if world.target().outcomes().any(|kept| kept.number == number) {
+            let content = release(world, number).content;
+            let command = &world.view.jobs[job].record.job.command;
+            assert_eq!(&content.service(job).unwrap().spec.command, command, "release {number}");
+        }
+    }
+}
+
 /// Makes a client's next write. Returns whether it has more to do.
 fn step_client(world: &mut World, client: &mut Client) -> bool {
     if client.writes.is_empty() {
@@ -107,7 +142,8 @@ fn step_client(world: &mut World, client: &mut Client) -> bool {
     false
 }
 
-fn simulate(seed: u64) {
+/// With `changes_services`, some commands change single services.
+fn simulate(seed: u64, changes_services: bool) {
     let mut rng = Rng::new(seed);
     let mut world = World::new();
     world.deploy(&file(1));
@@ -115,15 +151,20 @@ fn simulate(seed: u64) {
     let mut clients = Vec::<Client>::new();
     let mut leaders = Vec::<Writes>::new();
     let mut last = file(1);
-    for _ in 0..TICKS {
+    for tick in 0..TICKS {
         let command = match rng.below(40) {
             0..=2 => {
                 last = random_file(&mut rng, last.version + 1);
+                // Flags keep the secret of a failed version, which the programs would take for a mix-up.
+                if changes_services && last.password == TYPO {
+                    last.password = "third".into();
+                }
                 Some((Some(last.clone()), Intent::Cancel))
             }
             3 => Some((Some(last.clone()), Intent::Cancel)),
             4 => Some((None, Intent::Rollback { to: None, widen_access: true })),
             5 if rng.one_in(2) => Some((None, Intent::Cancel)),
+            6..=9 if changes_services => Some((None, random_change(&mut rng, &world, tick))),
             _ => None,
         };
         clients.extend(command.map(|(file, intent)| Client {
@@ -145,6 +186,7 @@ fn simulate(seed: u64) {
         }
         world.tick(if rng.one_in(30) { "shop-web" } else { "" });
         assert_no_false_success(&world);
+        assert_numbers_are_true(&world);
     }
     // The last crash may have been in the last tick.
     let is_up = |world: &World| world.running().iter().any(|command| command.starts_with("web"));
@@ -155,8 +197,14 @@ fn simulate(seed: u64) {
 
     let run = world.target().release.as_ref().unwrap();
     let good = world.target().last_success().unwrap();
-    // A hotfix for one service has succeeded beside a broken one, so no rollback can help.
-    if !broken_services(&world, good).is_empty() {
+    let is_sound = broken_services(&world, good).is_empty();
+    if is_sound && run.state == RunState::Succeeded {
+        assert_eq!(world.running(), lasting_commands(&release(&world, good)), "{run:#?}");
+    }
+
+    // No rollback helps if a hotfix for one service has succeeded beside a broken one. After changes of
+    // single services, only a file gives all of them the same secret again.
+    if !is_sound || changes_services {
         world.deploy(&file(last.version + 1));
         world.settle();
         return assert_whole(&world);
@@ -177,22 +225,28 @@ fn simulate(seed: u64) {
     assert_eq!(world.running(), lasting_commands(&release(&world, good)));
 }
 
-fn simulate_seeds(count: u64) {
+fn simulate_seeds(count: u64, changes_services: bool) {
     for seed in 0..count {
-        let has_passed = std::panic::catch_unwind(|| simulate(seed)).is_ok();
+        let has_passed = std::panic::catch_unwind(|| simulate(seed, changes_services)).is_ok();
         assert!(has_passed, "seed {seed}");
     }
 }
 
 #[test]
 fn release_ends_whole_or_reported() {
-    simulate_seeds(crate::model::tests::seed_count(40));
+    simulate_seeds(crate::model::tests::seed_count(40), false);
+}
+
+#[test]
+fn changes_of_single_services_mix_with_deployments() {
+    simulate_seeds(crate::model::tests::seed_count(40), true);
 }
 
 #[test]
 #[ignore = "takes minutes; `cargo xtask qualify planted` runs it"]
 fn release_ends_whole_or_reported_with_1000_seeds() {
-    simulate_seeds(1_000);
+    simulate_seeds(1_000, false);
+    simulate_seeds(1_000, true);
 }
 
 #[cfg(feature = "planted")]
@@ -204,6 +258,6 @@ fn planted_bugs_are_found() {
         "releases: a secret changes at once",
         "releases: a rollback repeats a seed",
     ] {
-        crate::model::tests::fake_keyspace::assert_bug_found((bug, || simulate_seeds(200)));
+        crate::model::tests::fake_keyspace::assert_bug_found((bug, || simulate_seeds(200, false)));
     }
 }

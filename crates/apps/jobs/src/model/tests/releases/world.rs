@@ -136,6 +136,8 @@ pub struct World {
     pub keys: FakeKeyspace,
     pub view: JobSnapshot,
     pub now: u64,
+    /// The application that the requests and the leader are for.
+    pub application: &'static str,
     requests: u64,
     /// By job and token: when the run began, its command, and the value of its secret.
     runs: Runs,
@@ -154,6 +156,7 @@ impl World {
             keys,
             view,
             now: 1_000,
+            application: SHOP,
             requests: 0,
             runs: BTreeMap::new(),
             completed: BTreeSet::new(),
@@ -244,7 +247,7 @@ impl World {
         self.write(&[], vec![Change::Put(file_key(path), value.to_owned().into(), 0)]);
     }
 
-    fn plan_request(&self, request: &ReleaseRequest) -> Result<(Plan, Writes), JobError> {
+    pub fn plan_request(&self, request: &ReleaseRequest) -> Result<(Plan, Writes), JobError> {
         let read_file = |path: &str| Ok(self.read_file(path));
         let submission = self.with_cluster(|cluster| {
             submit(cluster, (request, self.now), &Unrestricted, &read_file)
@@ -259,7 +262,7 @@ impl World {
     pub fn plan(&mut self, intent: Intent) -> Result<(Plan, Writes), JobError> {
         self.requests += 2;
         self.plan_request(&ReleaseRequest {
-            application: SHOP.into(),
+            application: self.application.into(),
             id: self.requests,
             dry_run: false,
             intent,
@@ -275,6 +278,17 @@ impl World {
 
     pub fn deploy(&mut self, file: &File) -> Plan {
         self.submit(Intent::Deploy(file.deployment(&self.view).into()))
+    }
+
+    /// Returns a service's present spec with another command, such as `["serve", "web 7"]`.
+    pub fn edited(&self, job: &str, command: [&str; 2]) -> Job {
+        Job { command: command.map(String::from).into(), ..self.view.jobs[job].record.job.clone() }
+    }
+
+    /// Returns the number of the release that has made a service's present version.
+    pub fn release_of(&self, job: &str) -> Option<u64> {
+        let record = &self.view.jobs[job].record;
+        record.release_of(record.rollout.version)
     }
 
     /// Changes a job without a release.
@@ -313,18 +327,20 @@ impl World {
     /// Returns the writes of a leader that has just been elected.
     pub fn lead(&self) -> Writes {
         let writes =
-            self.with_cluster(|cluster| advance(cluster, SHOP)).and_then(|task| match task {
-                None => Ok(Writes::new()),
-                Some(Advance::Commit(txn)) => Ok([txn].into()),
-                Some(Advance::Finish(chores, txn)) => {
-                    Ok(self.chores(chores).into_iter().chain([txn]).collect())
-                }
-                Some(Advance::Undo(request)) => {
-                    self.plan_request(&request).map(|(_, writes)| writes)
+            self.with_cluster(|cluster| advance(cluster, self.application)).and_then(|task| {
+                match task {
+                    None => Ok(Writes::new()),
+                    Some(Advance::Commit(txn)) => Ok([txn].into()),
+                    Some(Advance::Finish(chores, txn)) => {
+                        Ok(self.chores(chores).into_iter().chain([txn]).collect())
+                    }
+                    Some(Advance::Undo(request)) => {
+                        self.plan_request(&request).map(|(_, writes)| writes)
+                    }
                 }
             });
         writes.unwrap_or_else(|error| {
-            abandon(&self.view, SHOP, &error.to_string()).into_iter().collect()
+            abandon(&self.view, self.application, &error.to_string()).into_iter().collect()
         })
     }
 
@@ -425,12 +441,12 @@ impl World {
                 false => view.has_ended(record),
             };
             view.targets.values().all(|one| !one.record.is_active())
-                && view.jobs_of(SHOP).all(is_settled)
+                && view.jobs_of(world.application).all(is_settled)
         });
     }
 
     pub fn target(&self) -> &Target {
-        &self.view.targets[SHOP].record
+        &self.view.targets[self.application].record
     }
 
     /// Returns the commands of the services that run, and of the schedules.
