@@ -13,6 +13,7 @@ use crate::service::JobApi;
 use crate::writes::transaction;
 use synod_client::{Change, Condition};
 use synod_http::Caller;
+use synod_jobs::model::releases::upgrades::Clearance;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::operations::{
     ACTIVE, Active, CLAIMS, Command, ENDED, Kind, Operation, OperationQuery, OperationRequest,
@@ -34,6 +35,12 @@ impl Permissions<'_> {
         let is_move = kind == Kind::VolumeMove;
         let access = if is_move { RequiredAccess::WRITE_JOBS } else { RequiredAccess::Root };
         self.allows(AuthAction::Call(access))
+    }
+
+    /// Returns [`Operation::identity`] for the caller.
+    fn identity(&self) -> Option<String> {
+        let Principal::User(id) = self.principal else { return None };
+        Some(String::from_utf8_lossy(&id.encode()).into_owned())
     }
 
     fn is_team_of(&self, request: &OperationRequest, permission: KeyPermission) -> bool {
@@ -187,6 +194,14 @@ fn not_found(id: &str) -> JobError {
 }
 
 impl JobApi {
+    /// Returns `None` unless the caller may submit a release that upgrades a database.
+    pub(crate) fn clear_upgrades(&self, permissions: Permissions<'_>) -> Option<Clearance> {
+        permissions.administers(Kind::DatabaseUpgrade).then(|| Clearance {
+            identity: permissions.identity(),
+            runs_in_command: !self.abilities.include(Kind::DatabaseUpgrade),
+        })
+    }
+
     /// Stores an operation. Returns false if the client must do the work itself.
     pub(crate) async fn operate(
         &self,
@@ -211,9 +226,7 @@ impl JobApi {
             }
 
             let mut one = Operation::new(request, user, is_confined, now_ms());
-            if let Principal::User(id) = permissions.principal {
-                one.identity = Some(String::from_utf8_lossy(&id.encode()).into_owned());
-            }
+            one.identity = permissions.identity();
             permissions.check_operation(&one)?;
 
             let active = read_all(replica, ACTIVE)?.into_iter().map(|(operation, _)| operation);

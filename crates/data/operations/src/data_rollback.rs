@@ -116,7 +116,7 @@ impl Rollback<'_> {
         };
         let status = with_timeout(context, jobs.releases(&query)).await?.pop();
         let content = status.ok_or("that release is no longer kept")?.release.content;
-        let wanted = DataReturn {
+        let mut wanted = DataReturn {
             application: application.to_owned(),
             request: request.clone(),
             user,
@@ -125,6 +125,7 @@ impl Rollback<'_> {
 
         let keys = read_application_keys(context, jobs, application).await?;
         let view = self.view().await?;
+        wanted.keep_majors(&view)?;
         let plan = wanted.plan(&view, &keys, now_ms())?;
         let volumes = Vec::from_iter(plan.switch.copies().iter().map(|id| volume_label(&id.key())));
         let summary = json!({

@@ -79,7 +79,7 @@ fn plan(jobs: &Jobs<'_>, request: &DatabaseUpgrade) -> OpResult<Option<(Upgrade,
         upgrade.plan_single(&view, now_ms())?
     };
 
-    let cutover = upgrade.cutover(&view, switch, now_ms())?;
+    let cutover = Cutover::new(&view, &upgrade, switch, now_ms())?;
     Ok(Some((upgrade, cutover)))
 }
 

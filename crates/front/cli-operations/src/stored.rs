@@ -80,6 +80,18 @@ pub(crate) async fn follow(
     watch(jobs, &request.id, request.json == connect.is_json()).await
 }
 
+/// Like [`follow`], for an operation of which only the ID is known.
+pub async fn follow_stored(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    id: &str,
+) -> CliResult<Operation> {
+    let query = OperationQuery { id: Some(id.into()), after: usize::MAX, scheduled: false };
+    let mut found = with_timeout(connect, jobs.call::<methods::Operations>(&query)).await?;
+    let operation = found.pop().ok_or_else(|| format!("found no operation {id}"))?;
+    follow(connect, jobs, &operation.request).await
+}
+
 fn print(line: &Line) {
     match line {
         // JSON has escaped its control characters in its own way.

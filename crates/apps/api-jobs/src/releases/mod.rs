@@ -156,6 +156,12 @@ impl JobApi {
         let mut own_certificates = Vec::<certificates::CertificateChange>::new();
         if let Intent::Deploy(deployment) = &mut request.intent {
             source = self.complete(deployment, request.dry_run, caller).await?;
+            if let Some(change) = &mut deployment.major_change {
+                let users = self.keyspace.users();
+                change.clearance =
+                    self.clear_upgrades(Permissions { users: &users, principal: &caller.identity });
+            }
+
             let wanted = certificates::take(deployment)?;
             own_certificates =
                 self.plan_own_certificates(application.clone(), wanted, caller).await?;

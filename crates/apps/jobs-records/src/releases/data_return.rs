@@ -14,6 +14,7 @@ use crate::releases::progress::has_completed;
 use crate::state::keys;
 use crate::volumes::operations::DataRollback;
 use crate::volumes::postgres_major::{check_postgres_major, check_postgres_orphan};
+use crate::volumes::postgres_upgrade::with_present_major;
 use crate::volumes::replicas::{database_with, plan_reseed};
 use crate::volumes::switch::plan_switch;
 use crate::{
@@ -155,6 +156,23 @@ pub struct ReturnPlan {
 }
 
 impl DataReturn {
+    /// Lets the databases keep a major version that they got before the restore point was taken.
+    pub fn keep_majors(&mut self, view: &JobSnapshot) -> Result<(), String> {
+        let (_, point) = self.find(view)?;
+        let fits_point = |spec: &Job| {
+            let saved =
+                spec.postgres_mount().and_then(|mount| point.postgres_majors.get(&mount.name));
+            saved.is_some_and(|major| spec.postgres_major() == Some(*major))
+        };
+
+        for service in &mut self.content.services {
+            if let Some(spec) = with_present_major(view, &service.spec).filter(fits_point) {
+                service.spec = spec;
+            }
+        }
+        Ok(())
+    }
+
     fn find<'a>(&self, view: &'a JobSnapshot) -> Result<(&'a Target, &'a RestorePoint), String> {
         let DataRollback { to, point, seen, .. } = self.request;
         let application = &self.application;

@@ -18,6 +18,7 @@ pub mod request;
 pub mod secrets;
 pub mod standing;
 pub mod status;
+pub mod upgrades;
 pub mod verdict;
 mod way_back;
 

@@ -402,6 +402,8 @@ pub struct Step {
     pub ready_before: Option<usize>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy: FailurePolicy,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub upgrade: Option<Box<super::upgrades::UpgradeStep>>,
 }
 
 /// How a step treats a service that does not become healthy.

@@ -170,6 +170,9 @@ pub struct Deployment {
     /// For a dry run: the volumes that will have got other data by the time of the release.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replaced_volumes: Vec<String>,
+    /// Without it, another major version of a database is refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub major_change: Option<super::upgrades::MajorChange>,
     /// Whether to set [`super::Target::is_closed`]. The application must not be serving.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub starts_closed: bool,
@@ -194,6 +197,9 @@ pub struct Plan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     pub steps: Vec<PlannedStep>,
+    /// The jobs whose data gets another major version.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upgrades: Vec<String>,
     /// What it deletes, such as `route shop.example.com`.
     pub deletions: Vec<String>,
     /// Effects that the user may not expect.

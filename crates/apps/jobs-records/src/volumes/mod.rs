@@ -10,6 +10,7 @@ pub mod pairing;
 pub mod patroni;
 pub mod placement;
 pub mod postgres_major;
+pub mod postgres_upgrade;
 pub mod replicas;
 pub mod sequence_state;
 pub mod standby;

@@ -34,7 +34,7 @@ impl VolumeSwitch {
 
 impl JobWrite {
     /// Adds the write that makes a service or a schedule start anew with a spec, without its release step.
-    pub fn replace_spec(&mut self, view: &JobSnapshot, spec: &Job, now_ms: u64) {
+    pub fn replace_spec(&mut self, view: &JobSnapshot, spec: &Job, now_ms: u64) -> JobRecord {
         let live = view.record(&spec.name);
         let mut record = JobRecord::from_submission(spec, live, now_ms);
         record.stopped = live.is_some_and(|live| live.stopped);
@@ -43,6 +43,7 @@ impl JobWrite {
 
         self.changes.push(Change::DeleteAll(keys::tasks(&spec.name)));
         self.put_job(view, &record);
+        record
     }
 
     pub(crate) fn put_job(&mut self, view: &JobSnapshot, record: &JobRecord) {

@@ -35,6 +35,10 @@ pub struct DatabaseUpgrade {
     pub stated_major: Option<String>,
     /// Whether to return to the data from before the last upgrade.
     pub undo: bool,
+    /// The ID of the release's step that it is, which is also that of its operation. It is empty if a
+    /// client has submitted the operation itself.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub step: String,
 }
 
 /// The data that a volume has left at its last change of the major version.

@@ -28,7 +28,7 @@ pub(super) use images::{PullPolicy, discover as find_registry, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 use synod_jobs_rules::volumes::protection::VolumeProtection;
 
-use super::database_upgrade::Upgrades;
+use super::database_upgrade;
 use super::follow::{Application, print_notices, print_widenings};
 use super::{DeployArgs, ready, with_timeout};
 use crate::CliResult;
@@ -42,6 +42,7 @@ use synod_compose::{Finding, Findings, Project, Service};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_jobs_records::JobSnapshot;
 use synod_jobs_records::api::Subjects;
+use synod_jobs_records::releases::upgrades::MajorChange;
 use synod_jobs_records::releases::{Action, Deployment, Environment, Intent, Plan, PlannedStep};
 
 /// Deploys or stops an application.
@@ -152,20 +153,17 @@ async fn prepare(
     deployment.restore_points.is_skipped = args.no_restore_point || args.adopt.is_some();
     deployment.undoes_failure &= args.adopt.is_none();
 
-    let upgrades = match args.upgrade_database || args.undo_database_upgrade {
-        true => Upgrades::find(&view, &deployment, args.undo_database_upgrade)?,
-        false => Upgrades::default(),
-    };
-    let checked = upgrades.leave_out(&deployment);
-    // An adoption creates the application's volumes between this check and the release.
-    deployment.use_existing |= args.adopt.is_some() && deployment.environment.is_some();
-    let intent = Intent::Deploy(Box::new(deployment));
+    if args.upgrade_database || args.undo_database_upgrade {
+        let (undo, json) = (args.undo_database_upgrade, connect.is_json());
+        deployment.major_change = Some(MajorChange { undo, json, ..MajorChange::default() });
+    }
+
+    let checked = Intent::Deploy(Box::new(deployment.clone()));
     let plan = application.submit(checked, true).await.map_err(|reason| {
         project.findings.ignored.retain(|_| connect.is_json());
         project.findings.refuse(name, reason);
         missing.advice.iter().fold(refusal(connect, project), |text, more| text + "\n" + more)
     })?;
-    let plan = upgrades.add_to(plan);
     print_plan(deploy, project, &plan, &view, &missing.names, outside_files);
     if let Some(advice) = missing.advice {
         if !args.dry_run {
@@ -177,10 +175,11 @@ async fn prepare(
         return Ok(None);
     }
     with_timeout(connect, jobs.confirm(&Subjects::application(name))).await?;
-    upgrades.confirm(args.yes)?;
+    if let Some(change) = &mut deployment.major_change {
+        database_upgrade::confirm(change, &plan, args.yes)?;
+    }
     uploads.store(application, project).await?;
-    upgrades.run(application).await?;
-    Ok(Some(intent))
+    Ok(Some(Intent::Deploy(Box::new(deployment))))
 }
 
 fn local_machine() -> String {
@@ -195,7 +194,12 @@ async fn release(
     detach: bool,
 ) -> CliResult {
     let Application { connect, jobs, name } = application;
+    let may_upgrade = matches!(&intent, Intent::Deploy(own) if own.major_change.is_some());
     let plan = application.submit(intent, false).await?;
+    if may_upgrade && !plan.upgrades.is_empty() {
+        application.attend_upgrades(&plan, detach).await?;
+    }
+
     let number = plan.release.unwrap_or(0);
     let follow = synod_advice::release_follow(name);
     if detach && connect.is_json() {

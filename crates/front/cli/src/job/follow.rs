@@ -2,7 +2,7 @@
 
 use super::deploy::{POLL_INTERVAL, RolloutProgress, format_cause, format_failure, print_healthy};
 use super::logs::{StartupLogs, watch_views};
-use super::{probes, with_timeout};
+use super::{database_upgrade, probes, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::json;
@@ -108,6 +108,11 @@ impl Application<'_> {
                 if !plan.notices.contains(&message) {
                     point_progress.say(printable(&message));
                 }
+            }
+            if let Some(wait) = database_upgrade::describe_wait(run)
+                && point_progress.has_waited_long()
+            {
+                point_progress.say(wait);
             }
             run.steps.iter().for_each(|step| reporter.report(&view, step));
             if run.state == RunState::Succeeded {

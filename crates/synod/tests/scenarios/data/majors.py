@@ -1,7 +1,7 @@
 """scenarios.data.majors SYNOD PEERS [CASE...]: PostgreSQL changes its major version under a writer, and goes back."""
 
 ## needs: peers/deb/runc
-## test: postgres_changes_its_major_version_with_every_row single migrated interrupted
+## test: postgres_changes_its_major_version_with_every_row single migrated unattended interrupted
 ##   needs: peers/postgres18-env
 ## test: postgres_that_is_lost_after_its_upgrade_loads_the_earlier_dump lost
 ##   needs: peers/postgres18-env
@@ -222,8 +222,46 @@ def interrupted() -> None:
     wait_for("the old version", lambda: blog.sql("SHOW server_version_num").startswith("15"), 90)
     blog.assert_serves(15)
 
-    synod("backup", "operations", operation["request"]["id"])
+    synod("release", "follow")
     blog.assert_upgraded(18)
+    synod("deploy", "compose.yaml", "--down")
+
+
+def unattended() -> None:
+    """One release has the conversion and the other changes, and needs no command."""
+    mail = Application("mail", 15)
+    Path("web.yaml").write_text(json.dumps({"services": {"web": WRITER | {"entrypoint": ["sleep", "900"]}}}))
+    upgrade = [*mail.deployment(18, HOME), "--override=web.yaml", UPGRADE]
+
+    def states() -> list[str]:
+        releases = map(json.loads, synod("release", "list", "--output=json").splitlines())
+        return [release["state"] for release in sorted(releases, key=lambda release: release["release"])]
+
+    def kill_midway(name: str) -> None:
+        command = start(name, SYNOD, *upgrade)
+        wait_for("the stop", lambda: "stopping mail-db" in Path(f"{name}.log").read_text(), 180)
+        command.kill()
+
+    is_planned, plan = attempt(*upgrade, "--dry-run")
+    assert is_planned and "from PostgreSQL 15 to 18" in plan and states() == ["succeeded"], plan
+
+    kill_midway("cancelled")
+    synod("release", "cancel")
+    wait_for("the operation's end", lambda: "cancelled" in synod("backup", "operations"), 90)
+    wait_for("the old version", lambda: mail.sql("SHOW server_version_num").startswith("15"), 90)
+    mail.assert_serves(15)
+    assert not attempt("job", "exec", "mail-web", "--", "true")[0]
+
+    kill_midway("killed")
+    synod("release", "follow")
+    mail.assert_upgraded(18)
+    synod("job", "exec", "mail-web", "--", "true", input="")
+    assert states() == ["succeeded", "cancelled", "succeeded"], states()
+    assert "release 3" in synod("history", "db")
+
+    synod("rollback")
+    mail.assert_serves(18)
+    assert not attempt("job", "exec", "mail-web", "--", "true")[0]
     synod("deploy", "compose.yaml", "--down")
 
 
@@ -320,7 +358,7 @@ def test() -> None:
         machine.server = ["env", *variables, *machine.server]
 
     push(POSTGRES, "client", 15)
-    run_cases(single, migrated, interrupted, replicated, lost)
+    run_cases(single, migrated, unattended, interrupted, replicated, lost)
 
 
 main(test)

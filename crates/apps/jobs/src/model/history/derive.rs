@@ -265,14 +265,16 @@ impl Commit<'_> {
         }
     }
 
-    /// Names the release that is submitted together with a service's record.
+    /// Names the release that is submitted together with a service's record, or whose upgrade writes it.
     fn release_of(&self, record: &JobRecord) -> Option<String> {
         let application = record.job.released_as();
         let [_, target] = readable::<Target>(self.written(keys::target(&application).as_bytes())?);
-        let number = target?.release?.number();
+        let run = target?.release?;
+        let number = run.number();
 
-        self.written(release_key(&application, number).as_bytes())?;
-        Some(format!("release {number}"))
+        let is_submitted = self.written(release_key(&application, number).as_bytes()).is_some();
+        let is_upgraded = run.open_upgrades().any(|open| open.request.service == record.job.name);
+        (is_submitted || is_upgraded).then(|| format!("release {number}"))
     }
 
     /// Returns `None` for the progress of a rollout or a schedule.

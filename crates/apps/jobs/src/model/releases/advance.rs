@@ -170,7 +170,7 @@ impl Round<'_> {
     fn take_steps(&mut self, run: &mut Run, target: &mut Target) -> Result<(), JobError> {
         let application = self.archive.application;
         if let RunKind::Release(number) = run.kind {
-            if !self.await_point(run, target)? {
+            if !self.await_upgrades(run)? || !self.await_point(run, target)? {
                 return Ok(());
             }
 
@@ -433,7 +433,7 @@ impl Round<'_> {
             (Some(hash), None) => self.archive.spec(hash)?,
             (None, _) => live.ok_or_else(|| JobError::NotFound(name.clone()))?.job.clone(),
         };
-        if step.action == Action::Unchanged
+        if (step.action == Action::Unchanged || step.upgrade.is_some())
             && live.is_some_and(|r| r.changed_fields(&spec).is_empty())
         {
             return Ok(JobWrite::default());

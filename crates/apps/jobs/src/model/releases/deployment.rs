@@ -80,6 +80,8 @@ impl Draft<'_> {
             selected,
             stop,
             replaced_volumes: Vec::new(),
+            major_change: None,
+            upgrades: BTreeMap::new(),
             commit: self.latest.as_ref().and_then(|latest| latest.commit.clone()),
             source: self.latest.as_ref().and_then(|latest| latest.source),
             promoted_from: None,
@@ -189,6 +191,7 @@ impl Draft<'_> {
         Ok(Wanted {
             route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
             replaced_volumes: deployment.replaced_volumes.clone(),
+            major_change: deployment.major_change.clone(),
             commit: deployment.commit.clone(),
             promoted_from: deployment.promoted_from.clone(),
             source: None,

@@ -14,6 +14,7 @@
 //! - A secret's file keeps its value until the release that changes it has succeeded.
 //! - A rollback brings back no secret or password that a successful change has replaced.
 //! - A service that a release leaves unchanged need only serve.
+//! - A release converts its databases before its other steps, and none once it has ended.
 //! - Siblings restart in turn.
 //! - A release that breaks a probe, or adds a route that does not work, fails.
 //! - A deployment repeats a migration whose data has been replaced since it ran.
@@ -43,6 +44,7 @@ mod sharing;
 mod submit;
 mod turns;
 mod update;
+pub mod upgrades;
 pub mod verdict;
 
 use synod_jobs_records::releases::{

@@ -80,6 +80,7 @@ impl Steps {
             settled,
             ready_before: None,
             policy: FailurePolicy::default(),
+            upgrade: None,
         });
         &mut self.all[index]
     }
@@ -195,6 +196,10 @@ impl Draft<'_> {
                 if wanted.selected.contains(job) { &among_selected } else { &among_covered };
             let step = steps.push(view, job, action, order.get(&**job));
             step.spec = Some(stored.spec.clone());
+            step.upgrade = wanted.upgrades.get(job).cloned().map(Box::new);
+            if step.upgrade.as_ref().is_some_and(|upgrade| !upgrade.has_switched) {
+                changes.push("data".into());
+            }
             step.policy = FailurePolicy::of(service, live, &migrations);
             self.announce_policy(step, &spec, wanted);
 
@@ -269,6 +274,7 @@ impl Draft<'_> {
         let now_ms = self.cluster.now_ms;
         let mut future = view.clone();
         let mut records = Vec::new();
+        super::upgrades::convert(&mut future, wanted);
         wanted.stop.iter().for_each(|job| vacate(&mut future, job));
         let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
         for (action, spec) in specs {

@@ -112,7 +112,9 @@ impl Draft<'_> {
 
         let mut risk = None;
         for step in steps.iter().filter(|step| step.action != Action::Unchanged) {
+            // A conversion keeps the old data itself.
             if let Some(service) = wanted.content.service(&step.job)
+                && step.upgrade.is_none()
                 && may_migrate(&service.spec)
             {
                 risk = risk.max(Some(self.risk_of(step, &service.spec)?));

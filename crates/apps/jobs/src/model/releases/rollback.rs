@@ -138,6 +138,7 @@ impl Draft<'_> {
             let warning = rollback_warning(self.cluster.jobs, self.archive.application, to);
             self.submission.plan.notices.extend(warning);
         }
+        self.keep_majors(&mut content, number);
         self.keep_secrets((&mut content, &covered), number)?;
         self.keep_passwords((&mut content, &covered), number)?;
         // Otherwise the next deployment would bring back the file's password, which was replaced.
@@ -159,6 +160,8 @@ impl Draft<'_> {
             covered,
             stop,
             replaced_volumes: Vec::new(),
+            major_change: None,
+            upgrades: BTreeMap::new(),
             commit,
             promoted_from: None,
             source,

@@ -9,6 +9,7 @@ use super::progress::has_completed;
 use super::record::{fingerprint, guarded, put_target};
 use super::route_plan::RouteSource;
 use super::secrets::Versions;
+use super::upgrades::{MajorChange, UpgradeStep};
 use super::{
     Action, Archive, Authority, Cluster, Content, Intent, Outcome, Plan, ReadFile, Release,
     ReleaseKind, ReleaseRequest, Route, Run, RunKind, RunState, Service, Step, StepState,
@@ -39,6 +40,9 @@ pub(super) struct Wanted {
     pub stop: Vec<String>,
     /// [`super::Deployment::replaced_volumes`].
     pub replaced_volumes: Vec<String>,
+    pub major_change: Option<MajorChange>,
+    /// By job: the conversions that it needs, once they are planned.
+    pub upgrades: BTreeMap<String, UpgradeStep>,
     pub commit: Option<String>,
     pub promoted_from: Option<synod_jobs_records::releases::Promotion>,
     /// The release that has its Compose files, unless they come with the request.
@@ -134,6 +138,7 @@ pub fn submit(
         txn: guarded(application, stored),
     };
     draft.plan(&request.intent)?;
+    draft.queue_upgrades(stored.map(|stored| &stored.record), &request.intent)?;
     if let Some(returned) = &mut draft.target.points.returned {
         returned.is_pending = false;
     }
@@ -354,6 +359,7 @@ impl<'a> Draft<'a> {
 
     fn release(&mut self, mut wanted: Wanted) -> Result<(), JobError> {
         self.resolve_routes(&mut wanted)?;
+        self.plan_upgrades(&mut wanted)?;
 
         let skips_point = std::mem::take(&mut self.target.points.settings.is_skipped);
         let ends_wait = (skips_point || self.target.points.settings.is_off)
@@ -432,6 +438,12 @@ impl<'a> Draft<'a> {
         self.retire_runs(number, observed);
         if let Some(risk) = risk {
             self.plan_point(number, risk, skips_point, spared);
+        }
+        // The nodes copy a point's parts at once, and these are about to be replaced.
+        if let Some(point) = &mut self.target.points.pending
+            && !wanted.upgrades.is_empty()
+        {
+            point.parts.clear();
         }
 
         let view = self.cluster.jobs;

@@ -6,12 +6,16 @@
 //! - The volumes stay held by one session from before their data is read until the switch. If that
 //!   session ends, the old spec starts on the old directories, and the switch can no longer commit.
 //! - One transaction writes the spec and the volumes, and leaves the rollout nothing to return to.
+//! - The step of a release stops and switches only while that release is running.
 
+use super::Upgrade;
 use std::collections::BTreeMap;
 use synod_facts::Change;
+use synod_jobs_records::releases::upgrades::awaiting_run;
 use synod_jobs_records::state::keys;
 use synod_jobs_records::state::records::encode;
 use synod_jobs_records::volumes::placement::grants_with;
+use synod_jobs_records::volumes::postgres_major::FormerMajor;
 use synod_jobs_records::{Job, JobSnapshot, JobWrite, VolumeKey, VolumeSwitch};
 use synod_jobs_rules::volumes::switch::{SwitchStep, next_switch_step};
 
@@ -23,12 +27,36 @@ pub struct Cutover {
     pub switch: VolumeSwitch,
     old: Job,
     new: Job,
+    /// [`Upgrade::step`].
+    step: String,
     /// The session of each node with one of the volumes.
     sessions: BTreeMap<String, i64>,
 }
 
 impl Cutover {
-    pub fn new(view: &JobSnapshot, new: Job, switch: VolumeSwitch) -> Result<Cutover, String> {
+    /// Completes a switch that was planned in `view` with the new spec and the way back.
+    pub fn new(
+        view: &JobSnapshot,
+        upgrade: &Upgrade,
+        mut switch: VolumeSwitch,
+        now_ms: u64,
+    ) -> Result<Cutover, String> {
+        let former = FormerMajor {
+            major: upgrade.from,
+            directory: upgrade.source.clone(),
+            left_ms: now_ms,
+            image: upgrade.old.image.clone(),
+        };
+        for (key, record) in switch.records.iter_mut().chain(&mut switch.emptied) {
+            // A conversion keeps every write.
+            if upgrade.back.is_none() {
+                record.replaced_ms = view.volumes.get(key).map_or(0, |old| old.record.replaced_ms);
+            }
+            record.former_major = Some(Box::new(former.clone()));
+            record.origin_ms = upgrade.record.origin_ms;
+        }
+
+        let new = upgrade.new.clone();
         let old = view.record(&new.name).ok_or("the service does not exist")?.job.clone();
 
         let mut sessions = BTreeMap::new();
@@ -38,10 +66,14 @@ impl Cutover {
             sessions.insert(node.clone(), offer.session);
         }
 
-        Ok(Cutover { switch, old, new, sessions })
+        Ok(Cutover { switch, old, new, step: upgrade.step.clone(), sessions })
     }
 
     fn check_premises(&self, view: &JobSnapshot) -> Result<(), String> {
+        if !self.step.is_empty() {
+            awaiting_run(view, self.old.application_name(), &self.step)?;
+        }
+
         // A node that is cut off loses its grants, while its instance may still take writes.
         for (node, session) in &self.sessions {
             if view.offers.get(node).is_none_or(|offer| offer.session != *session) {
@@ -101,7 +133,10 @@ impl Cutover {
         };
         self.check_premises(view)?;
 
-        write.replace_spec(view, &self.new, now_ms);
+        let record = write.replace_spec(view, &self.new, now_ms);
+        if !self.step.is_empty() {
+            write.record_switch(view, record, &self.step, now_ms)?;
+        }
         Ok(Some(write))
     }
 }

@@ -3,8 +3,14 @@ use crate::model::postgres_major::{
     check_postgres_archive, check_postgres_copy, major_changes, upgraded_since,
 };
 use std::collections::BTreeSet;
-use synod_jobs_records::volumes::postgres_major::{check_postgres_major, check_postgres_orphan};
-use synod_jobs_records::{JobRecord, PinnedImage, Stored, VolumeMount};
+use synod_jobs_records::volumes::postgres_major::{
+    FormerMajor, HOME, MAJOR_VARIABLE, check_postgres_major, check_postgres_orphan,
+};
+use synod_jobs_records::volumes::postgres_upgrade::upgrade_before;
+use synod_jobs_records::volumes::sequence_state::Directory;
+use synod_jobs_records::{
+    Job, JobRecord, JobSnapshot, PinnedImage, Stored, VolumeId, VolumeMount, VolumeRecord,
+};
 
 const OLD_PATH: &str = "/var/lib/postgresql/data";
 

@@ -11,12 +11,12 @@ use synod_client::Change;
 
 const DATA: &str = "/var/lib/postgresql/data";
 
-fn spec<'a>(deployment: &'a mut Deployment, job: &str) -> &'a mut Job {
+pub fn spec<'a>(deployment: &'a mut Deployment, job: &str) -> &'a mut Job {
     let service = deployment.services.iter_mut().find(|service| service.job == job);
     service.unwrap().spec.as_mut().unwrap()
 }
 
-fn with_volume(world: &World, version: u64, volume: &str) -> Deployment {
+pub fn with_volume(world: &World, version: u64, volume: &str) -> Deployment {
     let mut deployment = file(version).deployment(&world.view);
     spec(&mut deployment, "shop-db").volumes = vec![VolumeMount::new(volume, DATA)];
     deployment
@@ -40,7 +40,7 @@ fn deployed() -> World {
     world
 }
 
-fn edit_volume(world: &mut World, edit: impl FnOnce(&mut VolumeRecord)) {
+pub fn edit_volume(world: &mut World, edit: impl FnOnce(&mut VolumeRecord)) {
     let mut record = world.view.volumes[&("rows".to_owned(), 0)].record.clone();
     edit(&mut record);
     world.write(&[], vec![Change::Put(keys::volume("rows", 0), encode(&record), 0)]);
@@ -52,7 +52,7 @@ fn replace_data(world: &mut World) {
     edit_volume(world, |record| record.replaced_ms = now_ms);
 }
 
-fn action(plan: &Plan, job: &str) -> Action {
+pub fn action(plan: &Plan, job: &str) -> Action {
     plan.steps.iter().find(|step| step.job == job).unwrap().action
 }
 

@@ -5,6 +5,7 @@ mod closure;
 mod data;
 mod environments;
 mod history;
+mod majors;
 mod ports;
 mod probes;
 mod removal;

@@ -1,5 +1,6 @@
 //! A model of the process that upgrades a database. The plan and the cutover are real. `web` stands for
-//! the database, because its volumes also move and fail over.
+//! the database, because its volumes also move and fail over. It is submitted without a release, as the job
+//! API allows, so that any release may cross it.
 
 use super::application::{WEB, data};
 use super::clients::{Client, Started};
@@ -28,6 +29,7 @@ impl World {
             pgdata: Some("/data".into()),
             stated_major: Some("17".into()),
             undo: false,
+            step: String::new(),
         }))?;
         self.follow(Client::Operation(id, None))
     }
@@ -46,7 +48,7 @@ impl World {
         upgrade.new = Job { image: upgrade.new.image, ..view.jobs[WEB].record.job.clone() };
 
         let switch = upgrade.plan_single(view, self.now_ms)?;
-        Ok((upgrade.cutover(view, switch, self.now_ms)?, upgrade.source.id))
+        Ok((Cutover::new(view, &upgrade, switch, self.now_ms)?, upgrade.source.id))
     }
 }
 
