@@ -207,6 +207,49 @@ def protect(cluster: Cluster) -> None:
     assert page("shop") == "production plain"
 
 
+def protect_data() -> None:
+    def orphans() -> list[str]:
+        return [str(volume["created_ms"]) for volume in objects("volume", "list") if volume["state"] == "orphan"]
+
+    refusal = "shop is the protected environment production"
+    Path("seed").mkdir()
+    Path("seed/row").write_text("1")
+    for command in ("volume move shop_data n1", "cp seed/row shop/web:/data", "volume import shop_data seed --replace"):
+        fails(refusal, *command.split())
+    said("cp", "seed/row", "web:/data", *PRODUCTION)
+    said("cp", "shop/web:/data/row", "seed/copy")
+
+    said("volume", "import", "shop_data", "seed", "--replace", "--confirm=production")
+    wait_for("the orphan", orphans)
+    [orphan] = orphans()
+    fails(refusal, "volume", "prune", "--all", "--yes")
+    fails(refusal, "volume", "remove", "shop_data", "--orphan", orphan)
+    assert "nothing to delete" in said("volume", "prune", "--all", "--yes", "--env", "staging")
+    assert "deleted 1 orphan" in said("volume", "prune", "--all", "--yes", *PRODUCTION)
+    assert "--confirm" in said("volume", "prune", "--help") and "--confirm" not in said("volume", "list", "--help")
+
+
+def convert() -> None:
+    """A preview takes the place of an application only on request, and keeps away from other previews."""
+    old = "services: { web: { image: 'box:1', pull_policy: never, stop_grace_period: 1s, command: [sleep, '900'] } }"
+    with file_with("old.yaml", old):
+        said("deploy", "old.yaml", "-p", "shop-pr-8", "--min-healthy-time=1s")
+
+    shared = Path("../shared").resolve()
+    shared.mkdir()
+    mount = f"services: {{ web: {{ volumes: ['{shared}:/shared'] }} }}\n"
+    with file_with("compose.pr.yaml", mount):
+        with untouched("shop-pr-8"):
+            fails("expire with it, deploy once with --use-existing", "deploy", "--env", "pr-8")
+        assert "becomes the environment pr-8" in said("deploy", "--env", "pr-8", "--use-existing", LIFETIME="7d")
+        said("deploy", "--env", "pr-8", "--dry-run")
+        fails(f"shop-pr-8 has the host path {shared} too", "deploy", "--env", "pr-9")
+
+    with file_with("compose.pr.yaml", mount + f"x-synod: {{ environments: {{ pr-*: {{ shares: ['{shared}'] }} }} }}"):
+        said("deploy", "--env", "pr-9", "--dry-run")
+    said("application", "remove", "--env", "pr-8", "--volumes", "--yes")
+
+
 def protect_staging() -> None:
     said("deploy", "--env", "staging", PROTECTED="true")
     fails("protected environment staging", "restart", "shop-staging/web", **credential("previews", "shop-*", "--inherit"))
@@ -295,6 +338,10 @@ def test() -> None:
     protect_staging()
     with untouched("shop-staging"):
         protect(cluster)
+        protect_data()
+
+    print("conversion")
+    convert()
 
     print("staging's advice")
     PRINTED.clear()

@@ -3,6 +3,8 @@
 ## needs: peers/deb/busybox-static peers/deb/runc
 ## test: staging_is_promoted_and_gets_scrubbed_data promoted scrubbed failed interrupted
 ##   needs: peers/postgres18-env
+## test: promoted_build_belongs_to_production built
+##   needs: nft peers/deb/containerd peers/deb/docker.io
 ## test: staging_gets_scrubbed_data_of_mysql mysql
 ##   needs: peers/mysql-env
 ## test: staging_gets_scrubbed_data_of_patroni patroni
@@ -10,7 +12,9 @@
 import json
 import os
 import re
+import signal
 import subprocess
+from contextlib import chdir
 from functools import cache
 from pathlib import Path
 
@@ -18,7 +22,7 @@ from reference.push import Registry
 
 from scenarios.data.first_start import MYSQL, POSTGRES, push
 from scenarios.data.major_images import push_version
-from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.harness.base import ROOT, SYNOD, Machine, build_image, key_pair, main, start, start_cluster, start_docker, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, check, push_box
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.judge import build_images
@@ -82,6 +86,7 @@ def assert_staging_is_unchanged() -> None:
     assert sql("shop-staging", "SELECT count(*) FROM marker") == "1"
 
 
+@cache
 def add_teams() -> None:
     # The node runs operations as the user in its environment.
     enable_passwords()
@@ -141,6 +146,31 @@ def promoted() -> None:
     synod("start", "web", "--env", "staging")
 
 
+def built() -> None:
+    add_teams()
+    only_production = add_team("live")
+    synod("role", "grant-application", "live", "site")
+    for application in ("site", "site-staging"):
+        synod("role", "grant-application", "owner", application)
+    start_docker("--iptables=false", "--bridge=none")
+    build_image("base", {})
+
+    Path("site").mkdir()
+    with chdir("site"):
+        Path("compose.yaml").write_text(json.dumps({"services": {"web": box(IDLE, build=".")}, "x-synod": ENVIRONMENTS}))
+        # A team and an administrator build under different names.
+        for release, user in ((1, [OWNER]), (2, [])):
+            Path("Dockerfile").write_text(f"FROM base\nENV RELEASE={release}\n")
+            succeeds("deploy", "--env", "staging", *user)
+            assert "keeps its name" not in succeeds("promote", "staging", "production", *user)
+            assert inside("site-web", "echo $RELEASE") == str(release)
+        assert "site-web: unchanged" in succeeds("promote", "staging", "production")
+
+        succeeds("rollback", "--env", "production", only_production)
+        succeeds("env", "web", "MODE=own", "--env", "production", only_production)
+        assert inside("site-web", "echo $RELEASE $MODE") == "1 own"
+
+
 def scrubbed() -> None:
     mark_staging()
     write_file(scrub=None)
@@ -176,9 +206,11 @@ def failed() -> None:
     """psql would go on after the error, whose message quotes the data."""
     mark_staging()
     write_file("psql <<END\nSELECT mail::int FROM people;\nSELECT 1;\nEND\necho done")
-    said = refused("has failed, and is deleted", *COPY, "--yes", OWNER)
+    said = refused("the temporary copy is deleted", *COPY, "--yes", OWNER)
     assert "customer1@real.test" in said, said
     assert_staging_is_unchanged()
+    outputs = [path for path in Path().glob("**/shop-db-copy-*/*") if path.is_file()]
+    assert not any(b"customer1@" in path.read_bytes() for path in outputs), outputs
 
     [operation] = re.findall(r"synod backup operations (\w+) --cancel", said)
     seen = attempt("backup", "operations", operation, "--output=json", TESTER)[1]
@@ -212,13 +244,16 @@ def interrupted() -> None:
     assert not attempt("job", "exec", job, TESTER, "--", "true")[0]
     assert inside(job, "pg_isready -t 2 -h shop-db-0 >/dev/null || echo alone") == "alone"
     assert "-verify-" not in succeeds("backup", "create", "--output=json")
+    listed = succeeds("ps", "--all", "--env", "production")
+    assert "a temporary copy" in listed and "restore" not in listed, listed
     synod("backup", "operations", operation, "--cancel")
     assert command.wait() != 0
     assert_staging_is_unchanged()
 
     # The next attempt begins anew, without its command.
     command, operation, job = begin_copy("killed")
-    command.kill()
+    command.send_signal(signal.SIGINT)
+    assert command.wait() == 130 and "deletes its temporary service" in Path("killed.log").read_text()
     MACHINES[0].crash()
     wait_for("the next attempt", lambda: raw_job() not in ("", job) and inside(raw_job(), "touch /tmp/go; echo 1"), 150)
     synod("backup", "operations", operation)
@@ -280,7 +315,7 @@ def test() -> None:
     MACHINES.extend(start_cluster(1, "--jobs", "--job-offer=cores=8,memory=8GiB", *backups))
 
     # Without a cluster file, Patroni gets its keys only until there are users.
-    run_cases(patroni, mysql, promoted, scrubbed, failed, interrupted)
+    run_cases(patroni, mysql, built, promoted, scrubbed, failed, interrupted)
 
 
 main(test)
