@@ -1,7 +1,8 @@
 // @ts-check
 // The dialog of an action: what will happen, the same as a command, and then the progress.
 
-import { error_message, fetch_json, fetch_text, identity, refresh, Unconfirmed } from "./api.js";
+import { draw_plan } from "./action_plan.js";
+import { Conflict, error_message, fetch_json, fetch_text, identity, refresh, Unconfirmed } from "./api.js";
 import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
 import { may } from "./rights.js";
 
@@ -15,7 +16,7 @@ import { may } from "./rights.js";
 
 /**
  * The response to an action. `follow`: the query for its progress, unless it is complete.
- * @typedef {{follow?: Record<string, string>, notices?: string[]}} Receipt
+ * @typedef {{follow?: Record<string, string>, notices?: string[], plan?: import("./action_plan.js").Plan}} Receipt
  */
 
 /**
@@ -29,6 +30,7 @@ import { may } from "./rights.js";
  * @property {(params: Params) => Input[] | Promise<Input[]>} [inputs]
  * @property {(params: Params) => Promise<Part>} [preview] is loaded again when another option is chosen
  * @property {boolean} [needs_preview] whether the user must see the preview before confirming
+ * @property {boolean} [has_plan] whether it makes a release, whose plan the user must see before confirming
  * @property {boolean} [is_dangerous]
  * @property {boolean} [needs_node] whether it calls an API that the public host does not forward
  * @property {string} [right] the action whose right it needs, if not its own
@@ -37,6 +39,8 @@ import { may } from "./rights.js";
  */
 
 const POLL_MS = 1000;
+/** The pause in typing after which a plan is requested. */
+const TYPING_MS = 300;
 /** How long "Done" is shown before a dialog closes itself. */
 const DONE_SHOWN_MS = 1500;
 /** Failures in a row to read the progress, after which the outcome counts as unknown. */
@@ -237,6 +241,7 @@ const complain = (signal) => (/** @type {unknown} */ error) => {
  */
 async function carry_out(response, spec, params, signal) {
   confirm.disabled = true;
+  put("outcome");
   const receipt = await response.finally(() => {
     if (!signal.aborted) confirm.disabled = false;
   }).catch((error) => {
@@ -256,6 +261,21 @@ async function carry_out(response, spec, params, signal) {
 }
 
 /**
+ * Returns what an action would do, and the parameters with which the cluster refuses it once that is stale.
+ * @param {string} action
+ * @param {Action} spec
+ * @param {Params} params
+ * @returns {Promise<{content: Part, pin: Record<string, string>}>}
+ */
+async function load_preview(action, spec, params) {
+  if (!spec.has_plan) return { content: (await spec.preview?.(params)) ?? "", pin: {} };
+
+  const { plan } = await send(`plan/${spec.right ?? action}`, params);
+  if (!plan) throw new Error("The node has sent no plan.");
+  return { content: draw_plan(plan), pin: { seen: String(plan.seen) } };
+}
+
+/**
  * @param {string} action
  * @param {Action} spec
  * @param {Params} initial
@@ -266,30 +286,47 @@ async function ask(action, spec, initial, signal) {
   let previews = 0;
   // Confirming again after a lost response repeats the request. Other inputs make it another request.
   let request = new_request_id();
-  const preview = async () => {
+  /** Pins the request to the plan that is shown. @type {Record<string, string>} */
+  let pin = {};
+  const needs_preview = Boolean(spec.needs_preview || spec.has_plan);
+
+  const preview = async (delay_ms = 0) => {
     const turn = ++previews;
-    confirm.disabled = Boolean(spec.needs_preview);
-    put("preview", spec.preview ? quiet("Finding out what would change…") : "");
-    const [result] = await Promise.allSettled([spec.preview?.(params()) ?? ""]);
-    if (signal.aborted || turn !== previews || confirm.hidden) return;
-    put("preview", result.status === "fulfilled" ? result.value : bad(error_message(result.reason)));
-    if (spec.needs_preview) confirm.disabled = result.status !== "fulfilled";
+    const is_outdated = () => signal.aborted || turn !== previews || confirm.hidden;
+    confirm.disabled = needs_preview;
+    if (spec.has_plan && form.matches(":has(:invalid:not([name=confirm]))")) return put("preview");
+
+    put("preview", spec.preview || spec.has_plan ? quiet("Finding out what would change…") : "");
+    if (delay_ms) await sleep(delay_ms);
+    if (is_outdated()) return;
+
+    const [result] = await Promise.allSettled([load_preview(action, spec, params())]);
+    if (is_outdated()) return;
+    put("preview", result.status === "fulfilled" ? result.value.content : bad(error_message(result.reason)));
+    pin = result.status === "fulfilled" ? result.value.pin : {};
+    if (needs_preview) confirm.disabled = result.status !== "fulfilled";
   };
+
   confirm.textContent = escape_bidi(spec.label);
   if (spec.label.startsWith("Cancel")) put("cancel", "Close");
   confirm.classList.toggle("danger", Boolean(spec.is_dangerous));
   form.oninput = ({ target }) => {
-    if (!(target instanceof HTMLInputElement && target.name === "confirm")) request = new_request_id();
+    if (target instanceof HTMLInputElement && target.name === "confirm") return;
+    request = new_request_id();
     show_commands(spec.commands(params()));
     if (target instanceof HTMLSelectElement) void preview();
+    else if (spec.has_plan) void preview(TYPING_MS);
   };
   form.onsubmit = (event) => {
     event.preventDefault();
-    const sent = { ...params(), request };
+    const sent = { ...params(), ...pin, request };
     const response = spec.send?.(sent, initial.name) ?? send(action, sent);
     carry_out(response, spec, params(), signal).catch((error) => {
       if (error instanceof Unconfirmed && !signal.aborted && !("confirm" in sent)) return ask_for_name(error.message, initial);
       complain(signal)(error);
+      if (!(error instanceof Conflict && spec.has_plan) || signal.aborted || confirm.hidden) return;
+      request = new_request_id();
+      void preview();
     });
   };
   put("outcome", "Loading…");

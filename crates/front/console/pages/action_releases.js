@@ -3,12 +3,10 @@
 
 import { button, define, progress_button, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
-import { fetch_diff } from "./action_state.js";
 import { abbreviate, address, bad, duration, make, quiet } from "./base.js";
 
 /**
- * `newest_release`: the number to which a rollback is pinned.
- * @typedef {import("./parts.js").Application & {newest_release?: number | null}} Application
+ * @typedef {import("./parts.js").Application} Application
  * @typedef {import("./action_state.js").ApplicationState} ApplicationState
  * @typedef {import("./action_state.js").Difference} Difference
  */
@@ -30,15 +28,14 @@ function describe_values(old, next) {
 /**
  * Describes a difference in one line, such as "shop-web: variable MODE slow → fast".
  * @param {Difference} difference
- * @param {string} of_secret the words for a secret that has another value
  */
-export function describe_difference({ setting, old, new: next }, of_secret = "changed") {
+function describe_difference({ setting, old, new: next }) {
   const verb = old === null || old === "absent" ? "added" : next === null || next === "absent" ? "removed" : "changed";
   const [subject, path] = setting.split(": ");
   if (!path) return `${subject} ${verb}`;
   if (path.startsWith("env.")) return `${subject}: variable ${path.slice("env.".length)} ${describe_values(old, next)}`;
   const [, mount, kind] = path.match(/\.mounts\.(.*)\.source\.(file|content)\./i) ?? [];
-  if (kind?.toLowerCase() === "file") return `${subject}: secret ${mount} ${verb === "changed" ? of_secret : verb}`;
+  if (kind?.toLowerCase() === "file") return `${subject}: secret ${mount} ${verb}`;
   if (mount) return `${subject}: file ${mount} ${verb}`;
   if (path.endsWith("_ms")) return `${subject}: ${setting_name(path)} ${[old, next].map((ms) => (ms === null ? "default" : duration(Number(ms)))).join(" → ")}`;
   const [from, to] = [old, next].map((value) => abbreviate(value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value)));
@@ -46,22 +43,20 @@ export function describe_difference({ setting, old, new: next }, of_secret = "ch
 }
 
 /**
- * Lists differences, beginning with a warning of migrated data, and those that widen access.
+ * Lists differences, beginning with those that widen access.
  * @param {Difference[]} differences
- * @param {string} [of_secret]
  */
-export function draw_diff(differences, of_secret) {
+export function draw_diff(differences) {
   if (!differences.length) return quiet("No setting differs.");
 
-  const notes = differences.flatMap((difference) => difference.notes ?? [{ text: describe_difference(difference, of_secret), widens: false }]);
-  const of_data = differences.find(({ setting }) => setting === "data")?.notes?.[0];
-  const warnings = notes.filter((note) => note.widens || note === of_data).map((note) => bad(note.text));
-  const others = new Set(notes.filter((note) => !note.widens && note !== of_data).map((note) => note.text));
+  const notes = differences.flatMap((difference) => difference.notes ?? [{ text: describe_difference(difference), widens: false }]);
+  const warnings = notes.filter((note) => note.widens).map((note) => bad(note.text));
+  const others = new Set(notes.filter((note) => !note.widens).map((note) => note.text));
   return make("ul.steps", ...[...warnings, ...others].map((line) => make("li", line)));
 }
 
-/** Splits `NAME:NUMBER,…`. @param {string} steps */
-const goals_of = (steps) => steps.split(",").map((step) => ({ name: step.replace(/:\d+$/, ""), number: step.replace(/.*:/, "") }));
+/** Names an application as `-p` does. A service without one has its releases under "service NAME". @param {string} name */
+const project_of = (name) => name.replace(/^service /, "default/");
 
 /** The pages of an incident, a service and a job show the recovery themselves. @param {import("./action_dialog.js").Params} params */
 const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(location.hash) ? location.hash.replace(/\?.*/, "") : address("applications", application));
@@ -70,19 +65,21 @@ const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(l
 const ROLLBACK = {
   label: "Roll back",
   question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
-  effect: `Its services, schedules and routes return to that release. Secrets keep their values. Routes keep their restrictions, and changes by hand. Removed hosts and closed ports return only if you run the command with --widen-access. ${DATA_STAYS}`,
-  commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
-  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number), true), "keeps its current value"),
+  effect: DATA_STAYS,
+  has_plan: true,
+  commands({ name }) {
+    const [application = "", to] = name.split(":");
+    return [["rollback", "-p", application, ...(to ? ["--to", to] : [])]];
+  },
   destination,
 };
 
 define({
-  rollback: {
-    label: "Roll back",
-    question: ({ name }) => `Roll back ${goals_of(name).map((goal) => `${goal.name} to version ${goal.number}`).join(", and ")}?`,
-    effect: `The earlier version is rolled out one instance at a time. Ports that have been closed since stay closed. ${DATA_STAYS}`,
-    commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", target_of({ ...params, name }), "--to", number]),
-    destination,
+  revert: {
+    ...ROLLBACK,
+    question: ({ name, release, version }) => `Roll back ${name} to ${release ? `release ${release}` : `v${version}`}?`,
+    effect: `Other services stay as they are. ${DATA_STAYS}`,
+    commands: (params) => [["rollback", target_of(params), "--to", params["release"] ? `r${params["release"]}` : `v${params["version"]}`]],
   },
   "rollback-release": ROLLBACK,
   // A rollback replaces the running release, so one request does both.
@@ -96,31 +93,38 @@ define({
   "cancel-release": {
     label: "Cancel release",
     question: ({ name, seen }) => `Cancel release ${seen} of ${name}?`,
-    effect: "Nothing is rolled back. Services whose update has begun still get the new version, and visitors see it. The others keep their version.",
+    effect: "Nothing is rolled back. Services whose update has begun still get this release, and visitors see it. The others stay as they are.",
     is_dangerous: true,
-    commands: ({ name }) => [["release", "cancel", "-p", name]],
+    commands: ({ name }) => [["release", "cancel", "-p", project_of(name)]],
   },
 });
 
 /**
- * Undoes the last change of the application, or the last version of one part. After a rollback, there is no such button.
+ * Returns one service to an earlier state.
+ * @param {string} application
+ * @param {{job: string, release: number | null, version: number}} goal
+ * @param {string} [label]
+ */
+export const revert_button = (application, { job, release, version }, label) =>
+  button("revert", job, release ? { application, release: String(release) } : { application, version: String(version) }, label);
+
+/**
+ * Undoes the last change of the application, or of one part. After a rollback, there is no such button.
  * @param {Application} application
  * @param {import("./parts.js").Part} [part]
  */
-export function rollback_button({ name, parts, rollback, rollback_release, newest_release }, part) {
-  if (!part && rollback_release) return button("rollback-release", `${name}:${rollback_release}`, { application: name, seen: String(newest_release) });
-  if (part) return part.previous_version ? version_button(name, part, part.previous_version) : "";
-  const seen = rollback.map(([job]) => parts.find((one) => one.job === job)?.version).join(",");
-  return rollback.length ? button("rollback", rollback.map((step) => step.join(":")).join(","), { application: name, seen }) : "";
-}
+export function rollback_button({ name, releases, rollback, rollback_release }, part) {
+  if (!part && rollback_release) return button("rollback-release", `${name}:${rollback_release}`, { application: name });
+  if (!part) return rollback.length && name !== "default" ? button("rollback-release", name, { application: name }) : "";
 
-/**
- * Returns one service to a version that the user has chosen.
- * @param {string} application
- * @param {import("./parts.js").Part} part
- * @param {number} version
- */
-export const version_button = (application, part, version) => button("rollback", `${part.job}:${version}`, { application, seen: String(part.version) }, `Roll back to v${version}`);
+  const { job, release, previous_release, previous_version } = part;
+  if (!previous_version) return "";
+  if (!release || previous_release !== release) return revert_button(name, { job, release: previous_release, version: previous_version });
+
+  // The last change was a restart, which stays within its release.
+  const goal = releases.find((kept) => kept.job === job && kept.state === "earlier" && kept.release !== release);
+  return goal ? revert_button(name, goal) : "";
+}
 
 /**
  * Returns the application to a release that the user has chosen, if that has succeeded and is not the newest.
@@ -128,8 +132,8 @@ export const version_button = (application, part, version) => button("rollback",
  * @param {import("./action_state.js").StoredRelease} release
  */
 export function release_button({ name, releases }, { number, state }) {
-  const seen = releases?.[0]?.number;
-  return state === "succeeded" && number !== seen ? button("rollback-release", `${name}:${number}`, { application: name, seen: String(seen) }, `Roll back to ${number}`) : "";
+  const is_offered = state === "succeeded" && number !== releases?.[0]?.number;
+  return is_offered ? button("rollback-release", `${name}:${number}`, { application: name }, `Roll back to ${number}`) : "";
 }
 
 /**
@@ -137,16 +141,16 @@ export function release_button({ name, releases }, { number, state }) {
  * @param {Application} application
  * @param {ApplicationState} state
  */
-export function cancel_buttons({ name, rollback_release, newest_release }, { releases }) {
+export function cancel_buttons({ name, rollback_release, newest_release }, { released_as, releases }) {
   if (releases?.[0]?.state !== "running") return [];
   const params = { application: name, seen: String(releases[0].number) };
   const undo = rollback_release && newest_release === releases[0].number ? button("undo-release", `${name}:${rollback_release}`, params) : "";
   if (undo) undo.classList.add("primary");
-  return [undo, button("cancel-release", name, params, undo ? "Cancel only" : undefined)];
+  return [undo, button("cancel-release", released_as, params, undo ? "Cancel only" : undefined)];
 }
 
 /** Shows the progress of the newest release, while it runs. @param {ApplicationState} state */
-export function follow_button({ name, releases, progress }) {
+export function follow_button({ released_as: name, releases, progress }) {
   const release = String(releases?.[0]?.number);
-  return releases && progress?.state === "running" ? progress_button(`Release ${release} of ${name}`, { name, release }, ["release", "follow", "-p", name]) : "";
+  return releases && progress?.state === "running" ? progress_button(`Release ${release} of ${name}`, { name, release }, ["release", "follow", "-p", project_of(name)]) : "";
 }

@@ -5,7 +5,7 @@ import { button, define, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
 import { error_message } from "./api.js";
 
-const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again, unless the application is an environment.";
+const NEW_RELEASE = "This makes a release. The next deployment of a Compose file applies that file's variables again, unless the application is an environment.";
 
 /** @type {(key: string | undefined, pattern: string, title: string) => import("./action_dialog.js").Input[]} */
 const name_input = (key, pattern, title) => (key ? [] : [["key", "Name", { required: "", pattern, title }]]);
@@ -37,6 +37,7 @@ define({
     label: "Set variable",
     question: ({ name, key }) => `Set ${key ?? "a variable"} of ${name}?`,
     effect: NEW_RELEASE,
+    has_plan: true,
     // The field of a hidden value starts empty, and so does that of a name that may exist. Confirming it so must not blank the variable.
     inputs: ({ key, value }) => [...name_input(key, "[^=\\s]+", "A name without spaces or ="), ["value", "Value", { rows: "2", ...(value ? {} : { required: "" }) }]],
     commands: (params) => [["env", target_of(params), `${params["key"] || "NAME"}=${params["value"] ?? ""}`]],
@@ -45,6 +46,7 @@ define({
     label: "Remove",
     question: ({ name, key }) => `Remove the variable ${key} of ${name}?`,
     effect: NEW_RELEASE,
+    has_plan: true,
     commands: (params) => [["env", target_of(params), "--unset", params["key"] ?? ""]],
   },
   "set-secret": {
@@ -74,11 +76,11 @@ define({
  */
 export function set_variable_button(application, job, key, shown = "") {
   const value = /\(hidden[:)]|\*\*\*/.test(shown) ? "" : shown;
-  return application === "default" ? "" : button("set-variable", job, key ? { application, key, value } : { application }, key ? "Change" : "Add variable");
+  return button("set-variable", job, key ? { application, key, value } : { application }, key ? "Change" : "Add variable");
 }
 
 /** @type {(application: string, job: string, key: string) => HTMLElement | ""} */
-export const unset_variable_button = (application, job, key) => application === "default" ? "" : button("unset-variable", job, { application, key });
+export const unset_variable_button = (application, job, key) => button("unset-variable", job, { application, key });
 
 /**
  * Changes a secret, or without `key` adds one.

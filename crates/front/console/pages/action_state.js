@@ -11,11 +11,11 @@ import { cached, fetch_json } from "./api.js";
  */
 
 /**
- * `kind`: such as "deployment", "rollback to 3" or "variables of shop-web".
+ * `kind`: such as "deployment", "rollback to 3" or "variables of shop-web". `rollback.job` is null for a whole application.
  * @typedef {"running" | "finishing" | "succeeded" | "failed" | "cancelled" | "superseded"} RunState
  * @typedef {{result: "worse" | "no_worse" | "too_little_traffic", label: string, compared_with: number, evidence: string[]}} Verdict
  * @typedef {{number: number, kind: string, state: RunState, error: string, user: string | null, at_ms: number,
- *   commit: string | null, verdict?: Verdict | null}} StoredRelease
+ *   rollback: {to: number | null, job: string | null} | null, commit: string | null, verdict?: Verdict | null}} StoredRelease
  */
 
 /**
@@ -42,8 +42,8 @@ import { cached, fetch_json } from "./api.js";
  * The response of `/synod/applications/state`. A list is null if it cannot or may not be read, and `unknown` then has the reason
  * under the list's name. Releases come newest first, and operations oldest first. `progress`: of the newest release.
  * `operation`: the last start, stop or restart. `has_backups`: whether this node has a target for backups.
- * Stopped services are among the `parts` of `/synod/applications`.
- * @typedef {{name: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
+ * `released_as`: the name under which the releases are kept. Stopped services are among the `parts` of `/synod/applications`.
+ * @typedef {{name: string, released_as: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
  *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[], values?: string[]}[],
  *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean, backup_max_age_s: number,
  *   operations: import("./operations.js").Operation[] | null}} ApplicationState
@@ -63,25 +63,16 @@ const DIFF_REFRESH_MS = 60_000;
 
 /**
  * @param {string} name
- * @returns {Promise<ApplicationState>}
+ * @param {string} [job] a service without an application, which has releases of its own
+ * @returns {{value?: ApplicationState, why?: string}}
  */
-export const fetch_state = (name) => fetch_json(`/synod/applications/state?${new URLSearchParams({ name })}`);
+export const state_of = (name, job = "") => cached(`state of ${name} ${job}`, REFRESH_MS, () => fetch_json(`/synod/applications/state?${new URLSearchParams({ name, job })}`));
 
-/** @param {string} name */
-export const state_of = (name) => cached(`state of ${name}`, REFRESH_MS, () => fetch_state(name));
-
-/**
- * Compares two releases of an application.
- * @param {string} name
- * @param {number} from
- * @param {number} to
- * @param {boolean} rollback whether to describe the routes by what a rollback to `to` would do to them
- * @returns {Promise<Difference[]>}
- */
-export const fetch_diff = (name, from, to, rollback = false) => fetch_json(`/synod/applications/diff?${new URLSearchParams({ name, from: String(from), to: String(to), rollback: String(rollback) })}`);
-
-/** @type {(name: string, from: number, to: number) => {value?: Difference[], why?: string}} */
-export const diff_of = (name, from, to) => cached(`diff ${name} ${from} ${to}`, DIFF_REFRESH_MS, () => fetch_diff(name, from, to));
+/** Compares two releases of an application. @type {(name: string, from: number, to: number) => {value?: Difference[], why?: string}} */
+export function diff_of(name, from, to) {
+  const query = new URLSearchParams({ name, from: String(from), to: String(to) });
+  return cached(`diff ${query}`, DIFF_REFRESH_MS, () => fetch_json(`/synod/applications/diff?${query}`));
+}
 
 /** @returns {{value?: ErrorRecord[], why?: string}} */
 export const error_records = () => cached("error records", REFRESH_MS, () => fetch_json("/synod/error-records"));

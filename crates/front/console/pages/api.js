@@ -78,6 +78,8 @@ export async function log_in() {
 
 /** The refusal to change a protected environment without a confirmation. */
 export class Unconfirmed extends Error {}
+/** The refusal of a request that does not fit the state of the cluster. */
+export class Conflict extends Error {}
 
 /**
  * Returns the response body, or throws with the node's error message.
@@ -99,7 +101,7 @@ export async function fetch_text(path, how = {}) {
     // The body is plain text.
   }
   if (response.status === 428) throw new Unconfirmed(why);
-  throw new Error(`${why} (HTTP status ${response.status})`);
+  throw new (response.status === 409 ? Conflict : Error)(`${why} (HTTP status ${response.status})`);
 }
 
 /**

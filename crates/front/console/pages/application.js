@@ -9,7 +9,7 @@ import { errors_tab, latest_errors } from "./errors.js";
 import { UNITS, charts } from "./graph.js";
 import { incident_notices } from "./incident.js";
 import { timeline_tab } from "./incidents.js";
-import { fetch_application, kind_of, runs_table, short_name } from "./parts.js";
+import { fetch_application, kind_of, release_label, runs_table, short_name } from "./parts.js";
 import { remedy_sections } from "./remedies.js";
 import { application_health, health_label, is_service, lasting_parts, part_health } from "./service_health.js";
 import { data_tab } from "./tab_data.js";
@@ -32,7 +32,7 @@ export const part_link = ({ name }, part) => link_to(is_service(part) ? "service
 /** @type {(application: Application, part: Part) => HTMLElement} */
 function part_row(application, part) {
   const { rate, p99 } = requests_of(part.job);
-  const facts = [kind_of(part), part.version && `v${part.version}`, rate && `${UNITS.count(+rate.toFixed(1))}/s`, p99 && `p99 ${UNITS.seconds(p99)}`, part.next_ms && `next at ${format_time(part.next_ms)}`];
+  const facts = [kind_of(part), part.version && release_label(part), rate && `${UNITS.count(+rate.toFixed(1))}/s`, p99 && `p99 ${UNITS.seconds(p99)}`, part.next_ms && `next at ${format_time(part.next_ms)}`];
   const name = make("span", part_link(application, part), " ", make("span.sure", facts.filter(Boolean).join(" · ")));
   const button = start_button(application, part) || (part.kind === "schedule" ? run_button(application, part) : scale_button(application, part));
   return row(name, [health_label(part_health(application, part)), part.unhealthy ?? ""], button);

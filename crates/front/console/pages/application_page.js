@@ -9,7 +9,7 @@ import { link_to, make, make_with, quiet, title, warn } from "./base.js";
 import { stops_section } from "./history.js";
 import { logs } from "./logs.js";
 import { is_unfinished, operation_name } from "./operations.js";
-import { short_name, tabs } from "./parts.js";
+import { release_label, short_name, tabs } from "./parts.js";
 
 /**
  * What a page is about: an application, or with `part` one of its services. `why`: the reason why `state` is missing.
@@ -21,7 +21,7 @@ import { short_name, tabs } from "./parts.js";
 
 /** @type {(route: Scope["route"], application: Scope["application"], part?: Scope["part"]) => Scope} */
 export function scope_of(route, application, part) {
-  const { value: state, why } = state_of(application.name);
+  const { value: state, why } = state_of(application.name, application.name === "default" ? part?.job : "");
   return { route, application, part, state, why };
 }
 
@@ -67,20 +67,18 @@ export function progress_section(scope) {
   }
   // A release describes its own updates.
   const updated = work.length ? [] : application.parts.filter((part) => part.is_deploying && part.state !== "stopped" && includes(scope, part.job));
-  work.push(...updated.map(({ job, version, healthy, wanted }) => row(`In progress: version ${version} of ${short_name(application.name, job)}`, [`${healthy} of ${wanted} healthy`])));
+  work.push(...updated.map((part) => row(`In progress: ${short_name(application.name, part.job)} is getting ${release_label(part)}`, [`${part.healthy} of ${part.wanted} healthy`])));
   work.push(...(state?.operations ?? []).filter(is_unfinished).map((one) => row(`In progress: ${operation_name(one)}`, [one.status.state], operation_button(one))));
   return work.length ? make("section.notice.in-progress", rows(work)) : "";
 }
 
 /** Says what runs after a cancellation, when no release is current. @param {Scope} scope */
-function cancelled_section({ application, state }) {
+function cancelled_section(scope) {
+  const { application, state } = scope;
   const newest = state?.releases?.[0];
   if (newest?.state !== "cancelled") return "";
-  const running = application.releases.filter((one) => ["current", "deploying"].includes(one.state));
-  const lines = running.map(({ job, version, at_ms, state: standing }) => {
-    const age = (at_ms ?? 0) >= newest.at_ms ? "new since that release began" : "from before it";
-    return `${short_name(application.name, job)} ${standing === "current" ? "runs" : "is getting"} version ${version}, ${age}`;
-  });
+  const running = application.releases.filter((kept) => ["current", "deploying"].includes(kept.state) && includes(scope, kept.job));
+  const lines = running.map((kept) => `${short_name(application.name, kept.job)} ${kept.state === "current" ? "runs" : "is getting"} ${release_label(kept)}`);
   return lines.length ? make("section.notice", rows([row(warn(`Release ${newest.number} was cancelled`), lines)])) : "";
 }
 

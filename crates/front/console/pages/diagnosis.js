@@ -138,7 +138,8 @@ export function release_marks(route) {
     const [now, before] = change.what.split("(before: ").map((part) => /: (?:version|release) ([^,()]+)|^(?:version|release) ([^,()]+)/.exec(part)?.slice(1).join("").trim());
     // While a registered service is updated, its instances have two releases.
     const is_release = change.kind === kind && now && now !== before && !now.includes(" and ");
-    return is_release ? [{ at_ms: change.at_ms, label: /^\d+$/.test(now) ? `v${now}` : now, words: change.what }] : [];
+    const prefix = change.what.split("(before: ")[0]?.includes(`release ${now}`) ? "release " : "v";
+    return is_release ? [{ at_ms: change.at_ms, label: /^\d+$/.test(now) ? prefix + now : now, words: change.what }] : [];
   });
 }
 

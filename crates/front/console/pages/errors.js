@@ -7,8 +7,7 @@ import { cached, fetch_json } from "./api.js";
 import { heading, link_to_tab, row } from "./application_page.js";
 import { format_time, link_to, make, plural, quiet, section } from "./base.js";
 import { draw_warnings, link_to_line, period_of, query_of } from "./log_lines.js";
-import { short_name } from "./parts.js";
-import { release_of } from "./tab_releases.js";
+import { label_in, release_label, short_name } from "./parts.js";
 
 /**
  * @typedef {import("./application_page.js").Scope} Scope
@@ -34,11 +33,10 @@ const record_of = ({ job, id }) => error_records().value?.find((one) => one.serv
 /** @param {Group} group */
 export const is_ignored = (group) => record_of(group)?.state === "ignored";
 
-/** Says when an error occurred, and in which version and release. @type {(scope: Scope, job: string, at_ms: number, number: number | null) => string} */
+/** Says when an error occurred, and in which release. @type {(scope: Scope, job: string, at_ms: number, number: number | null) => string} */
 function occurrence(scope, job, at_ms, number) {
-  const version = scope.application.releases.find((one) => one.job === job && one.version === number);
-  const release = version && release_of(scope, version);
-  return `${number ? `in version ${number} ` : ""}${release ? `(release ${release.number}) ` : ""}at ${format_time(at_ms)}`;
+  const label = label_in(scope.application, job, number);
+  return `${label && `in ${label} `}at ${format_time(at_ms)}`;
 }
 
 /** @type {(scope: Scope, group: Group) => HTMLElement} */
@@ -46,12 +44,13 @@ function error_row(scope, group) {
   const { job, count, first_ms, last_ms, first_version, last_version, is_new, line, message, location } = group;
   const { name, parts } = scope.application;
   const part = parts.find((one) => one.job === job);
-  const is_past = part && last_version && !part.is_deploying && ![first_version, last_version].includes(part.version);
+  const labels = [first_version, last_version].map((version) => label_in(scope.application, job, version));
+  const is_past = part && last_version && !part.is_deploying && !labels.includes(release_label(part));
   const where = [plural(count, "time"), !scope.part && short_name(name, job), location];
   const when = [
     `first ${occurrence(scope, job, first_ms, first_version)}`,
-    last_ms > first_ms && `last ${occurrence(scope, job, last_ms, last_version === first_version ? null : last_version)}`,
-    is_past && `version ${part.version} runs now`,
+    last_ms > first_ms && `last ${occurrence(scope, job, last_ms, labels[0] === labels[1] ? null : last_version)}`,
+    is_past && `${release_label(part)} runs now`,
   ];
   const head = make("span", is_new && !is_past && !is_ignored(group) ? make("span.badge", "new") : "", link_to_line(message, line));
   return row(head, [where, when].map((facts) => facts.filter(Boolean).join(" · ")), ignore_button(name, record_of(group)));

@@ -12,9 +12,9 @@ import { abbreviate, definitions, duration, format_time, link_to, make, make_wit
 import { error_list, find_errors, is_ignored } from "./errors.js";
 import { draw_entry, history_of } from "./history.js";
 import { draw_warnings, fetch_lines, logs_during, parse_run, position_of } from "./log_lines.js";
-import { fetch_application, short_name, tiles } from "./parts.js";
+import { fetch_application, release_label, short_name, tiles } from "./parts.js";
 import { concerns, incident_recovery, is_open, is_service, label, open_incidents, pill } from "./service_health.js";
-import { release_of, release_row, version_row, versions_of } from "./tab_releases.js";
+import { capitalized, release_row, stored_release, version_row, versions_of } from "./tab_releases.js";
 
 /**
  * @typedef {import("./action_state.js").Incident} Incident
@@ -47,7 +47,7 @@ export function incident_status(incident, application) {
   const lasted = duration((until_ms ?? Date.now()) - since_ms);
   const ended = `ended at ${format_time(until_ms ?? since_ms)}, after ${lasted}`;
   if (state === "resolved" && ending === "recovered") return { word: "Resolved", detail: ended, state: "good" };
-  if (state === "event") return { word: "Event", detail: `${incident.cause === "failed release" ? "the version that failed was deployed" : "happened"} at ${format_time(since_ms)}` };
+  if (state === "event") return { word: "Event", detail: `${incident.cause === "failed release" ? "the release that failed was deployed" : "happened"} at ${format_time(since_ms)}` };
   if (!is_open(incident)) return { word: "Closed", detail: [state_note.replace(/^closed: /, ""), ended].filter(Boolean).join("; "), state: state === "lapsed" ? "warn" : undefined };
   const evidence = application && incident_recovery(application, incident);
   if (!evidence && state !== "open") return { word: "Still open", detail: state_note, state: "warn" };
@@ -96,7 +96,7 @@ function rollback_offer(scope, incident) {
   const version = versions_of(scope).find(({ job }) => concerns(incident, job));
   const part = application.parts.find(({ job }) => job === version?.job);
   if (!version || !part || !preceded(incident, version.at_ms)) return undefined;
-  return offer(`Version ${version.version} of ${short_name(application.name, part.job)}`, version.at_ms, rollback_button(application, part));
+  return offer(`${capitalized(release_label(version))} of ${short_name(application.name, part.job)}`, version.at_ms, rollback_button(application, part));
 }
 
 /** @type {(incident: Incident, scope?: Scope) => HTMLElement} */
@@ -142,7 +142,7 @@ function exception_section(incident, scope) {
 function changes_section(incident, scope) {
   const is_near = (/** @type {{at_ms: number | null}} */ { at_ms }) => at_ms !== null && at_ms >= incident.since_ms - SUSPECT_MS && at_ms <= (incident.until_ms ?? Infinity);
   const releases = (scope.state?.releases ?? []).filter(is_near).map((one) => ({ at_ms: one.at_ms, draw: () => release_row(scope, one, true) }));
-  const versions = versions_of(scope).filter((one) => is_near(one) && concerns(incident, one.job) && !release_of(scope, one));
+  const versions = versions_of(scope).filter((one) => is_near(one) && concerns(incident, one.job) && !stored_release(scope, one));
   const all = [...releases, ...versions.map((one) => ({ at_ms: one.at_ms ?? 0, draw: () => version_row(scope, one) }))].sort((a, b) => b.at_ms - a.at_ms);
   const shown = [...all.filter(({ at_ms }) => at_ms > incident.since_ms).slice(0, CHANGES_SHOWN), ...all.filter(({ at_ms }) => at_ms <= incident.since_ms).slice(0, 1)];
 

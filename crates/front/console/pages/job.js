@@ -8,7 +8,7 @@ import { fetch_json } from "./api.js";
 import { PAGE_SIZE, bad, comma_list, definitions, duration, format_time, good, link_to, make, paginate, section, table, title, warn } from "./base.js";
 import { latest_errors } from "./errors.js";
 import { latest_output, logs_during } from "./log_lines.js";
-import { part_state, runs_table } from "./parts.js";
+import { application_of, label_in, part_state, runs_table } from "./parts.js";
 
 /**
  * @typedef {{before?: {node: string, at_ms: number, words: string}[], healthy_ms?: number, unwell?: string,
@@ -52,6 +52,7 @@ function health(task) {
 /** @param {Detail} found */
 export function about_job({ job, rollout, submitted_ms, open_requests }) {
   const { scaling } = job;
+  const label = (/** @type {number} */ version) => label_in(application_of({ job: job.name }).value, job.name, version);
   const load = open_requests === undefined ? "no balancer reports its load" : `${Math.round(open_requests)} requests in flight`;
   const size = scaling
     ? `${job.count} (autoscaling from ${scaling.min} to ${scaling.max}): ${load}; target per instance: ${scaling.requests}`
@@ -60,8 +61,8 @@ export function about_job({ job, rollout, submitted_ms, open_requests }) {
     ["Command", program(job)],
     ["Schedule", job.schedule ? make("code", `${job.schedule.cron} ${job.schedule.time_zone ?? ""}`.trim()) : ""],
     [job.stays ? "Instances" : "Tasks", size],
-    ["Version", rollout?.version ? `${rollout.version}${rollout.open ? ", which is being rolled out" : ""}` : ""],
-    ["Rolled back", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
+    ["Runs", rollout?.version ? `${label(rollout.version)}${rollout.open ? ", which is being rolled out" : ""}` : ""],
+    ["Failed", rollout?.failed ? bad([label(rollout.failed.version), rollout.failed.why].filter(Boolean).join(": ")) : ""],
     ["Queue", job.queue ?? ""],
     ["Since", format_time(submitted_ms)],
   ]);

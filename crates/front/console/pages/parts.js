@@ -10,13 +10,14 @@ import { requests_of, with_requests } from "./traffic.js";
 /**
  * @typedef {{job: string, run: string | null, state: string, started_ms: number | null, ended_ms: number | null, outcome: string}} Run
  * @typedef {{job: string, kind: string, state: string, wanted: number, healthy: number, unhealthy: string | null, version: number,
- *   is_deploying: boolean, previous_version: number | null, crash: {at_ms: number, outcome: string, in_a_row: number} | null,
+ *   release: number | null, is_deploying: boolean, previous_version: number | null, previous_release: number | null,
+ *   crash: {at_ms: number, outcome: string, in_a_row: number} | null,
  *   cron: string | null, next_ms: number | null, runs: Run[], is_stale: boolean}} Part
- * @typedef {{job: string, version: number, state: string, image: string | null, changes: string[], error: string | null,
+ * @typedef {{job: string, version: number, release: number | null, state: string, image: string | null, changes: string[], error: string | null,
  *   user: string | null, at_ms: number | null}} Release
  * @typedef {{name: string, node: string, is_node_up: boolean, jobs: string[], bytes: number | null, limit: number | null}} Volume
  * @typedef {{name: string, parts: Part[], rollback: [string, number][], rollback_release: number | null, releases: Release[],
- *   volumes: Volume[], routes: [string, string][], is_in_maintenance?: boolean, environment?: Environment | null}} Application
+ *   newest_release: number | null, has_drifted: boolean, volumes: Volume[], routes: [string, string][], is_in_maintenance?: boolean, environment?: Environment | null}} Application
  * @typedef {{project: string, name: string, is_protected: boolean, expires_after_ms: number | null, deployed_ms: number}} Environment
  */
 
@@ -46,6 +47,23 @@ export const application_of = (which) => cached(`application of ${which.job}`, R
  */
 export const short_name = (application, job) => (application && job.startsWith(`${application}-`) ? job.slice(application.length + 1) : job);
 
+/** Names the state of a service. Only one from before Synod 0.6 has no release. @param {{release: number | null, version: number}} state */
+export const release_label = ({ release, version }) => (release ? `release ${release}` : `v${version}`);
+
+/** Names the state that has a service's `version`, if its application remembers it. @type {(application: Application | undefined, job: string, version: number | null) => string} */
+export function label_in(application, job, version) {
+  const kept = application?.releases.find((release) => release.job === job && release.version === version);
+  return kept ? release_label(kept) : "";
+}
+
+/** Names what a registered instance runs. A program that Synod does not deploy has its own words for that. @type {(service: string, version?: string) => string} */
+export function instance_label(service, version = "") {
+  const { value, why } = all_applications();
+  const part = value?.flatMap(({ parts }) => parts).find(({ job }) => job === service);
+  if (!part) return value || why ? version : "";
+  return String(part.version) === version ? release_label(part) : label_in(application_of({ job: service }).value, service, Number(version));
+}
+
 /** A container needs to declare no port to be called. @param {Part} part */
 export const kind_of = ({ job, kind }) => (kind === "worker" && requests_of(job).rate ? "service" : kind);
 
@@ -59,11 +77,11 @@ function run_state({ state, outcome }) {
 }
 
 /** The state of a service or a worker, by its instances alone. @param {Part} part */
-function instances_state({ kind, wanted, healthy, crash, is_deploying, version }) {
+function instances_state({ kind, wanted, healthy, crash, is_deploying, release, version }) {
   const count = `${healthy} of ${wanted} ${kind === "worker" ? "running" : "healthy"}`;
   const ago_ms = crash ? Date.now() - crash.at_ms : Infinity;
   if (crash && crash.in_a_row >= CRASHES_MIN && ago_ms < CRASH_LOOP_MS) return bad(`keeps crashing: ${crash.outcome}`);
-  const words = [count, is_deploying && `deploying version ${version}`, ago_ms < CRASH_SHOWN_MS && `crashed ${duration(ago_ms)} ago`].filter(Boolean).join(", ");
+  const words = [count, is_deploying && `deploying ${release_label({ release, version })}`, ago_ms < CRASH_SHOWN_MS && `crashed ${duration(ago_ms)} ago`].filter(Boolean).join(", ");
   return (healthy === wanted && ago_ms >= CRASH_SHOWN_MS ? good : healthy || is_deploying ? warn : bad)(words);
 }
 

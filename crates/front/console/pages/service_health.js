@@ -5,7 +5,7 @@ import { cached, fetch_json } from "./api.js";
 import { bad, format_time, good, make, warn } from "./base.js";
 import { SERVICE_CAUSES, current_diagnosis } from "./diagnosis.js";
 import { series } from "./graph.js";
-import { part_state, short_name, trouble_of } from "./parts.js";
+import { part_state, release_label, short_name, trouble_of } from "./parts.js";
 import { current_traffic, requests_of } from "./traffic.js";
 
 /**
@@ -36,7 +36,7 @@ const REFRESH_MS = 2000;
 const [EVIDENCE_S, STEP_S] = [600, 2];
 /** The least time of successes that counts as a recovery, and the number of failures whose pauses it must exceed. */
 const [QUIET_MIN_S, FAILURES_COMPARED] = [4, 5];
-/** The causes that healthy instances of another version disprove. */
+/** The causes that healthy instances of another release disprove. */
 const INSTANCE_CAUSES = ["crash loop", "service down"];
 
 /** @param {Incident} incident */
@@ -81,7 +81,7 @@ async function load_failures(job) {
  * @param {Incident} [incident]
  */
 function recovery_of({ releases }, part, incident) {
-  const { job, healthy, wanted, version, crash } = part;
+  const { job, healthy, wanted, crash } = part;
   const { cause = "", since_ms = 0 } = incident ?? {};
   const shows_in_requests = !cause || ([...SERVICE_CAUSES, ...INSTANCE_CAUSES].includes(cause) && cause !== "release unfinished");
   if (!shows_in_requests || !is_service(part) || part.is_stale || !healthy || healthy < wanted) return "";
@@ -89,7 +89,7 @@ function recovery_of({ releases }, part, incident) {
   if (!value || (crash && crash.at_ms > Math.max(since_ms, value.last_ms))) return "";
   if (value.last_ms > since_ms) return value.have_ended ? `no failed request since ${format_time(value.last_ms)}` : "";
   const is_replaced = releases.some((one) => one.job === job && one.state === "current" && (one.at_ms ?? 0) > since_ms);
-  return INSTANCE_CAUSES.includes(cause) && is_replaced ? `${healthy} of ${wanted} healthy on version ${version}, without a crash` : "";
+  return INSTANCE_CAUSES.includes(cause) && is_replaced ? `${healthy} of ${wanted} healthy on ${release_label(part)}, without a crash` : "";
 }
 
 /**

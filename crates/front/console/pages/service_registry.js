@@ -4,6 +4,7 @@
 import { cached, fetch_json } from "./api.js";
 import { abbreviate, bad, comma_list, definitions, format_time, good, link_to, make, paginate, quiet, section, table, timed_list, title, warn } from "./base.js";
 import { UNITS, lanes } from "./graph.js";
+import { instance_label } from "./parts.js";
 import { error_cell, usage_charts, usage_of } from "./usage.js";
 
 /**
@@ -100,7 +101,7 @@ export function one_instance(route, name, one) {
     ["Service", link_to("services", route.subject)],
     ["Role", !one ? "" : `${one.active ? "active" : "passive"} since ${format_time(Number(one.since_ms ?? 0))}`],
     ["Address", one?.address ?? ""],
-    ["Version", one?.version ?? ""],
+    ["Runs", instance_label(route.subject, one?.version)],
     ["Weight", String(one?.weight ?? "")],
     ["Tags", (one?.tags ?? []).join(", ")],
     ["Needs", links(one?.needs ?? [])],
@@ -136,11 +137,11 @@ export function registry_sections(route, all) {
   const [shown, pages] = paginate(route, all);
   const rows = shown.map((one) => {
     const link = link_to("services", name, one.instance, { instance: one.instance });
-    return [link, health(one), one.active ? "★ active" : "passive", one.version ?? "", one.address ?? "", format_time(Number(one.since_ms ?? 0))];
+    return [link, health(one), one.active ? "★ active" : "passive", instance_label(name, one.version), one.address ?? "", format_time(Number(one.since_ms ?? 0))];
   });
   const [chart = "", results = ""] = checks(route, "");
   return [
-    all.length || needed.length ? section("Registered instances", table(["Instance", "Health", "Role", "Version", "Address", "Since"], rows, "None."), pages, about) : "",
+    all.length || needed.length ? section("Registered instances", table(["Instance", "Health", "Role", "Runs", "Address", "Since"], rows, "None."), pages, about) : "",
     results ? make("div.halves", chart, results) : "",
   ];
 }

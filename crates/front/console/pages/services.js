@@ -5,6 +5,7 @@ import { bad, choice, link_to, make, paginate, plural, quiet, search, section, s
 import { SERVICE_CAUSES, current_diagnosis, incidents_section } from "./diagnosis.js";
 import { UNITS } from "./graph.js";
 import { headline_of } from "./now.js";
+import { instance_label } from "./parts.js";
 import { one_service } from "./service.js";
 import { ERRORS_HIGH, service_map } from "./service_map.js";
 import { all_instances, fails, state, unique } from "./service_registry.js";
@@ -107,9 +108,9 @@ export function list_section(route, all, heading = "") {
     const { name, instances, rate, errors, p99 } = one;
     const failing = instances.find(fails);
     const figures = [rate ? UNITS.count(+rate.toFixed(2)) : "", error_cell(errors), p99 ? UNITS.seconds(p99) : ""];
-    return [link_to("services", name), status(one), ...figures, unique(instances.map(({ version }) => version)).join(", "), failing?.silent || failing?.why || ""];
+    return [link_to("services", name), status(one), ...figures, unique(instances.map(({ version }) => instance_label(name, version))).join(", "), failing?.silent || failing?.why || ""];
   });
-  return section(heading, table(["Service", "State", "Requests/s", "Errors", "p99", "Versions", "Failure"], rows, "No matching services."), pages);
+  return section(heading, table(["Service", "State", "Requests/s", "Errors", "p99", "Runs", "Failure"], rows, "No matching services."), pages);
 }
 
 /**

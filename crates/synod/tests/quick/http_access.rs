@@ -131,6 +131,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/action/stop?name=a", "jobs"),
     ("POST", "/synod/action/restart?name=a", "jobs"),
     ("POST", "/synod/action/scale?name=a", "jobs"),
+    ("POST", "/synod/action/plan/revert?name=a", "jobs"),
     ("POST", "/synod/action/revert?name=a", "jobs"),
     ("POST", "/synod/action/rollback?name=a:1", "jobs"),
     ("POST", "/synod/action/rollback-release?name=a:1", "jobs"),

@@ -77,7 +77,7 @@ def slow_instance_is_obvious(page: Browser) -> None:
     )
     assert colors[0] != colors[1] == colors[2], colors
     page.fill("#range", "300")
-    page.expect(".charts .release", "v2")
+    page.expect(".charts .release", "release 2")
     page.expect("td", "shop → cart")
     page.check_layouts("service-metrics")
 
@@ -95,15 +95,16 @@ def buttons_scale_and_roll_back(page: Browser) -> None:
     page.fill("#inputs [name=count]", "2")
     confirm(page)
     page.expect("[data-tile=Health]", "2 of 2 healthy")
-    page.click("[data-action=rollback]")
-    page.expect("#prompt", "shop to version 1")
+    page.click(".title [data-action=revert]")
+    page.expect("#prompt", "shop to release 1")
+    page.expect(".plan", "shop: update")
     confirm(page)
     page.expect(".logs .entry:last-child", "shop 1.0 is listening")
-    page.expect("[data-tile=Release]", "Version 3")
-    assert not page.texts("[data-action=rollback]"), "the page offers the version that was just undone"
+    page.expect("[data-tile=Release]", "Release 3")
+    assert not page.texts("[data-action=revert]"), "the page offers the release that was just undone"
     page.click("[data-tile=Release]")
-    for version in (1, 2):
-        page.expect(f".releases [data-name='shop:{version}']")
+    for release in (1, 2):
+        page.expect(".releases [data-action=revert]", f"Roll back to {release}")
 
 
 def stopped_service_stays_and_starts(page: Browser) -> None:

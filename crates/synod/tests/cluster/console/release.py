@@ -64,8 +64,8 @@ def set_up() -> None:
     synod("route", "set", "shop.example", "shop-web", ROOT)
     start_load(balancer, "shop-web", 3)
     deploy_other("blog", Path(directory), 1, "--user=bob:bob")
-    deploy("mailer", "--no-port --detach")
-    deploy("thumbnails", "--no-port --detach")
+    deploy("mailer", "--no-port")
+    deploy("thumbnails", "--no-port")
     synod("job", "run", "--name=report", "--application=shop", "--schedule=@every 20s", "--reruns=0", ANN, *PROGRAM, "report")
     deploy("web", "--count=2 --check-path=/up", "2", str(FLAG))
 
@@ -92,23 +92,24 @@ def chat_leads_to_the_exception_and_the_rollback(page: Browser) -> None:
     page.expect(".incident-status", "Ongoing")
     trace = page.expect(".trace", EXCEPTION)
     assert "Traceback" in trace and "in price_of" in trace, trace
-    page.expect(".releases li", "web v2")
+    page.expect(".releases li", "Release 4")
     page.check_layouts("incident")
-    expect_on_first_screen(page, "[data-action=rollback]", ".errors a")
-    page.click("[data-action=rollback]")
-    page.expect("#prompt", "Roll back shop-web to version 1?")
+    expect_on_first_screen(page, "[data-action=rollback-release]", ".errors a")
+    page.click("[data-action=rollback-release]")
+    page.expect("#prompt", "Roll back shop to release 3?")
+    page.expect(".plan", "shop-web: update")
     page.click("#do:enabled")
-    page.expect(".in-progress", "version 3 of web")
+    page.expect(".in-progress", "release 5")
     assert "no failed request since" in page.expect(".incident-status", "Recovering", 90)
     page.expect("#question:not([open])", seconds=60)
     assert [get(balancer, "shop-web") for _ in range(10)] == [200] * 10
-    assert not page.texts("[data-action=rollback]"), "the page offers the bad version"
+    assert not page.texts("[data-action^=rollback], [data-action=revert]"), "the page offers the bad release"
     page.check_layouts("recovering")
     page.expect(".incident-status", "Resolved", 180)
     assert link not in links() and page.run("location.href") == link
     page.open("#services/shop-web?tab=errors")
     error = page.expect(".errors li", EXCEPTION)
-    assert "first in version 2" in error and "in version 3" not in error and not error.startswith("new"), error
+    assert "first in release 4" in error and "in release 5" not in error and not error.startswith("new"), error
 
 
 def expect_on_first_screen(page: Browser, *selectors: str) -> None:
@@ -137,8 +138,8 @@ def look_around(page: Browser) -> None:
     open_tab(page, "errors")
     new = page.expect(".errors li", EXCEPTION)
     old = page.expect(".errors li", "the cache is cold")
-    assert new.startswith("new") and "first in version 2" in new and "storefront.py" in new, new
-    assert not old.startswith("new") and "first in version 1" in old and page.texts(".errors li")[-1] == old, old
+    assert new.startswith("new") and "first in release 4" in new and "storefront.py" in new, new
+    assert not old.startswith("new") and "first in release 1" in old and page.texts(".errors li")[-1] == old, old
     listed = {json.loads(line)["id"] for line in synod("errors", "shop", "-o", "json", ANN).splitlines()}
     assert listed == {group["id"] for group in json.loads(fetch("ann", "/synod/job/errors?application=shop")[1])["errors"]}
     for tab, selector, text in (

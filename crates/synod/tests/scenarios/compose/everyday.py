@@ -180,6 +180,7 @@ def console() -> None:
         press_enter()
         assert page.run("document.activeElement.validity.valueMissing")
         page.call("Input.insertText", text="xyzzy")
+        page.expect(".plan", "env.DB_PASSWORD: changed")
         press_enter()
         wait_for("the new password", lambda: inside("web", "sh", "-c", 'echo "[$DB_PASSWORD]"') == "[xyzzy]\n")
     assert len(objects("release", "list")) == 2

@@ -123,6 +123,17 @@ def submit(action: str, **query: str) -> Any:
     return json.loads(text).get("follow")
 
 
+def plan(action: str, **query: str) -> Any:
+    """Returns the plan of an action, which only those get who may take it."""
+    request = request_for(action, **query)._replace(action=f"plan/{action}")
+    for user in (VIEWER, OTHER):
+        refused(request, 403, "You may not", user)
+    newest = overview()["newest_release"]
+    status, text = fetch(OWNER, request.path, request.body)
+    assert status == 200 and overview()["newest_release"] == newest, (request.path, status, text)
+    return json.loads(text)["plan"]
+
+
 def follow(query: dict[str, str], expected: str = "done") -> list[str]:
     def ended() -> Any:
         progress = read("applications/progress", query)
@@ -206,7 +217,14 @@ def maintenance() -> None:
 
 
 def releases() -> None:
-    act("set-variable")
+    planned = plan("set-variable")
+    [step] = planned["steps"]
+    assert step["job"] == "shop-web" and [line.split(":")[0] for line in step["settings"]] == ["env.MODE"], planned
+    refused(request_for("stop")._replace(action="plan/stop"), 404, "unknown action")
+    act("set-variable", seen=str(planned["seen"]))
+    refused(request_for("unset-variable", seen=str(planned["seen"])), 409, "has moved on")
+    for action in ("unset-variable", "revert", "rollback-release"):
+        assert [step["job"] for step in plan(action)["steps"]] == ["shop-web"], action
     assert shell("web", 'echo "$MODE"') == VALUE
     [variables] = [one for one in state()["variables"] if one["job"] == "shop-web"]
     assert variables["values"][variables["names"].index("MODE")] == "(hidden)", variables

@@ -278,10 +278,10 @@ def assert_bank_runs(password: str, mode: str, key: str = "") -> None:
 
 def replaced_password_stays_replaced() -> None:
     assert deploy_bank("leaked", "one") and deploy_bank("fresh", "two")
-    dialog = call("root", "/synod/applications/diff?name=bank&from=2&to=1&rollback=true")
-    assert "API_KEY keeps its current password" in dialog and "env.API_KEY" not in dialog, dialog
+    assert_clean("the differences", call("root", "/synod/applications/diff?name=bank&from=2&to=1&rollback=true"))
     for said in (in_bank("rollback", "--dry-run"), in_bank("rollback")):
         assert "bank-app: DATABASE_URL keeps its current password" in said, said
+        assert "API_KEY keeps its current password" in said and "env.API_KEY" not in said, said
         assert_clean("the plan", said)
     assert_bank_runs("fresh", "one")
     assert "leaked" not in json.dumps(record("bank-db")["job"])
