@@ -82,6 +82,9 @@ fn subjects_of_operation(request: &OperationRequest) -> Option<Subjects> {
             subjects.is_everything =
                 recovery.volumes && subjects.applications.is_empty() && subjects.jobs.is_empty();
         }
+        Command::VolumeMove(relocation) if request.evacuation.is_none() => {
+            subjects.volumes.extend(relocation.volume.split('/').next().map(str::to_owned));
+        }
         Command::DatabaseUpgrade(_) | Command::DataRollback(_) => {}
         _ => return None,
     }
@@ -192,5 +195,26 @@ impl JobApi {
             Ok(())
         });
         check.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::model::volumes::operations::{Evacuation, OldData, Purpose, VolumeMove};
+
+    #[test]
+    fn move_needs_a_confirmation_unless_it_clears_a_machine() {
+        let command = Command::VolumeMove(VolumeMove {
+            volume: "shop_data/1".into(),
+            node: "n2".into(),
+            health_timeout_s: 1,
+            old_data: OldData::Delete,
+        });
+        let mut request = synod_changes::operation_request(None, command, false);
+        assert_eq!(subjects_of_operation(&request).unwrap().volumes, ["shop_data"]);
+
+        request.evacuation = Some(Evacuation { node: "n1".into(), purpose: Purpose::Drain });
+        assert!(subjects_of_operation(&request).is_none());
     }
 }
