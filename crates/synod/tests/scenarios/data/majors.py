@@ -3,6 +3,8 @@
 ## needs: peers/deb/runc
 ## test: postgres_changes_its_major_version_with_every_row single migrated unattended interrupted
 ##   needs: peers/postgres18-env
+## test: command_upgrades_postgres_where_the_cluster_runs_no_operations in_command
+##   needs: peers/postgres18-env
 ## test: postgres_that_is_lost_after_its_upgrade_loads_the_earlier_dump lost
 ##   needs: peers/postgres18-env
 ## test: replicated_postgres_archives_its_wal_after_a_major_upgrade replicated
@@ -11,6 +13,7 @@
 import json
 import os
 import re
+import sys
 import threading
 import time
 from datetime import datetime, timezone
@@ -151,6 +154,18 @@ class Application:
         assert self.sql("SELECT id FROM later") == "1"
 
 
+def release_states() -> list[str]:
+    releases = map(json.loads, synod("release", "list", "--output=json").splitlines())
+    return [release["state"] for release in sorted(releases, key=lambda release: release["release"])]
+
+
+def kill_after_stop(name: str, job: str, arguments: list[str]) -> None:
+    """Starts an upgrade, and kills its command once the database is being stopped."""
+    command = start(name, SYNOD, *arguments)
+    wait_for("the stop", lambda: f"stopping {job}" in Path(f"{name}.log").read_text(), 180)
+    command.kill()
+
+
 def single() -> None:
     solo = Application("solo", 15)
     synod("backup", "create")
@@ -233,30 +248,21 @@ def unattended() -> None:
     Path("web.yaml").write_text(json.dumps({"services": {"web": WRITER | {"entrypoint": ["sleep", "900"]}}}))
     upgrade = [*mail.deployment(18, HOME), "--override=web.yaml", UPGRADE]
 
-    def states() -> list[str]:
-        releases = map(json.loads, synod("release", "list", "--output=json").splitlines())
-        return [release["state"] for release in sorted(releases, key=lambda release: release["release"])]
-
-    def kill_midway(name: str) -> None:
-        command = start(name, SYNOD, *upgrade)
-        wait_for("the stop", lambda: "stopping mail-db" in Path(f"{name}.log").read_text(), 180)
-        command.kill()
-
     is_planned, plan = attempt(*upgrade, "--dry-run")
-    assert is_planned and "from PostgreSQL 15 to 18" in plan and states() == ["succeeded"], plan
+    assert is_planned and "from PostgreSQL 15 to 18" in plan and release_states() == ["succeeded"], plan
 
-    kill_midway("cancelled")
+    kill_after_stop("cancelled", "mail-db", upgrade)
     synod("release", "cancel")
     wait_for("the operation's end", lambda: "cancelled" in synod("backup", "operations"), 90)
     wait_for("the old version", lambda: mail.sql("SHOW server_version_num").startswith("15"), 90)
     mail.assert_serves(15)
     assert not attempt("job", "exec", "mail-web", "--", "true")[0]
 
-    kill_midway("killed")
+    kill_after_stop("killed", "mail-db", upgrade)
     synod("release", "follow")
     mail.assert_upgraded(18)
     synod("job", "exec", "mail-web", "--", "true", input="")
-    assert states() == ["succeeded", "cancelled", "succeeded"], states()
+    assert release_states() == ["succeeded", "cancelled", "succeeded"], release_states()
     assert "release 3" in synod("history", "db")
 
     synod("rollback")
@@ -343,7 +349,36 @@ def replicated() -> None:
     refused("is not healthy", *shop.deployment(15), UPGRADE)
 
 
+def in_command() -> None:
+    """The cluster has neither a cluster file nor backups, so the release waits for a command."""
+    MACHINES.extend(start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True, has_ids=True))
+    push(POSTGRES, "client", 15)
+    home = Application("home", 15)
+    upgrade = [*home.deployment(18, HOME), UPGRADE]
+
+    home.sql("CREATE VIEW outdated AS SELECT checkpoints_timed FROM pg_stat_bgwriter")
+    refused("checkpoints_timed", *upgrade)
+    home.sql("DROP VIEW outdated")
+
+    kill_after_stop("upgrade", "home-db", upgrade)
+    wait_for("the old version", lambda: home.sql("SHOW server_version_num").startswith("15"), 90)
+    home.assert_serves(15)
+    assert release_states() == ["succeeded", "failed", "running"], release_states()
+
+    synod(*upgrade)
+    home.assert_upgraded(18)
+    assert release_states() == ["succeeded", "failed", "succeeded"], release_states()
+    assert "release 3" in synod("history", "db")
+
+    refused("15 cannot read", "rollback")
+    home.undo(15)
+
+
 def test() -> None:
+    if sys.argv[3:] == ["in_command"]:
+        in_command()
+        return
+
     threading.Thread(target=ThreadingHTTPServer(("", 8099), Handler).serve_forever, daemon=True).start()
     synod("backup", "key", "backup.key")
     options = [f"--backup-to={TARGET[0]}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
