@@ -148,9 +148,9 @@ fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
         assert_eq!((ann.get(&path), bob.get(&path)), (403, 200), "{path}");
     }
     assert_eq!(ann.get("/synod/jobs?job=blog-web"), 404);
+    ann.fails("job revert blog-web", "not found");
     for line in [
         "job stop blog-web",
-        "job revert blog-web",
         "job drain n0",
         "job nodes",
         "job queue shop --min 100%",

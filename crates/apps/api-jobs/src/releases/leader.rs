@@ -15,7 +15,7 @@ use synod_jobs::model::releases::{
 use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys::TARGETS;
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{Entries, JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
+use synod_jobs::{Entries, JobError, JobEvent, JobSnapshot, Scope, Visibility, lone_service, now_ms};
 use synod_kv_coordination::txn::unwritten_since;
 use synod_kv_coordination::{JOBS, Principal, ROUTES, prefix_range};
 use synod_kv_runtime::MemberHandle;
@@ -63,7 +63,7 @@ fn cleanups(
 
 fn compute(replica: &Replica) -> Result<Round, JobError> {
     let range = prefix_range(TARGETS.as_bytes());
-    let targets = replica.reader()(range.key, range.end, 0)?;
+    let mut targets = replica.reader()(range.key, range.end, 0)?;
     if !targets
         .values()
         .any(|entry| decode::<Target>(&entry.value).is_some_and(|target| target.needs_leader()))
@@ -81,7 +81,15 @@ fn compute(replica: &Replica) -> Result<Round, JobError> {
         Ok(task)
     };
     let tasks = active.filter_map(|(name, _)| Some((name.clone(), next(name).transpose()?)));
-    let tasks = tasks.collect();
+    let mut tasks = Vec::from_iter(tasks);
+
+    // Only a target without any job can be due, and a busy leader must not read all records again.
+    targets.retain(|key, _| {
+        let application = String::from_utf8_lossy(&key[TARGETS.len()..]);
+        let record = lone_service(&application).and_then(|job| jobs.record(job));
+        record.is_none_or(|record| !record.job.belongs_to(&application))
+    });
+    tasks.extend(cleanups(replica, &targets)?);
     Ok(Round { jobs, tasks, is_busy: true })
 }
 

@@ -52,12 +52,26 @@ impl Draft<'_> {
                 self.write_without_release(&services[0], write);
                 Ok(None)
             }
+            Some(_) if self.would_spoil_point(&services[0]) => {
+                let application = self.archive.application;
+                Err(JobError::Invalid(format!(
+                    "{} could change data of which {application} is taking a restore point: {} waits for that release",
+                    services[0].name,
+                    synod_advice::release_follow(application)
+                )))
+            }
             write => {
                 let jobs = services.iter().map(|spec| spec.name.clone()).collect();
                 let wanted = self.changing(ReleaseKind::Update(jobs), services)?;
                 Ok(Some(Wanted { first_write: write, takes_over: *take_over, ..wanted }))
             }
         }
+    }
+
+    /// A single service is written at once, so it cannot wait for the point of a running release.
+    fn would_spoil_point(&self, spec: &Job) -> bool {
+        let is_taking = self.target.pending_point().is_some_and(|point| !point.names.is_empty());
+        is_taking && (spec.writes_data() || !spec.release_command.is_empty())
     }
 
     fn check_specs(&self, specs: &[Job]) -> Result<(), JobError> {

@@ -21,7 +21,7 @@ pub struct ReleasesArgs {
     services: ServicesArgs,
     /// Show the settings that differ between two releases of a service [default: the one before the
     /// current one, and the current one]
-    #[arg(long, num_args = 0..=2, value_name = "VERSION")]
+    #[arg(long, num_args = 0..=2, value_name = "RELEASE")]
     diff: Option<Vec<Number>>,
     /// With --diff, also show the values of variables. Those of secrets are never shown
     #[arg(long, requires = "diff")]

@@ -25,7 +25,7 @@ pub struct RollbackArgs {
     #[arg(value_name = "SERVICE")]
     target: Option<String>,
     /// The same as --to
-    #[arg(value_name = "VERSION", conflicts_with = "to")]
+    #[arg(value_name = "RELEASE", conflicts_with = "to")]
     number: Option<Number>,
     /// A release from `synod releases` [default: the one before the last change]
     #[arg(long, value_name = "NUMBER")]
