@@ -15,7 +15,9 @@ use synod_jobs::model::releases::{
 use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys::TARGETS;
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{Entries, JobError, JobEvent, JobSnapshot, Scope, Visibility, lone_service, now_ms};
+use synod_jobs::{
+    Entries, JobError, JobEvent, JobSnapshot, Scope, Visibility, lone_service, now_ms,
+};
 use synod_kv_coordination::txn::unwritten_since;
 use synod_kv_coordination::{JOBS, Principal, ROUTES, prefix_range};
 use synod_kv_runtime::MemberHandle;

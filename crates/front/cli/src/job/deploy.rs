@@ -23,8 +23,8 @@ use synod_jobs_records::releases::{
     runs_steadily, way_back,
 };
 use synod_jobs_records::{
-    DEFAULT_APPLICATION, Digest, Job, JobError, JobRecord, JobSnapshot, PinnedImage, Stored,
-    TaskState, qualified_name,
+    DEFAULT_APPLICATION, Digest, Job, JobError, JobRecord, JobSnapshot, PinnedImage, RELAY_PORT,
+    Stored, TaskState, qualified_name,
 };
 
 /// Stands for the Compose file in the current directory. No service can have this name.
@@ -402,7 +402,8 @@ impl DeployArgs {
         let is_serving = view.jobs.get(&self.name).is_some_and(|current| {
             let job = &current.record.job;
             let mut tasks = (0..job.count).filter_map(|number| view.task(&job.name, number));
-            !job.extras.ports.is_empty() && tasks.any(|task| task.healthy_ms.is_some())
+            let has_port = job.extras.ports.iter().any(|port| port.name != RELAY_PORT);
+            has_port && tasks.any(|task| task.healthy_ms.is_some())
         });
         let has_port_flag = |flag: &String| {
             flag.starts_with("--check-")
