@@ -253,7 +253,7 @@ def unattended() -> None:
 
     kill_after_stop("cancelled", "mail-db", upgrade)
     synod("release", "cancel")
-    wait_for("the operation's end", lambda: "cancelled" in synod("backup", "operations"), 90)
+    wait_for("the operation's end", lambda: not synod("get", "--prefix", "--keys-only", "synod/backup/operation/active/").strip())
     wait_for("the old version", lambda: mail.sql("SHOW server_version_num").startswith("15"), 90)
     mail.assert_serves(15)
     assert not attempt("job", "exec", "mail-web", "--", "true")[0]
@@ -268,6 +268,11 @@ def unattended() -> None:
     synod("rollback")
     mail.assert_serves(18)
     assert not attempt("job", "exec", "mail-web", "--", "true")[0]
+
+    # The new service may be a seeder, so a restore point has followed the conversion.
+    synod("rollback", "--with-data", "--to=1", "--yes")
+    mail.assert_serves(18)
+    assert mail.sql("SELECT to_regclass('later') IS NULL") == "t"
     synod("deploy", "compose.yaml", "--down")
 
 
