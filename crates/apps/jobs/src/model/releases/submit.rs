@@ -439,11 +439,8 @@ impl<'a> Draft<'a> {
         if let Some(risk) = risk {
             self.plan_point(number, risk, skips_point, spared);
         }
-        // The nodes copy a point's parts at once, and these are about to be replaced.
-        if let Some(point) = &mut self.target.points.pending
-            && !wanted.upgrades.is_empty()
-        {
-            point.parts.clear();
+        if !wanted.upgrades.is_empty() {
+            self.defer_point();
         }
 
         let view = self.cluster.jobs;

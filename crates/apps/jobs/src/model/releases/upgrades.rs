@@ -158,6 +158,14 @@ impl Draft<'_> {
         }))
     }
 
+    /// Keeps the nodes from copying the volumes that a conversion is about to replace.
+    pub(super) fn defer_point(&mut self) {
+        let Some(point) = &mut self.target.points.pending else { return };
+        if !std::mem::take(&mut point.parts).is_empty() {
+            self.notice("only the change of the major version precedes the restore point".into());
+        }
+    }
+
     /// Stores the operations of the new conversions, and cancels those that no release waits for any more.
     pub(super) fn queue_upgrades(
         &mut self,

@@ -19,7 +19,7 @@ const DB: &str = "shop-db";
 fn with_major(world: &World, version: u64, major: u32) -> Deployment {
     let mut deployment = with_volume(world, version, "rows");
     spec(&mut deployment, DB).env.insert(MAJOR_VARIABLE.into(), major.to_string());
-    deployment.restore_points.is_skipped = true;
+    deployment.restore_points.is_off = true;
     deployment
 }
 
