@@ -4,13 +4,12 @@
 ## test: console_dialogs_show_the_plan_that_is_carried_out
 
 import json
-import os
 import re
 from functools import partial, update_wrapper
 from pathlib import Path
 
 from scenarios.console.tab import OVERFLOW, PHONE, Tab
-from scenarios.harness.base import key_pair, main, start_cluster, synod, wait_for
+from scenarios.harness.base import SYNOD, key_pair, main, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, push_box, serve
 from scenarios.harness.cases import run_cases
 
@@ -24,13 +23,13 @@ PLAN_LINES = ".plan > p:not(.quiet), .plan .steps > li > span, .plan .steps li l
 def deploy(mode: str, password: str, *hosts: str) -> None:
     variables = {"MODE": mode, "DB_PASSWORD": f"{SECRET}-{password}"}
     services = {
-        "web": box(serve("/www"), environment=variables) | {"x-synod": {"port": 80, "hosts": hosts}},
+        "web": box(f"mkdir /www; echo hello >/www/index.html; {serve('/www')}", environment=variables) | {"x-synod": {"port": 80, "hosts": hosts}},
         "worker": box(IDLE, environment=variables),
     }
     services = {name: service | {"image": "box:1", "pull_policy": "never"} for name, service in services.items()}
     file = {"name": "shop", "services": services, "x-synod": {"environments": {"production": {"protected": True}}}}
-    Path("compose.yaml").write_text(json.dumps(file))
-    synod("deploy", "--env=production", "--min-healthy-time=1s", CONFIRM)
+    Path("shop/compose.yaml").write_text(json.dumps(file))
+    synod("deploy", "--env=production", "--min-healthy-time=1s", CONFIRM, cwd="shop")
 
 
 def variables_of(service: str) -> dict[str, str]:
@@ -113,6 +112,7 @@ def service_rollback(tab: Tab) -> None:
 
 
 def application_rollback(tab: Tab) -> None:
+    tab.open("#applications/shop?tab=releases")
     tab.tap(".releases button", "Roll back to 1")
     lines = read_plan(tab, "application-rollback")
     assert "shop-worker: update" in lines and "shop-web: update" not in lines, lines
@@ -135,7 +135,7 @@ def application_rollback(tab: Tab) -> None:
 
 def service_without_an_application(tab: Tab) -> None:
     synod("deploy", "lone", "--no-port", "--min-healthy-time=1s", "--env=MODE=first", "--command", "sleep", "900")
-    tab.go("#services/lone?tab=settings")
+    tab.open("#services/lone?tab=settings")
     tab.tap("[data-action=set-variable]", "Change")
     type_into(tab, "value", "second")
     tab.see(".plan", "second")
@@ -162,7 +162,7 @@ def failed_rollback(tab: Tab) -> None:
         synod("deploy", "fragile", "--no-port", "--min-healthy-time=1s", "--command", "sh", "-c", script)
     flag.unlink()
 
-    tab.go("#services/fragile")
+    tab.open("#services/fragile")
     tab.tap(".title button", "Roll back")
     read_plan(tab, "failing-rollback")
     tab.tap("#do")
@@ -177,7 +177,8 @@ def failed_rollback(tab: Tab) -> None:
 def test() -> None:
     start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB")
     push_box(f"{NODE}:9000", key_pair())
-    os.environ["SYNOD_ENV"] = "production"
+    start("balancer", SYNOD, "proxy", "--public-listen=127.0.0.1:80")
+    Path("shop").mkdir()
     tab = Tab(f"http://{NODE}:2379", [])
     with tab:
         tab.resize(*PHONE)
