@@ -127,9 +127,9 @@ class History:
             return
 
         release, number = application.releases[-1], len(application.releases)
-        owner = "default" if application.is_lone else application.name
         verbs = ["requested"] if release.has_succeeded else ["failed", "requested"]
-        expect("the history's releases", found, [(verb, number, owner) for verb in verbs])
+        # The entry of a lone service stands for its release too.
+        expect("the history's releases", found, [] if application.is_lone else [(verb, number, application.name) for verb in verbs])
 
         own = [entry for entry in new if entry["verb"] == "requested" or entry["kind"] == "service" and entry["reason"] == f"release {number}"]
         expect("the history's authors", {entry["author"]["user"] for entry in own}, {user})

@@ -30,6 +30,7 @@ def set_up() -> None:
     synod("role", "grant-application", TEAM, SHOP, "--host=*.shop.test", "--image=box")
     for job, user in KEEPERS.items():
         synod("role", "grant-permission", user, "read", "synod/job/", "--prefix")
+        synod("role", "grant-permission", user, "read", "synod/s3/synod-images/box/", "--prefix")
         synod("role", "grant-permission", user, "readwrite", f"synod/job/job/{job}")
         synod("role", "grant-permission", user, "readwrite", f"synod/job/task/{job}/", "--prefix")
     enable_passwords()

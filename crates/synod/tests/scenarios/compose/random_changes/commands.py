@@ -131,9 +131,10 @@ class Chooser:
         return None if self.application.is_lone else self.compose_with(self.edited_compose_file(), [self.job])
 
     def api(self) -> Command:
+        was_running = self.is_running
         command = self.deploy_new_code()
         spec = self.state.jobs[self.job]["job"] | {"command": command, "stop_first": True}
-        method = "deploy" if self.state.jobs[self.job].get("stopped") is None else self.random.choice(["deploy", "submit"])
+        method = "deploy" if was_running else self.random.choice(["deploy", "submit"])
         return Command(job_api(method, job=spec), self.keeper, ["deploy", self.job, "--stop-first", "--command", *command])
 
     def python(self) -> Command:

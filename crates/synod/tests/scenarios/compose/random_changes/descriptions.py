@@ -22,7 +22,7 @@ def short_name(job: str) -> str:
 
 def program(job: str, description: Description) -> list[str]:
     """Returns a command whose last two arguments tell its processes apart from all others."""
-    serve = 'mkdir -p /www; echo ok >/www/index.html; httpd -p "$(printenv PORT || echo 80)" -h /www; ' if has_port(job) else ""
+    serve = 'mkdir -p /www; echo ok >/www/index.html; test -n "$PORT" || PORT=80; httpd -p $PORT -h /www; ' if has_port(job) else ""
     return ["sh", "-c", "exit 1" if description.is_broken else serve + IDLE, job, str(description.mark)]
 
 

@@ -22,7 +22,7 @@ def run_as(user: str, command: list[str], kill_after: float | None) -> Result:
     env = os.environ | {"SYNOD_USER": f"{user}:{user}", "PYTHONPATH": str(ROOT / "python")}
     with subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
-            said, _ = process.communicate(timeout=60 * SCALE if kill_after is None else kill_after)
+            said, _ = process.communicate(timeout=40 * SCALE if kill_after is None else kill_after)
         except subprocess.TimeoutExpired:
             process.kill()
             said, _ = process.communicate()
