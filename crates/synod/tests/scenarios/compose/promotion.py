@@ -209,8 +209,9 @@ def failed() -> None:
     said = refused("the temporary copy is deleted", *COPY, "--yes", OWNER)
     assert "customer1@real.test" in said, said
     assert_staging_is_unchanged()
-    outputs = [path for path in Path().glob("**/shop-db-copy-*/*") if path.is_file()]
-    assert not any(b"customer1@" in path.read_bytes() for path in outputs), outputs
+    runs = list(Path().glob("**/shop-db-copy-*"))
+    outputs = [path for run in runs for path in run.rglob("*") if path.is_file()]
+    assert runs and not any(b"customer1@" in path.read_bytes() for path in outputs), outputs
 
     [operation] = re.findall(r"synod backup operations (\w+) --cancel", said)
     seen = attempt("backup", "operations", operation, "--output=json", TESTER)[1]

@@ -161,7 +161,10 @@ fn existing_application_becomes_an_environment_only_on_request() {
 
 fn mounting(path: &str, read_only: bool) -> impl FnOnce(&mut Job) {
     let mount = Mount { path: "/data".into(), read_only, source: MountSource::Host(path.into()) };
-    move |job| job.isolation.get_or_insert_default().container.mounts.push(mount)
+    move |job| {
+        job.isolation.get_or_insert_default().container.mounts.push(mount);
+        job.pin_to("n");
+    }
 }
 
 #[test]
