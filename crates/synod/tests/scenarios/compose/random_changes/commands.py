@@ -234,7 +234,8 @@ class Chooser:
         return Command(self.random.choice(interfaces), self.owner, ["deploy", self.job, f"--count={count}"])
 
     def lifecycle(self, verb: str) -> Command:
-        return Command(self.random.choice([CommandLine([verb, self.target]), action(verb, self.job)]), self.owner)
+        interfaces: list[Interface] = [CommandLine([verb, self.target]), action(verb, self.job)]
+        return Command(self.random.choice(interfaces), self.owner)
 
     def stop(self) -> Command | None:
         if not self.is_running:

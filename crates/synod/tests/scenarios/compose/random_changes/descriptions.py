@@ -28,13 +28,14 @@ def program(job: str, description: Description) -> list[str]:
 
 def compose_file(services: dict[str, tuple[Description, int]]) -> str:
     def entry(job: str, description: Description, count: int) -> dict[str, object]:
-        return {
+        site: dict[str, object] = {"ports": ["80"], "x-synod": {"hosts": [SITE]}} if has_port(job) else {}
+        return site | {
             "image": IMAGE,
             "pull_policy": "never",
             "command": [word.replace("$", "$$") for word in program(job, description)],
             "restart": "always",
             "deploy": {"replicas": count, "update_config": {"order": "stop-first"}},
-        } | ({"ports": ["80"], "x-synod": {"hosts": [SITE]}} if has_port(job) else {})
+        }
 
     return json.dumps({"name": SHOP, "services": {short_name(job): entry(job, *service) for job, service in services.items()}})
 
