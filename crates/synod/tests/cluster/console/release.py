@@ -101,7 +101,9 @@ def chat_leads_to_the_exception_and_the_rollback(page: Browser) -> None:
     page.click("#do:enabled")
     page.expect(".in-progress", "release 5")
     assert "no failed request since" in page.expect(".incident-status", "Recovering", 90)
-    page.expect("#question:not([open])", seconds=60)
+    # A plan with notices keeps its dialog open.
+    page.expect("#question:not([open]), #outcome .good", seconds=60)
+    page.click("#cancel")
     assert [get(balancer, "shop-web") for _ in range(10)] == [200] * 10
     assert not page.texts("[data-action^=rollback], [data-action=revert]"), "the page offers the bad release"
     page.check_layouts("recovering")
