@@ -92,14 +92,14 @@ def chat_leads_to_the_exception_and_the_rollback(page: Browser) -> None:
     page.expect(".incident-status", "Ongoing")
     trace = page.expect(".trace", EXCEPTION)
     assert "Traceback" in trace and "in price_of" in trace, trace
-    page.expect(".releases li", "Release 4")
+    page.expect(".releases li", "Release 5")
     page.check_layouts("incident")
     expect_on_first_screen(page, "[data-action=rollback-release]", ".errors a")
     page.click("[data-action=rollback-release]")
-    page.expect("#prompt", "Roll back shop to release 3?")
+    page.expect("#prompt", "Roll back shop to release 4?")
     page.expect(".plan", "shop-web: update")
     page.click("#do:enabled")
-    page.expect(".in-progress", "release 5")
+    page.expect(".in-progress", "release 6")
     assert "no failed request since" in page.expect(".incident-status", "Recovering", 90)
     # A plan with notices keeps its dialog open.
     page.expect("#question:not([open]), #outcome .good", seconds=60)
@@ -111,7 +111,7 @@ def chat_leads_to_the_exception_and_the_rollback(page: Browser) -> None:
     assert link not in links() and page.run("location.href") == link
     page.open("#services/shop-web?tab=errors")
     error = page.expect(".errors li", EXCEPTION)
-    assert "first in release 4" in error and "in release 5" not in error and not error.startswith("new"), error
+    assert "first in release 5" in error and "in release 6" not in error and not error.startswith("new"), error
 
 
 def expect_on_first_screen(page: Browser, *selectors: str) -> None:
@@ -140,7 +140,7 @@ def look_around(page: Browser) -> None:
     open_tab(page, "errors")
     new = page.expect(".errors li", EXCEPTION)
     old = page.expect(".errors li", "the cache is cold")
-    assert new.startswith("new") and "first in release 4" in new and "storefront.py" in new, new
+    assert new.startswith("new") and "first in release 5" in new and "storefront.py" in new, new
     assert not old.startswith("new") and "first in release 1" in old and page.texts(".errors li")[-1] == old, old
     listed = {json.loads(line)["id"] for line in synod("errors", "shop", "-o", "json", ANN).splitlines()}
     assert listed == {group["id"] for group in json.loads(fetch("ann", "/synod/job/errors?application=shop")[1])["errors"]}
