@@ -22,19 +22,20 @@ def short_name(job: str) -> str:
 
 def program(job: str, description: Description) -> list[str]:
     """Returns a command whose last two arguments tell its processes apart from all others."""
-    serve = 'mkdir -p /www; echo ok >/www/index.html; httpd -p "$(printenv PORT || echo 80)" -h /www; ' if has_port(job) else ""
+    serve = 'mkdir -p /www; echo ok >/www/index.html; test -n "$PORT" || PORT=80; httpd -p $PORT -h /www; ' if has_port(job) else ""
     return ["sh", "-c", "exit 1" if description.is_broken else serve + IDLE, job, str(description.mark)]
 
 
 def compose_file(services: dict[str, tuple[Description, int]]) -> str:
     def entry(job: str, description: Description, count: int) -> dict[str, object]:
-        return {
+        site: dict[str, object] = {"ports": ["80"], "x-synod": {"hosts": [SITE]}} if has_port(job) else {}
+        return site | {
             "image": IMAGE,
             "pull_policy": "never",
             "command": [word.replace("$", "$$") for word in program(job, description)],
             "restart": "always",
             "deploy": {"replicas": count, "update_config": {"order": "stop-first"}},
-        } | ({"ports": ["80"], "x-synod": {"hosts": [SITE]}} if has_port(job) else {})
+        }
 
     return json.dumps({"name": SHOP, "services": {short_name(job): entry(job, *service) for job, service in services.items()}})
 
