@@ -159,11 +159,7 @@ impl DataReturn {
     /// Lets the databases keep a major version that they got before the restore point was taken.
     pub fn keep_majors(&mut self, view: &JobSnapshot) -> Result<(), String> {
         let (_, point) = self.find(view)?;
-        let fits_point = |spec: &Job| {
-            let saved =
-                spec.postgres_mount().and_then(|mount| point.postgres_majors.get(&mount.name));
-            saved.is_some_and(|major| spec.postgres_major() == Some(*major))
-        };
+        let fits_point = |spec: &Job| point.has_major_of(spec);
 
         for service in &mut self.content.services {
             if let Some(spec) = with_present_major(view, &service.spec).filter(fits_point) {

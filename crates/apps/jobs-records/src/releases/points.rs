@@ -85,6 +85,12 @@ pub struct PointReport {
 }
 
 impl RestorePoint {
+    /// Returns whether it is known to have data of the PostgreSQL version that a spec runs.
+    pub fn has_major_of(&self, spec: &crate::Job) -> bool {
+        let saved = spec.postgres_mount().and_then(|mount| self.postgres_majors.get(&mount.name));
+        saved.is_some_and(|major| spec.postgres_major() == Some(*major))
+    }
+
     /// Lists the volumes that it has.
     pub fn labels(&self) -> Vec<String> {
         self.parts.values().flatten().map(|(id, _)| volume_label(&id.key())).collect()

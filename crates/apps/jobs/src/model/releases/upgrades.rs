@@ -237,11 +237,15 @@ impl Draft<'_> {
         };
         let is_idle = self.latest.as_ref().is_some_and(|latest| {
             self.target.last_success() == Some(latest.number)
-                && self.target.point_of(goal).is_none_or(|point| point.before != latest.number)
                 && specs(&latest.content) == specs(&adapted)
                 && latest.content.routes == adapted.routes
         });
-        if !is_idle {
+
+        // A rollback with data has work even then.
+        let has_point = self.target.point_of(goal).is_some_and(|point| {
+            adapted.services.iter().any(|service| point.has_major_of(&service.spec))
+        });
+        if !is_idle || has_point || self.target.pending_return().is_some() {
             *content = adapted;
             self.submission.plan.notices.extend(notices);
         }
