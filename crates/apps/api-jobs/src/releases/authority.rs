@@ -22,6 +22,13 @@ pub(super) struct Submitter<'a> {
     application: &'a str,
 }
 
+/// Returns whether a request is about single services, whose records the user may write.
+pub(super) fn writes_named_jobs(permissions: Permissions<'_>, request: &ReleaseRequest) -> bool {
+    let jobs = request.named_jobs();
+    let may_write = |job: &&str| permissions.has_permission(&single_key(keys::job(job)), Write);
+    !jobs.is_empty() && jobs.iter().all(may_write)
+}
+
 impl<'a> Submitter<'a> {
     /// Fails unless the user may change the application, or the records of all its jobs.
     pub fn new(
@@ -53,10 +60,7 @@ impl<'a> Submitter<'a> {
         request: &'a ReleaseRequest,
     ) -> Result<Submitter<'a>, JobError> {
         let application = request.application.as_str();
-        let jobs = request.named_jobs();
-        let may_write = |job: &&str| permissions.has_permission(&single_key(keys::job(job)), Write);
-
-        if !jobs.is_empty() && jobs.iter().all(may_write) {
+        if writes_named_jobs(permissions, request) {
             return Ok(Submitter { permissions, application });
         }
         Submitter::new(permissions, application)

@@ -18,7 +18,7 @@ use crate::access::Permissions;
 use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use crate::writes::transaction;
-use authority::Submitter;
+use authority::{Submitter, writes_named_jobs};
 use bytes::Bytes;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -216,6 +216,13 @@ impl JobApi {
         let keyspace = self.keyspace.clone();
         let plan = self.with_state(caller, move |replica, permissions| {
             let submitter = Submitter::of(permissions, &request)?;
+
+            // The release records the other services too, whose values may be hidden from this user.
+            // A plan shows nothing of them, and is denied if it would change one.
+            let whole =
+                writes_named_jobs(permissions, &request).then(|| Replica::from_keyspace(&keyspace));
+            let replica = whole.as_ref().unwrap_or(replica);
+
             let scope = request.scope();
             let mut jobs = replica.view(&scope, Visibility::All)?;
             if scope != Scope::All && jobs.application(DEFAULT_APPLICATION).limits_jobs() {

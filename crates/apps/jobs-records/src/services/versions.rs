@@ -160,6 +160,13 @@ impl Rollout {
         self.origin.iter_mut().for_each(|origin| origin.is_revert = true);
     }
 
+    /// The numbers of one application's releases mean something else in another.
+    fn forget_release_numbers(&mut self) {
+        let earlier = self.previous.as_deref_mut().into_iter().chain(&mut self.past);
+        earlier.flat_map(|version| &mut version.origin).for_each(|origin| origin.release = 0);
+        self.failed.iter_mut().for_each(|failed| failed.release = 0);
+    }
+
     /// Returns the next version number. Numbers are never reused.
     pub(crate) fn next_version(&self) -> u64 {
         self.version.max(self.failed.as_ref().map_or(0, |failed| failed.version)) + 1
@@ -229,7 +236,7 @@ impl JobRecord {
         };
         let caution = previous.as_ref().and_then(|old| Caution::of_update(&old.job, &job));
 
-        let rollout = Rollout {
+        let mut rollout = Rollout {
             version: rollout.next_version(),
             in_progress: true,
             previous,
@@ -238,6 +245,9 @@ impl JobRecord {
             origin: if is_unchanged { rollout.origin.clone() } else { Origin::at(now_ms) },
             ..rollout
         };
+        if job.application_name() != self.job.application_name() {
+            rollout.forget_release_numbers();
+        }
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout, ..JobRecord::default() }
     }
 

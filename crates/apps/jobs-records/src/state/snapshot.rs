@@ -203,6 +203,12 @@ impl JobSnapshot {
         records.filter(move |record| record.job.belongs_to(application))
     }
 
+    /// Returns whether an application has jobs or data that a removal would destroy.
+    pub fn has_contents(&self, application: &str) -> bool {
+        self.jobs_of(application).any(|live| live.job.is_lasting() || !self.has_ended(live))
+            || self.volumes.values().any(|stored| stored.record.application_name() == application)
+    }
+
     pub fn record(&self, job: &str) -> Option<&JobRecord> {
         self.jobs.get(job).map(|stored| &stored.record)
     }

@@ -1,6 +1,8 @@
 //! `synod application`: shows and sets the quotas and privileges of applications.
 
-use super::compose::environment::{EnvironmentFlag, application_or_environment};
+use super::compose::environment::{
+    EnvironmentFlag, application_or_environment, check_is_environment,
+};
 use super::spec_args::parse_seconds;
 use super::{follow, with_timeout};
 use crate::CliResult;
@@ -245,9 +247,11 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 return Ok(());
             }
             ApplicationCommand::Remove { name, environment, volumes, dry_run, yes } => {
-                let name = application_or_environment(name.as_deref(), &environment)?;
+                let given = name.as_deref();
+                let name = application_or_environment(given, &environment)?;
                 let application =
                     follow::Application { connect: &connect, jobs: &jobs, name: &name };
+                check_is_environment(application, given, environment.selected().as_deref()).await?;
                 return remove(application, Intent::Remove { volumes }, (dry_run, yes)).await;
             }
             ApplicationCommand::Forecasts { name } => {

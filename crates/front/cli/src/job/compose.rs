@@ -67,6 +67,9 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     let name = project.name.clone();
     let application = Application { connect, jobs: &jobs, name: &name };
     if args.down {
+        let selected = project.environment.as_ref().map(|one| one.name.as_str());
+        environment::check_is_environment(application, args.project_name.as_deref(), selected)
+            .await?;
         return down(application, &project, args.dry_run).await;
     }
     match prepare(application, &mut project, deploy, (file, &outside_files), false).await? {

@@ -1,6 +1,9 @@
 //! `synod volume prune`: lists the orphans, and deletes those that were replaced.
 
-use super::compose::environment::{EnvironmentFlag, application_or_environment};
+use super::compose::environment::{
+    EnvironmentFlag, application_or_environment, check_is_environment,
+};
+use super::follow::Application;
 use super::volume_command::{await_unlisted, confirm_volumes, is_named};
 use super::with_timeout;
 use crate::CliResult;
@@ -10,7 +13,6 @@ use clap::Args;
 use serde_json::json;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note};
-use synod_compose::ENVIRONMENT_VARIABLE;
 use synod_jobs_client::JobClient;
 use synod_jobs_records::volumes::orphans::orphaned_volumes;
 use synod_jobs_records::{JobSnapshot, VolumeId, VolumeKey, volume_label};
@@ -78,9 +80,7 @@ impl PruneArgs {
 
     /// Returns the application to which the command is limited, if any.
     fn application(&self) -> CliResult<Option<String>> {
-        let is_limited = self.project_name.is_some()
-            || self.environment.name.is_some()
-            || std::env::var_os(ENVIRONMENT_VARIABLE).is_some();
+        let is_limited = self.project_name.is_some() || self.environment.selected().is_some();
         let find = || application_or_environment(self.project_name.as_deref(), &self.environment);
         is_limited.then(find).transpose()
     }
@@ -136,6 +136,12 @@ impl PruneArgs {
         jobs: &JobClient,
         view: &JobSnapshot,
     ) -> CliResult {
+        if let Some(name) = &self.application()? {
+            let (given, selected) = (self.project_name.as_deref(), self.environment.selected());
+            check_is_environment(Application { connect, jobs, name }, given, selected.as_deref())
+                .await?;
+        }
+
         let orphans = self.select(view)?;
         if connect.is_json() {
             let staying = orphans.iter().filter(|orphan| self.dry_run || orphan.reason.is_some());

@@ -241,6 +241,8 @@ def convert() -> None:
     with file_with("compose.pr.yaml", mount):
         with untouched("shop-pr-8"):
             fails("expire with it, deploy once with --use-existing", "deploy", "--env", "pr-8")
+            for command in ["stop", "deploy --down", "application remove --volumes --yes", "volume prune --yes"]:
+                fails("is not the environment pr-8", *command.split(), "--env", "pr-8")
         assert "becomes the environment pr-8" in said("deploy", "--env", "pr-8", "--use-existing", LIFETIME="7d")
         said("deploy", "--env", "pr-8", "--dry-run")
         fails(f"shop-pr-8 has the host path {shared} too", "deploy", "--env", "pr-9")

@@ -1,11 +1,12 @@
 //! Builds the release for a Compose file, or for a change of variables.
 
+use super::advance::change_of;
 use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, Deployment, ReleaseKind, Service, secret_file};
 use crate::model::spec::private::is_hidden;
 use crate::model::spec::routed::port_of_route;
-use crate::{Job, JobError};
+use crate::{Job, JobError, lone_service};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -415,6 +416,15 @@ impl Draft<'_> {
         }
         spec.validate().map_err(JobError::Invalid)?;
 
+        // The record of a lone service is its whole history, and has to name the user.
+        let view = self.cluster.jobs;
+        let is_direct = lone_service(self.archive.application).is_some()
+            && self.live(job).is_some_and(|live| !live.stopped)
+            && view.is_release(spec, self.cluster.now_ms);
+        let first_write = is_direct
+            .then(|| view.prepare(&change_of(spec.clone(), false, false), self.cluster.now_ms))
+            .transpose()?;
+
         if self.target.environment.is_some() && !variables.is_empty() {
             content
                 .own_variables
@@ -422,6 +432,8 @@ impl Draft<'_> {
                 .or_default()
                 .extend(variables.keys().cloned());
         }
-        Ok(self.following(ReleaseKind::Variables(job.to_owned()), content, [job.to_owned()].into()))
+
+        let kind = ReleaseKind::Variables(job.to_owned());
+        Ok(Wanted { first_write, ..self.following(kind, content, [job.to_owned()].into()) })
     }
 }

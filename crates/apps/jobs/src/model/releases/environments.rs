@@ -70,11 +70,7 @@ impl Draft<'_> {
 
     /// Returns whether the application has anything that a deployment or an expiry could destroy.
     fn exists(&self) -> bool {
-        let (view, application) = (self.cluster.jobs, self.archive.application);
-
-        self.latest.is_some()
-            || view.jobs_of(application).any(|live| live.job.is_lasting() || !view.has_ended(live))
-            || view.volumes.values().any(|stored| stored.record.application_name() == application)
+        self.latest.is_some() || self.cluster.jobs.has_contents(self.archive.application)
     }
 
     /// An environment's name can be that of an unrelated application, such as `shop-admin`.

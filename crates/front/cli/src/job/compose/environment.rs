@@ -4,12 +4,14 @@ use super::ComposeArgs;
 use super::discover::locate;
 use super::load::outline;
 use crate::CliResult;
-use crate::job::variables;
+use crate::job::follow::Application;
+use crate::job::{variables, with_timeout};
 use clap::Args;
 use std::path::Path;
 use synod_cli_base::protection;
-use synod_compose::{Choice, ENVIRONMENT_VARIABLE, Selected};
+use synod_compose::{Choice, ENVIRONMENT_VARIABLE, PRODUCTION, Selected};
 use synod_jobs_client::confirmation::{self, User};
+use synod_jobs_records::Scope;
 
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args, Clone, Default)]
@@ -80,5 +82,37 @@ pub(in crate::job) fn application_or_environment(
             Ok(environment) => application_of(None, None, &environment),
             Err(_) => Err("name an application, or an environment with --env".into()),
         },
+    }
+}
+
+/// Fails if `application` has only the name of the selected environment, as an unrelated `shop-admin`
+/// has. `given` is the name that the user has typed: the application's own is always accepted.
+pub(in crate::job) async fn check_is_environment(
+    Application { connect, jobs, name: application }: Application<'_>,
+    given: Option<&str>,
+    selected: Option<&str>,
+) -> CliResult {
+    let is_derived =
+        |name: &&str| given != Some(application) && application.ends_with(&format!("-{name}"));
+    let Some(name) = selected.filter(|name| *name != PRODUCTION).filter(is_derived) else {
+        return Ok(());
+    };
+
+    let jobs = jobs.scoped(Scope::Application(application.to_owned()));
+    let view = with_timeout(connect, jobs.view()).await?;
+    let stored = view.targets.get(application).and_then(|it| it.record.environment.as_ref());
+    match stored.is_some_and(|it| it.name == name) || !view.has_contents(application) {
+        true => Ok(()),
+        false => Err(format!(
+            "the application {application} is not the environment {name}, so nothing was changed. \
+             If you mean that application, use its name instead of the environment's"
+        )),
+    }
+}
+
+impl EnvironmentFlag {
+    /// Returns the environment that the flag or else the variable names.
+    pub fn selected(&self) -> Option<String> {
+        self.name.clone().or_else(|| std::env::var(ENVIRONMENT_VARIABLE).ok())
     }
 }

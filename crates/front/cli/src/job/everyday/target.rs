@@ -7,7 +7,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::ComposeArgs;
 use crate::job::compose::discover::{Found, Search, has_compose_file};
-use crate::job::compose::environment::EnvironmentFlag;
+use crate::job::compose::environment::{EnvironmentFlag, check_is_environment};
 use crate::job::compose::one_off::Undeployed;
 use crate::job::compose::scope::{enter_application, enter_other, target_of};
 use crate::job::follow::Application;
@@ -82,6 +82,11 @@ impl ProjectArgs {
         }
 
         let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
+        if let Some(name) = application.as_deref().filter(|_| intent == Intent::Change) {
+            let whole = Application { connect: &connect, jobs: &jobs, name };
+            check_is_environment(whole, search.application, environment.as_deref()).await?;
+        }
+
         let lone_service = lone.map(str::to_owned);
         Ok(Finder {
             connect,
