@@ -72,7 +72,7 @@ def take_over() -> None:
     wait_for("the cleanup", lambda: "service crew-web" not in synod("get", "--prefix", "--keys-only", "synod/"))
 
     # The numbers of the former owner mean nothing in the new application.
-    assert [row["release"] for row in listed("releases", "crew/web")] == [1]
+    assert [row["release"] for row in listed("releases", "crew/web")] == [1, None, None]
     attempt("rollback", "crew/web", "--to=r2")
     assert mark_of("crew-web") == "third"
 

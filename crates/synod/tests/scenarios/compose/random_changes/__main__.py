@@ -55,8 +55,8 @@ class Player:
         """Returns a moment around the one at which the cluster gets the request, or during the rollout."""
         share = self.random.random()
         if isinstance(command.interface, Post):
-            return plan_seconds * share**2
-        return self.random.choice([1.5 * plan_seconds, 1.5 * plan_seconds, 3]) * share
+            return plan_seconds * share
+        return self.random.choice([plan_seconds * (0.5 + 1.5 * share), 2 * share])
 
     def play(self, command: Command, wanted: Application, is_killed: bool) -> None:
         name, before = wanted.name, self.state
@@ -99,7 +99,12 @@ class Player:
         for application in deepcopy(self.applications).values():
             self.play(Chooser(self.random, application, self.state).create(), application, is_killed=False)
         for _ in range(steps):
-            self.play(*self.choose(), is_killed=self.random.random() < KILLED)
+            command, wanted = self.choose()
+            self.play(command, wanted, is_killed=self.random.random() < KILLED)
+
+            # The user repeats a command that was lost, which also keeps a seed's commands the same.
+            if self.applications[wanted.name] is not wanted:
+                self.play(command, wanted, is_killed=False)
 
 
 def test() -> None:
