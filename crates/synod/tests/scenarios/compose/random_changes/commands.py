@@ -59,7 +59,7 @@ class Chooser:
     def new_code(self, job: str, origin: str = "", may_fail: bool = True) -> Description:
         """Returns a new description. Without an origin, it keeps the service's other settings."""
         # A stopped service has nothing to fall back to.
-        is_broken = may_fail and job in self.application.running and self.random.random() < 0.17
+        is_broken = may_fail and job in self.application.running and self.random.random() < 0.25
         base = Description(origin, 0) if origin else self.application.services[job].description
         return replace(base, mark=next(MARKS), is_broken=is_broken)
 
