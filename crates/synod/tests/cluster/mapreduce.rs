@@ -256,7 +256,7 @@ fn jobs_read_and_write_s3_buckets() {
 fn workers_run_as_another_user() {
     const NOBODY: u32 = 65_534;
     require_root("start a worker as another user");
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::with_settings(3, &["--allow-everybody"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     let worker_dir = cluster.dir().with_extension("worker");
     std::fs::create_dir(&worker_dir).unwrap();
