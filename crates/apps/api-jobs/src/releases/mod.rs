@@ -267,11 +267,17 @@ impl JobApi {
             let sealed = self.keyspace.sealer().seal(key.as_bytes(), source).map_err(job_error)?;
             last.changes.push(Change::Put(key.clone(), sealed, 0));
         }
+
+        let jobs = request.named_jobs().join(",");
+        let audited = match jobs.is_empty() {
+            true => ("Release", &*request.application),
+            false => ("JobWrite", &*jobs),
+        };
         for txn in transactions {
             let admit =
                 |permissions: Permissions<'_>| Submitter::of(permissions, request).map(drop);
             let write = transaction(&txn.conditions, &txn.changes);
-            if !self.commit_for(caller, write, ("Release", &request.application), admit).await? {
+            if !self.commit_for(caller, write, audited, admit).await? {
                 return Ok(false);
             }
             txn.events.iter().for_each(JobEvent::log);
