@@ -56,10 +56,10 @@ class Chooser:
     def is_running(self) -> bool:
         return self.job in self.application.running
 
-    def new_code(self, job: str, origin: str = "", may_fail: bool = True) -> Description:
+    def new_code(self, job: str, origin: str = "") -> Description:
         """Returns a new description. Without an origin, it keeps the service's other settings."""
-        # A stopped service has nothing to fall back to.
-        is_broken = may_fail and job in self.application.running and self.random.random() < 0.25
+        # A stopped service has nothing to fall back to. One without a port may count as healthy before it exits.
+        is_broken = has_port(job) and job in self.application.running and self.random.random() < 0.4
         base = Description(origin, 0) if origin else self.application.services[job].description
         return replace(base, mark=next(MARKS), is_broken=is_broken)
 
