@@ -192,8 +192,14 @@ impl Draft<'_> {
                 }
                 action = Action::Replace;
             }
-            let order =
-                if wanted.selected.contains(job) { &among_selected } else { &among_covered };
+
+            // A variable is set on top of the running release's spec, which may need its migration.
+            let keeps_place = matches!(wanted.kind, ReleaseKind::Variables(_))
+                && self.pending_change(job).is_some();
+            let order = match wanted.selected.contains(job) && !keeps_place {
+                true => &among_selected,
+                false => &among_covered,
+            };
             let step = steps.push(view, job, action, order.get(&**job));
             step.spec = Some(stored.spec.clone());
             step.upgrade = wanted.upgrades.get(job).cloned().map(Box::new);
@@ -212,7 +218,7 @@ impl Draft<'_> {
                 step.policy.action.get_or_insert(FailureAction::Rollback);
             }
 
-            let settings = match live.filter(|_| !changes.is_empty()) {
+            let settings = match live.filter(|live| live.stopped || !changes.is_empty()) {
                 Some(live) if self.live(job).is_some() => changed_settings(&live.job, &spec),
                 _ => Vec::new(),
             };

@@ -217,6 +217,13 @@ impl<'a> Draft<'a> {
         self.target.release.as_ref().filter(|run| run.state.is_active())
     }
 
+    /// Returns the number of the running release, if that has yet to give a job a new spec.
+    pub fn pending_change(&self, job: &str) -> Option<u64> {
+        let run = self.running()?;
+        let step = run.step(job)?;
+        (step.action == Action::Update && step.state == StepState::Waiting).then(|| run.number())
+    }
+
     /// Returns the routes and secrets of the last release that has succeeded.
     pub fn settled_content(&self) -> Result<Content<String>, JobError> {
         let last = self.target.last_success().map(|number| self.archive.release(number));

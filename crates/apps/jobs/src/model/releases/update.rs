@@ -61,11 +61,31 @@ impl Draft<'_> {
                 )))
             }
             write => {
+                if write.is_some() && update.revisions.contains_key(&services[0].name) {
+                    self.check_base(&services[0])?;
+                }
                 let jobs = services.iter().map(|spec| spec.name.clone()).collect();
                 let wanted = self.changing(ReleaseKind::Update(jobs), services)?;
                 Ok(Some(Wanted { first_write: write, takes_over: *take_over, ..wanted }))
             }
         }
+    }
+
+    /// Fails if a spec that is based on the job's record would drop a change that is still to come.
+    fn check_base(&self, spec: &Job) -> Result<(), JobError> {
+        let (name, application) = (&spec.name, self.archive.application);
+        let Some(number) = self.pending_change(name) else { return Ok(()) };
+
+        let content = self.current_content()?;
+        let is_same = |pending: &Service<Job>| pending.spec.has_instances_of(spec);
+        if content.service(name).is_some_and(is_same) {
+            return Ok(());
+        }
+        Err(JobError::Invalid(format!(
+            "release {number} has yet to change {name}, and this deployment would drop that change: wait with {}, or give it up with {}",
+            synod_advice::release_follow(application),
+            synod_advice::release_cancel(application)
+        )))
     }
 
     /// A single service is written at once, so it cannot wait for the point of a running release.

@@ -430,7 +430,7 @@ fn who_goes_back_finds_another_version() {
     };
     assert_eq!(roll_back(None), Ok("v1".into()));
     assert_eq!(roll_back(Some(4)), Ok("v2".into()));
-    assert!(roll_back(Some(77)).is_err_and(|error| error.contains("versions")));
+    assert!(roll_back(Some(77)).is_err_and(|error| error.contains("can only return to")));
 }
 
 /// Spreading ignores the rollout's extra instance, which is removed at the end.

@@ -309,7 +309,7 @@ impl EnvArgs {
         match is_kept {
             true => note(&format!("later deployments keep this change, until {undo}")),
             false if job.application() == synod_jobs_records::DEFAULT_APPLICATION => {}
-            false => note("the next `synod deploy` applies the Compose file's variables again"),
+            false => note("the next deployment of a file applies that file's variables again"),
         }
         Ok(())
     }

@@ -237,6 +237,50 @@ fn update_overtakes_a_deployment_and_finishes_its_other_services() {
 }
 
 #[test]
+fn edit_of_the_running_spec_does_not_drop_a_change_that_is_to_come() {
+    let mut world = deployed(&[file(1)]);
+    world.deploy(&file(3));
+    world.run_until(is_migrating);
+
+    let edit = |world: &World| {
+        Intent::Update(Box::new(Update {
+            services: vec![world.edited("shop-web", ["serve", "web 7"])],
+            revisions: [("shop-web".to_owned(), world.view.jobs["shop-web"].modified)].into(),
+            ..Update::default()
+        }))
+    };
+    let refusal = world.plan(edit(&world)).unwrap_err().to_string();
+    assert!(refusal.contains("release 2 has yet to change shop-web"), "{refusal}");
+
+    world.settle();
+    assert!(world.plan(edit(&world)).is_ok());
+}
+
+#[test]
+fn variable_does_not_let_a_waiting_change_overtake_the_one_before_it() {
+    let mut world = deployed(&[file(1)]);
+    let worker = world.edited("shop-worker", ["fail", "worker 7"]);
+    world.submit(update(vec![worker, world.edited("shop-web", ["serve", "web 7"])]));
+
+    let variables = [("MODE".to_owned(), Some("fast".to_owned()))].into();
+    world.submit(Intent::SetVariables { job: "shop-web".into(), variables });
+    world.settle();
+
+    assert_eq!(stored_command(&world, "shop-web"), "web 1");
+}
+
+#[test]
+fn plan_shows_the_settings_with_which_a_stopped_service_starts() {
+    let mut world = lone_service(1);
+    world.change(JobChange::Stop { name: "solo".into() });
+    world.settle();
+
+    let (plan, _) = world.plan(update(vec![solo(2)])).unwrap();
+    assert_eq!(steps(&plan), [("solo", Action::Start)]);
+    assert!(plan.steps[0].settings[0].to_string().contains("solo 2"), "{plan:?}");
+}
+
+#[test]
 fn update_does_not_store_the_secret_that_it_has_kept_from_being_tried() {
     let mut world = deployed(&[file(1)]);
     world.deploy(&File { password: TYPO.into(), ..file(3) });
