@@ -35,11 +35,14 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_s
 
 pub(crate) struct Releaser(pub Keyspace);
 
+/// An application, and what to do for it.
+type Task = (String, Result<Advance, JobError>);
+
 /// The tasks of one round, and the state from which they were computed.
 #[derive(Default)]
 struct Round {
     jobs: JobSnapshot,
-    tasks: Vec<(String, Result<Advance, JobError>)>,
+    tasks: Vec<Task>,
     /// Whether any application has work left.
     is_busy: bool,
 }
@@ -49,10 +52,7 @@ fn sets_route(txn: &Transaction) -> bool {
 }
 
 /// Returns the deletions of the releases whose service is gone.
-fn cleanups(
-    replica: &Replica,
-    targets: &Entries,
-) -> Result<Vec<(String, Result<Advance, JobError>)>, JobError> {
+fn cleanups(replica: &Replica, targets: &Entries) -> Result<Vec<Task>, JobError> {
     let mut tasks = Vec::new();
     for (key, entry) in targets {
         let application = String::from_utf8_lossy(&key[TARGETS.len()..]).into_owned();
