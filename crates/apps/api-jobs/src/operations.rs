@@ -241,7 +241,7 @@ impl JobApi {
                 }
                 Some(_) => Err(JobError::Invalid("another operation has this ID".into())),
                 None if is_confined && !is_able => Err(JobError::Invalid(
-                    "the cluster has no target for backups: ask an administrator to set one up"
+                    "the cluster has no target for backups: ask an administrator to set one up, or to run this command"
                         .into(),
                 )),
                 None => {

@@ -71,9 +71,9 @@ def said(*args: str) -> str:
     return done.stdout + done.stderr
 
 
-def paste(message: str, beginning: str) -> None:
+def paste(message: str, pattern: str) -> None:
     """Runs the command that a message advises."""
-    advised = re.search(f"`(synod {beginning}[^`]*)`", message)
+    advised = re.search(f"`(synod {pattern})`", message)
     assert advised, message
     run("sh", "-c", advised[1])
 
@@ -377,7 +377,7 @@ def failed(shop: Shop) -> None:
     assert shop.versions() == [3, 2, 3]
     wait_for("the diagnosis", shop.is_reported)
     assert "returns to release 2, the last one that has succeeded. It skips release 3 (failed)" in said("rollback", "--dry-run")
-    paste(message, "rollback")
+    paste(message, "rollback [^`]*--to 2")
     for _ in range(2):
         assert shop.versions() == [2, 2, 2] and not is_routed(f"new.{shop.host}")
         assert "rolled back to release 2 already" in said("rollback")
