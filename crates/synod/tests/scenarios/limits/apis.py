@@ -234,7 +234,7 @@ def console() -> None:
     with CappedNode("--jobs", "--log-level=debug") as held:
         small = ["--count=13", "--cores=0.05", "--memory=16M"]
         chatty = ["--command", "sh", "-c", "printf %1500000s"]
-        synod("job", "run", "--name=chatty", "--detach", *small, *chatty)
+        synod("job", "run", "--name=chatty", "--detach", "--anyway", *small, *chatty)
         eventually(lambda: synod("job", "status", "chatty").split()[1] == "done")
         tails = json.loads(call(CLIENT, "GET", "/synod/job/logs?job=chatty"))
         expect("output in the console", [len(one["stdout"]) <= 4096 for one in tails], [True] * 12)
