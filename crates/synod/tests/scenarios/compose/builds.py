@@ -95,8 +95,10 @@ def dry_run() -> None:
         services = json.loads(synod("deploy", "--output=json", *options).splitlines()[0])["services"]
         return [(service["service"], service["action"], service["changes"]) for service in services]
 
-    def stored() -> tuple[str, str, str]:
-        return synod("image", "list", "--output=json"), synod("release", "list", "--output=json"), run("docker", "images", "-q")
+    def stored() -> tuple[str, list[object], str]:
+        # A verdict arrives by itself.
+        releases = [json.loads(line) | {"verdict": None} for line in synod("release", "list", "--output=json").splitlines()]
+        return synod("image", "list", "--output=json"), releases, run("docker", "images", "-q")
 
     def foreseen(*options: str) -> set[str]:
         before = stored()

@@ -95,7 +95,9 @@ def migration(app: Engine) -> Iterator[object]:
         "web": box(IDLE, depends_on=after(migrate="completed_successfully")),
     }
     for volume, runs in [("first", True), ("first", False), ("second", True)]:
-        said = app.up(services, top={"volumes": {"data": {"name": f"migration_{volume}"}}})
+        # Synod refuses to start empty where Docker has data of that name.
+        name = f"migration_{volume}_{type(app).__name__.lower()}"
+        said = app.up(services, top={"volumes": {"data": {"name": name}}})
         assert isinstance(app, Docker) or ("migrate: finished" in said) == runs, said
         yield app.exec("db", "ls /data")
 

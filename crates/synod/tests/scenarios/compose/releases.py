@@ -267,8 +267,12 @@ def without_tables(shop: Shop) -> None:
     synod("deploy")
     shop.serves(1)
 
+    def is_failing() -> bool:
+        return "status 500" in synod("explain", AS_ROOT, check=False)
+
+    wait_for("the end of the first failure", lambda: not is_failing(), 120)
     shop.exec("web", "rm /tables")
-    wait_for("the failing probe", lambda: "status 500" in synod("explain", AS_ROOT, check=False), 60)
+    wait_for("the failing probe", is_failing, 60)
     fails(f"{shop.host} does not work", "deploy")
     assert shop.states() == ["succeeded"]
 
