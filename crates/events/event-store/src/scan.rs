@@ -161,6 +161,12 @@ impl Scanner<'_> {
                 continue;
             }
 
+            if let Some(text) = collector.required_text(Some(name.partition.kind))
+                && !group.may_contain(text)?
+            {
+                continue;
+            }
+
             for (labels, rows) in group.streams()? {
                 // Rights are checked by a file's name, so its rows must agree with that.
                 if Partition::of(&labels).ok().as_ref() != Some(&name.partition) {

@@ -224,8 +224,8 @@ impl Store {
         let mut repeated = Vec::new();
         for (block, partition) in blocks.into_iter().zip(&partitions) {
             let appended = self.append_block(&mut state, partition, block);
-            repeated
-                .push(appended.map_err(|e| Error::InDoubt(format!("cannot store events: {e}")))?);
+            let in_doubt = |e| Error::InDoubt(format!("cannot store events: {e}"));
+            repeated.push(appended.map_err(in_doubt)?);
         }
 
         // A sender that outruns the sealing waits for it, and the others do not.

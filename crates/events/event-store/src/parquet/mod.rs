@@ -1,5 +1,6 @@
 //! The format of sealed files, which `docs/internals/events.md` describes.
 
+mod grams;
 mod read;
 mod write;
 
@@ -21,6 +22,7 @@ const SCHEMA: &str = "message event {
     required int64 position;
     required int64 sequence;
     optional binary original;
+    optional binary grams;
 }";
 
 /// The columns of [`SCHEMA`].
@@ -35,6 +37,8 @@ enum Column {
     Position,
     Sequence,
     Original,
+    /// A file need not have it.
+    Grams,
 }
 
 /// The key of the [`Footer`] among a file's metadata.

@@ -1,6 +1,6 @@
 //! Reads a Parquet file, and decodes only the columns that are asked for.
 
-use super::{Column, FOOTER_KEY, Footer, SCHEMA};
+use super::{Column, FOOTER_KEY, Footer, SCHEMA, grams};
 use bytes::Bytes;
 use parquet::bloom_filter::Sbbf;
 use parquet::column::reader::ColumnReaderImpl;
@@ -36,7 +36,8 @@ impl<R: ChunkReader + 'static> Reader<R> {
 
         // Whoever may write to the bucket can put any file there. Later columns may be added.
         let columns = metadata.file_metadata().schema().get_fields();
-        if !columns.starts_with(EXPECTED.get_fields()) {
+        let known = columns.len().clamp(Column::Grams as usize, EXPECTED.get_fields().len());
+        if !columns.starts_with(&EXPECTED.get_fields()[..known]) {
             return Err(unreadable("its columns are not those of events"));
         }
         Ok(Reader { source: Arc::new(source), metadata })
@@ -122,9 +123,26 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
         Ok(filter.is_none_or(|filter| filter.check(id)))
     }
 
+    /// Returns false if no line contains this text.
+    pub fn may_contain(&self, text: &str) -> Result<bool, Error> {
+        if self.metadata.num_columns() <= Column::Grams as usize {
+            return Ok(true);
+        }
+
+        let (sets, _) = self.read_first::<ByteArrayType>(Column::Grams, 1)?;
+        Ok(sets.first().is_none_or(|set| grams::may_contain(set.data(), text)))
+    }
+
     /// Returns the values of a column and, if it is optional, a 1 for each row that has a value.
     fn read<T: DataType>(&self, column: Column) -> Result<(Vec<T::T>, Vec<i16>), Error> {
-        let rows = usize::try_from(self.metadata.num_rows()).map_err(unreadable)?;
+        self.read_first::<T>(column, usize::try_from(self.metadata.num_rows()).map_err(unreadable)?)
+    }
+
+    fn read_first<T: DataType>(
+        &self,
+        column: Column,
+        rows: usize,
+    ) -> Result<(Vec<T::T>, Vec<i16>), Error> {
         let chunk = self.metadata.column(column as usize);
         let pages = SerializedPageReader::new(self.source.clone(), chunk, rows, None);
         let pages = Box::new(pages.map_err(unreadable)?);

@@ -1,6 +1,6 @@
 //! Writes blocks as a Parquet file.
 
-use super::{FOOTER_KEY, Footer, SCHEMA};
+use super::{FOOTER_KEY, Footer, SCHEMA, grams};
 use bytes::Bytes;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::data_type::{ByteArray, ByteArrayType, DataType, Int32Type, Int64Type};
@@ -119,6 +119,11 @@ impl RowGroup {
             return Ok(());
         }
 
+        // The group's first row holds the set for all its lines.
+        let mut grams = Blobs::default();
+        grams.push(grams::of(&rows.lines.bytes).as_deref());
+        grams.levels.resize(rows.times.len(), 0);
+
         let mut group = file.next_row_group()?;
         write_column::<Int64Type>(&mut group, &rows.times, None)?;
         write_column::<ByteArrayType>(&mut group, &rows.labels, None)?;
@@ -129,6 +134,7 @@ impl RowGroup {
         write_column::<Int64Type>(&mut group, &rows.positions, None)?;
         write_column::<Int64Type>(&mut group, &rows.sequences, None)?;
         rows.originals.write(&mut group)?;
+        grams.write(&mut group)?;
         group.close().map(drop)
     }
 }
