@@ -187,6 +187,8 @@ impl ContainerSupport {
             }
         }
 
+        tasks.spawn(synod_task::boxed(crate::call_shipping::ship(shared, job, run_dir)));
+
         let application = job.application_name().to_owned();
         let gate = visitor_gate::open_in_time(shared.client.clone(), application, run_dir.into());
         tasks.spawn(synod_task::boxed(gate));

@@ -37,6 +37,7 @@
 mod adopt;
 mod attached;
 pub mod builtins;
+mod call_shipping;
 pub mod cgroups;
 mod connections;
 mod container;

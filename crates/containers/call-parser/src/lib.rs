@@ -13,7 +13,7 @@
 //! **Where to look**
 //! - `http.rs`, `http2.rs`, `fastcgi.rs`, `postgres.rs`, `mysql.rs`, `redis.rs`: one for each protocol.
 //!   `hpack.rs` reads the headers of HTTP/2, and `grpc.rs` has the statuses and methods of gRPC.
-//! - `sampler.rs`: finds calls in a sample of packets.
+//! - `sampler.rs`: finds calls in a sample of packets. `events.rs` makes events of them.
 //! - `lexer.rs`, `shape.rs`: reduce SQL to shapes without values.
 //! - `session.rs`: follows transactions. `handshakes.rs` follows outside connections.
 //!
@@ -22,6 +22,7 @@
 mod attempts;
 mod call;
 mod connection;
+mod events;
 mod fastcgi;
 mod framer;
 pub mod grpc;
@@ -45,6 +46,7 @@ mod table;
 pub use attempts::AttemptTable;
 pub use call::{Call, Outcome, Text};
 pub use connection::Segment;
+pub use events::{CallEvent, CallEvents};
 pub use fastcgi::FASTCGI;
 pub use handshakes::Handshakes;
 pub use http2::HTTP2;

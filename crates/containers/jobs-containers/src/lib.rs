@@ -42,9 +42,9 @@ pub use checker::run_checker;
 pub use exec_dir::{ExecDir, ExecProcess};
 pub use image_cache::{Image, ImageCache};
 pub use network::{
-    Admission, Calls, ETCD_HOSTS, Endpoint, MethodCalls, NameTable, Network, NetworkSpec, S3_HOST,
-    Services, TELEMETRY_HOST, Upstreams, has_balancer_connections, host_name, listen_for_telemetry,
-    load_attempts, load_holds, load_statements,
+    Admission, CallOutbox, Calls, ETCD_HOSTS, Endpoint, MethodCalls, NameTable, Network,
+    NetworkSpec, S3_HOST, Services, TELEMETRY_HOST, Upstreams, has_balancer_connections, host_name,
+    listen_for_telemetry, load_attempts, load_holds, load_statements,
 };
 pub use network::{Answer, Binding, Bindings, Candidate, EtcSettings};
 pub use network::{Destination, FenceLease, Member, Membership, PeerNames, ServiceName, Zone};

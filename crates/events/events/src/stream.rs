@@ -30,19 +30,23 @@ pub enum Kind {
     Error,
     /// A request at a balancer.
     Request,
+    /// A call from a container to a service, or several that are alike.
+    Call,
     Span,
     /// The notice that events were lost before they were stored.
     Gap,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 5] = [Kind::Log, Kind::Error, Kind::Request, Kind::Span, Kind::Gap];
+    pub const ALL: [Kind; 6] =
+        [Kind::Log, Kind::Error, Kind::Request, Kind::Call, Kind::Span, Kind::Gap];
 
     pub fn name(self) -> &'static str {
         match self {
             Kind::Log => "log",
             Kind::Error => "error",
             Kind::Request => "request",
+            Kind::Call => "call",
             Kind::Span => "span",
             Kind::Gap => "gap",
         }
@@ -58,7 +62,7 @@ impl Kind {
 
     /// Returns whether events of this kind store only fields, from which their line is made.
     pub fn has_only_fields(self) -> bool {
-        self == Kind::Request
+        matches!(self, Kind::Request | Kind::Call)
     }
 }
 

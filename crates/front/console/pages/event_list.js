@@ -38,6 +38,7 @@ function summary_of({ kind, line, fields }) {
   const took = fields.has("ms") ? UNITS.seconds(Number(field("ms")) / 1000) : "";
 
   if (kind === "request" && fields.has("status")) return `${field("status")} ${field("method")} ${field("host")}${field("path")} ${took}`;
+  if (kind === "call") return [field("status"), field("callee"), field("statement") || field("path"), took].filter(Boolean).join(" ");
   if (kind === "span") return `${line} ${took}`;
   return (kind === "error" && field("message")) || line;
 }

@@ -19,7 +19,7 @@ import { trace_page } from "./trace.js";
 
 const DEFAULT_QUERY = '{kind="log"}';
 /** @type {[string, string][]} */
-const KINDS = [["log", "Logs"], ["error", "Errors"], ["request", "Requests"], ["span", "Spans"]];
+const KINDS = [["log", "Logs"], ["error", "Errors"], ["request", "Requests"], ["call", "Calls"], ["span", "Spans"]];
 const ENDPOINTS_SHOWN = 100;
 const CHIP_MAX = 60;
 const TRACE_ID = /^[0-9a-f]{32}$/;

@@ -102,8 +102,8 @@ pub(crate) const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "events",
-        description: "Runs LogQL over log lines, errors, requests and spans, by default of the last \
-                      hour. The labels include application, service and kind (log, error, request \
+        description: "Runs LogQL over log lines, errors, requests, calls and spans, by default of the last \
+                      hour. The labels include application, service and kind (log, error, request, call \
                       or span), and the fields of JSON and logfmt lines need no parser. For example: \
                       sum by (path) (count_over_time({kind=\"request\"} | status >= 500 [1h])).",
         command: "events",

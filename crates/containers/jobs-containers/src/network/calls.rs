@@ -4,13 +4,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_call_parser::{
-    AttemptKind, AttemptTable, Attempts, Call, FASTCGI, HTTP2, Hold, Outcome, Parser, Side,
-    StatementCalls, StatementTable, Text,
+    AttemptKind, AttemptTable, Attempts, Call, CallEvent, CallEvents, FASTCGI, HTTP2, Hold,
+    Outcome, Parser, Side, StatementCalls, StatementTable, Text,
 };
 use synod_metrics::pages::PageTally;
 use synod_metrics::requests::{BOUNDS_US, CLASSES, Tally, class_of};
@@ -22,6 +23,9 @@ const STATEMENTS_FILE: &str = "statements.json";
 const METHODS_FILE: &str = "methods.json";
 const ATTEMPTS_FILE: &str = "attempts.json";
 const HOLDS_FILE: &str = "holds.json";
+const EVENTS_FILE: &str = "call-events.json";
+/// The file in which the agent says up to which position the cluster has those events.
+const SHIPPED_FILE: &str = "call-events.shipped";
 /// The status of a call whose client has closed the connection.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// The maximum number of instances for which a container's calls are counted.
@@ -114,6 +118,38 @@ pub fn load_holds(dir: &Path) -> io::Result<Vec<Hold>> {
     try_load(&dir.join(HOLDS_FILE))
 }
 
+/// The events of a container's calls, which wait in its bundle until they are shipped.
+pub struct CallOutbox {
+    dir: PathBuf,
+}
+
+impl CallOutbox {
+    pub fn new(bundle: &Path) -> CallOutbox {
+        CallOutbox { dir: bundle.to_owned() }
+    }
+
+    /// Returns the events that the keeper still has. The first ones may have been shipped.
+    pub fn events(&self) -> io::Result<Vec<CallEvent>> {
+        try_load(&self.dir.join(EVENTS_FILE))
+    }
+
+    /// Returns the position after the last event that was shipped.
+    pub fn shipped(&self) -> io::Result<u64> {
+        match std::fs::read(self.dir.join(SHIPPED_FILE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(0),
+            bytes => Ok(u64::from_le_bytes(bytes?.try_into().unwrap_or_default())),
+        }
+    }
+
+    /// Overwrites the position in place, which costs the disk next to nothing.
+    pub fn set_shipped(&self, position: u64) -> io::Result<()> {
+        let mut options = std::fs::File::options();
+        let file =
+            options.write(true).create(true).truncate(false).open(self.dir.join(SHIPPED_FILE))?;
+        file.write_all_at(&position.to_le_bytes(), 0)
+    }
+}
+
 fn load<T: DeserializeOwned>(file: &Path) -> Vec<T> {
     try_load(file).unwrap_or_default()
 }
@@ -174,11 +210,19 @@ struct Counts {
     methods: Rows<String, StatementTable>,
     attempts: AttemptTable,
     holds: Vec<Hold>,
+    events: CallEvents,
 }
 
 /// What a keeper has written into its bundle.
 #[derive(Default)]
-struct Saved(Vec<Calls>, Vec<StatementCalls>, Vec<Attempts>, Vec<Hold>, Vec<StatementCalls>);
+struct Saved(
+    Vec<Calls>,
+    Vec<StatementCalls>,
+    Vec<Attempts>,
+    Vec<Hold>,
+    Vec<StatementCalls>,
+    Vec<CallEvent>,
+);
 
 /// A container's counts.
 #[derive(Default)]
@@ -221,6 +265,8 @@ impl CallLog {
             return;
         }
         let mut counts = lock(&self.counts);
+        counts.events.add(callee, call, weight, synod_clock::now_ms);
+
         // FastCGI and HTTP/2 carry pages, which are judged as those of HTTP are, and not as queries.
         let protocol = if [FASTCGI, HTTP2].contains(&call.protocol) { "" } else { call.protocol };
         if let Some(tallies) = row(&mut counts.requests, callee, ROWS_MAX) {
@@ -260,6 +306,11 @@ impl CallLog {
         save(&dir.join(ATTEMPTS_FILE), attempts, &mut saved.2);
         let holds = lock(&self.counts).holds.clone();
         save(&dir.join(HOLDS_FILE), holds, &mut saved.3);
+
+        // Without the position, the events only stay longer.
+        let shipped = CallOutbox::new(dir).shipped().unwrap_or(0);
+        let events = lock(&self.counts).events.end_period(shipped);
+        save(&dir.join(EVENTS_FILE), events, &mut saved.5);
     }
 
     /// Keeps the files in a bundle current.

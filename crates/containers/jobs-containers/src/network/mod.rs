@@ -28,7 +28,7 @@ mod unpublished;
 mod zones;
 
 pub use bindings::{Binding, Bindings};
-pub use calls::{Calls, MethodCalls, load_attempts, load_holds, load_statements};
+pub use calls::{CallOutbox, Calls, MethodCalls, load_attempts, load_holds, load_statements};
 pub use encryption::{Admission, has_balancer_connections};
 pub use fence::FenceLease;
 pub use gateway::{ETCD_HOSTS, S3_HOST, TELEMETRY_HOST, Upstreams, listen_for_telemetry};
