@@ -123,9 +123,9 @@ impl Records {
                 continue;
             }
 
-            let instance = requests::pairs(record.text).find(|(name, _)| *name == label::INSTANCE);
-            let release =
-                instance.and_then(|(_, instance)| release_at(&view, service, instance, time_ms));
+            let field = |wanted| requests::pairs(record.text).find(|(name, _)| *name == wanted);
+            let release = field(label::INSTANCE)
+                .and_then(|(_, instance)| release_at(&view, service, instance, time_ms));
             let block = by_release.entry(release).or_insert_with(|| {
                 let mut block = Block::new(Kind::Request, labels.clone());
                 block
@@ -136,7 +136,14 @@ impl Records {
             });
 
             let fields = &requests::fields(record.text);
-            block.push(Row { time_ns: record.time_ns, position, fields, ..Row::default() });
+            let trace_id = field("trace_id").map_or("", |(_, id)| id);
+            block.push(Row {
+                time_ns: record.time_ns,
+                position,
+                fields,
+                trace_id,
+                ..Row::default()
+            });
         }
         Ok(by_release.into_values().chain(notices).collect())
     }

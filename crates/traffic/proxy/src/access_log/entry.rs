@@ -10,7 +10,7 @@ use crate::message::Request;
 use crate::route::without_port;
 use crate::trace::{Attempt, CLIENT_CLOSED_REQUEST};
 use http::header::USER_AGENT;
-use http::{Method, StatusCode};
+use http::{HeaderName, Method, StatusCode};
 use http_body::Body;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,6 +20,8 @@ use std::time::Instant;
 const PATH_BYTES_MAX: usize = 1_024;
 const VALUE_BYTES_MAX: usize = 256;
 const USUAL_LINE_BYTES: usize = 448;
+const TRACE_ID_BYTES: usize = 32;
+static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// A line that is written when this is dropped, which is when the response ends or the client leaves.
 pub(crate) struct AccessEntry {
@@ -37,6 +39,14 @@ pub(crate) struct AccessEntry {
     /// For a `GET` without a query, its scheme, and where its host and its path are in `text`.
     url: Option<(&'static str, Range<usize>, Range<usize>)>,
     redirects_to_itself: bool,
+    trace_id: Option<Box<[u8; TRACE_ID_BYTES]>>,
+}
+
+/// Reads the ID in a `traceparent` header: `VERSION-TRACE-PARENT-FLAGS`.
+fn trace_id_of(header: &[u8]) -> Option<[u8; TRACE_ID_BYTES]> {
+    let id: [u8; TRACE_ID_BYTES] = header.split(|byte| *byte == b'-').nth(1)?.try_into().ok()?;
+    let is_hex = id.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    (is_hex && id != [b'0'; TRACE_ID_BYTES]).then_some(id)
 }
 
 fn push_number(text: &mut Vec<u8>, label: &str, number: u64) {
@@ -130,6 +140,7 @@ impl AccessEntry {
             grpc_status: None,
             url,
             redirects_to_itself: false,
+            trace_id: fields.get_by_name(&TRACEPARENT).and_then(trace_id_of).map(Box::new),
         })
     }
 
@@ -197,6 +208,10 @@ impl Drop for AccessEntry {
         }
         if self.redirects_to_itself {
             text.extend_from_slice(b" redirect=self");
+        }
+        if let Some(id) = &self.trace_id {
+            text.extend_from_slice(b" trace_id=");
+            text.extend_from_slice(&id[..]);
         }
         text.push(b'\n');
 
