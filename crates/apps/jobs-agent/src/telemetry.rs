@@ -123,7 +123,12 @@ impl Forwarder {
     async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, body) = request.into_parts();
 
+        // Vector asks this before it pushes.
         let path = head.uri.path();
+        if head.method == Method::GET && path == "/ready" {
+            return Response::new(Full::from("ready\n").boxed());
+        }
+
         let is_plain =
             path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/.".contains(&byte));
         if head.method != Method::POST || !path.starts_with('/') || !is_plain || path.contains("..")

@@ -5,13 +5,15 @@
 //! record.
 //!
 //! **Where to look**
-//! - `errors/`: finds errors and their stack traces. `entries.rs` joins their lines.
+//! - `errors/`: finds errors and their stack traces. `entries.rs` joins their lines, and
+//!   `error_counts.rs` counts them.
 //! - `templates.rs`: groups lines by the statement that wrote them.
 //! - `last_words.rs`: the output that may say why a program has exited.
 //!
 //! **Must not know**: where lines are stored, or the records of jobs.
 
 mod entries;
+mod error_counts;
 mod errors;
 mod last_words;
 mod line;
@@ -19,6 +21,7 @@ mod templates;
 mod values;
 
 pub use entries::{ErrorFields, LogEntry, entries_by_time, template_of};
+pub use error_counts::{COUNT_RETENTION_MS, ERRORS_MAX, ErrorCount, ErrorCounts, OTHER};
 pub use errors::{ErrorExample, ErrorParser, LoggedError, ParsedLine, STACK_TRACE, is_inner_line};
 pub use last_words::{has_error, without_requests};
 pub use line::LogLine;

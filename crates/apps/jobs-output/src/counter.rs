@@ -5,18 +5,13 @@ use crate::lines::Chunk;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use synod_jobs_logs::{
-    ErrorExample, ErrorParser, LoggedError, OutputStream, STACK_TRACE, Templates,
+    COUNT_RETENTION_MS, ErrorCount, ErrorCounts, ErrorParser, OTHER, OutputStream, STACK_TRACE,
+    Templates,
 };
 
-/// Maximum services, and maximum templates and errors of each. Further ones count as [`OTHER`].
+/// Maximum services, and maximum templates of each. Further ones count as [`OTHER`].
 const SERVICES_MAX: usize = 200;
 const TEMPLATES_MAX: usize = 30;
-const ERRORS_MAX: usize = 30;
-const OTHER: &str = "(other)";
-/// Maximum request IDs that are reported with a group of errors.
-const REQUEST_IDS_MAX: usize = 16;
-/// How long a template or an error is retained after its last line.
-const RETENTION_MS: u64 = 600_000;
 /// The maximum bytes read from a stream per round. The line count of the rest is extrapolated from
 /// this sample.
 const SAMPLE_BYTES_MAX: u64 = 64 << 10;
@@ -28,14 +23,6 @@ pub struct LineCount {
     pub template: String,
     /// The number of lines.
     pub lines: u64,
-}
-
-/// The errors with one ID.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ErrorCount {
-    pub latest: ErrorExample,
-    pub count: u64,
-    pub last_ms: u64,
 }
 
 /// The counts of all services of a node.
@@ -58,13 +45,7 @@ struct ServiceLines {
     templates: Templates<Tally>,
     stack_traces: Tally,
     other: Tally,
-    errors: BTreeMap<String, ErrorCount>,
-}
-
-/// Returns the words with the form of a balancer's request ID, of nginx's, or of a UUID.
-fn find_request_ids(text: &str) -> impl Iterator<Item = String> {
-    let words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
-    words.filter(|word| matches!(word.len(), 16 | 32 | 36)).map(String::from)
+    errors: ErrorCounts,
 }
 
 impl ServiceLines {
@@ -84,29 +65,6 @@ impl ServiceLines {
         }
         tally.lines += weight;
         tally.last_ms = now_ms;
-    }
-
-    fn count_error(&mut self, service: &str, error: LoggedError, weight: u64, now_ms: u64) {
-        let has_room = |id: &String| self.errors.len() < ERRORS_MAX || self.errors.contains_key(id);
-        let id = Some(error.id()).filter(has_room).unwrap_or_else(|| OTHER.into());
-        let LoggedError { message, location, text, outer_id, .. } = error;
-        let outer_id = (outer_id != id && id != OTHER).then_some(outer_id);
-        // A line of JSON has its trace in a string.
-        let has_trace =
-            !location.is_empty() && (text.trim_end().contains('\n') || text.contains("\\n"));
-        let group = self.errors.entry(id.clone()).or_default();
-        let earlier = std::mem::take(&mut group.latest.request_ids);
-        let request_ids = find_request_ids(&text).chain(earlier).take(REQUEST_IDS_MAX).collect();
-        group.latest = ErrorExample {
-            service: service.into(),
-            id,
-            message,
-            location,
-            has_trace,
-            outer_id,
-            request_ids,
-        };
-        (group.count, group.last_ms) = (group.count + weight, now_ms);
     }
 }
 
@@ -161,7 +119,7 @@ impl LogCounter {
             let mut counts = BTreeMap::<String, u64>::new();
             let mut report = |template: String, tally: &mut Tally| {
                 let is_live =
-                    tally.lines > 0 && now_ms.saturating_sub(tally.last_ms) <= RETENTION_MS;
+                    tally.lines > 0 && now_ms.saturating_sub(tally.last_ms) <= COUNT_RETENTION_MS;
                 if is_live {
                     // Two templates can become equal.
                     *counts.entry(template).or_default() += tally.lines;
@@ -172,8 +130,7 @@ impl LogCounter {
             lines.templates.retain(&mut report);
             report(STACK_TRACE.into(), &mut lines.stack_traces);
             report(OTHER.into(), &mut lines.other);
-            lines.errors.retain(|_, group| now_ms.saturating_sub(group.last_ms) <= RETENTION_MS);
-            records.errors.extend(lines.errors.values().cloned());
+            records.errors.extend(lines.errors.recent(now_ms));
             let is_live = !counts.is_empty();
             let count = |(template, lines): (String, u64)| LineCount {
                 service: service.clone(),
@@ -208,7 +165,7 @@ impl FollowedRun {
             if is_final || weight > 1 || chunk.as_ref().is_none_or(Chunk::is_empty) {
                 errors.extend(parser.finish());
             }
-            errors.into_iter().for_each(|e| counts.count_error(&self.service, e, weight, now_ms));
+            errors.into_iter().for_each(|e| counts.errors.add(&self.service, e, weight, now_ms));
             *offset = chunk.map_or(*offset, |chunk| chunk.end());
         }
     }
@@ -241,7 +198,7 @@ mod tests {
         assert_eq!(lines, [(STACK_TRACE, 6), ("Traceback most recent call last", 2)]);
         let errors: Vec<_> = errors.iter().map(|e| (&*e.latest.message, e.count)).collect();
         assert_eq!(errors, [("KeyError: 'y'", 2)]);
-        assert!(counter.update(RETENTION_MS + 2).errors.is_empty());
+        assert!(counter.update(COUNT_RETENTION_MS + 2).errors.is_empty());
     }
 
     #[test]
@@ -255,11 +212,11 @@ mod tests {
         let counts = counter.update(0).lines;
         assert_eq!(counts.len(), TEMPLATES_MAX + 1);
         assert_eq!(counts.iter().map(|count| count.lines).sum::<u64>(), 500);
-        assert_eq!(counter.update(0).errors.len(), ERRORS_MAX + 1);
-        assert!(counter.update(RETENTION_MS + 1).lines.is_empty());
+        assert_eq!(counter.update(0).errors.len(), synod_jobs_logs::ERRORS_MAX + 1);
+        assert!(counter.update(COUNT_RETENTION_MS + 1).lines.is_empty());
 
         writer.write("served 1 request\n".repeat(100_000).as_bytes(), 0).unwrap();
-        let counts = counter.update(RETENTION_MS + 2).lines;
+        let counts = counter.update(COUNT_RETENTION_MS + 2).lines;
         assert_eq!((counts.len(), &*counts[0].template), (1, "served * request"));
         assert!(counts[0].lines.abs_diff(100_000) < 1_000, "{counts:?}");
     }

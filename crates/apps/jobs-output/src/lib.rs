@@ -15,7 +15,7 @@ mod lines;
 mod progress;
 mod tailer;
 
-pub use counter::{ErrorCount, LineCount, LogCounter, LogCounts};
+pub use counter::{LineCount, LogCounter, LogCounts};
 pub use progress::is_shipped;
 pub use tailer::{Shipment, Tailer, job_labels, read_labels, write_labels};
 

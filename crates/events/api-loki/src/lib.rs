@@ -1,7 +1,8 @@
 //! Loki's HTTP API, for log shippers and for Grafana.
 //!
 //! **Invariants**
-//! - A push stores only log lines, and only of applications that its sender may change.
+//! - A push stores only log lines, and only of applications that its sender may change. A container's
+//!   lines have the labels that its machine gave them.
 //! - Every read goes through [`Events::query`], which checks the caller's rights. The gaps of its
 //!   answer become `warnings`.
 //! - A path or a parameter that is not implemented gets 501, with its name.
@@ -36,6 +37,7 @@ use synod_kv_state::KeyPermission;
 use tokio::sync::Semaphore;
 
 const PREFIX: &str = "/loki/api/v1/";
+const READY_PATH: &str = "/ready";
 const PUSH_PATH: &str = "/loki/api/v1/push";
 /// The prefix of the paths that Loki has deprecated.
 const DEPRECATED_PREFIX: &str = "/api/prom";
@@ -45,9 +47,28 @@ const FORM_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of pushes that are decoded at a time.
 const PUSHES_MAX: usize = 4;
 
-/// Registers the API.
-pub fn route(router: &mut Router, events: &Events) {
+/// Registers the API. A machine passes on a container's push under `container_prefix`, with the
+/// container's labels as its query.
+pub fn route(router: &mut Router, events: &Events, container_prefix: &str) {
     let pushes = Arc::new(Semaphore::new(PUSHES_MAX));
+
+    let serve_container = {
+        let events = events.clone();
+        let pushes = pushes.clone();
+        move |request: Request, _: Caller| {
+            let stored = push::serve_container(events.clone(), request, pushes.clone());
+            async move { stored.await.unwrap_or_else(Refusal::into_response) }
+        }
+    };
+    let path = format!("{container_prefix}{PUSH_PATH}");
+    router.route(&path, |_| RequiredAccess::Worker, serve_container);
+
+    // Vector asks this before it pushes.
+    router.route(
+        READY_PATH,
+        |_| RequiredAccess::Public,
+        |_: Request, _: Caller| async { respond(StatusCode::OK, "text/plain", "ready\n") },
+    );
 
     for prefix in ["/loki", DEPRECATED_PREFIX] {
         let events = events.clone();
@@ -128,7 +149,8 @@ impl Call {
         pushes: Arc<Semaphore>,
     ) -> Result<Response<Body>, Refusal> {
         if request.uri().path() == PUSH_PATH && request.method() == Method::POST {
-            return push::serve(self, request, pushes).await;
+            return push::serve(self.events, push::Sender::Caller(self.caller), request, pushes)
+                .await;
         }
 
         let (head, body) = request.into_parts();

@@ -350,8 +350,9 @@ mod tests {
             json!({resources: [{"resource": {"attributes": resource}, scopes: [{list: records}]}]});
         let decoded = wire::decode::<R>(export.to_string().as_bytes(), true).unwrap();
 
-        let labels =
-            crate::container_labels("application=shop&service=shop-web&instance=0&node=n1");
+        let labels = synod_event_service::container_labels(
+            "application=shop&service=shop-web&instance=0&node=n1",
+        );
         convert(decoded, &Sender::Container(labels.unwrap()), NOW_NS, |_| Ok(()))
     }
 

@@ -1,13 +1,13 @@
 //! Takes exports over gRPC, HTTP/protobuf and HTTP/JSON.
 
 use crate::convert::{Converted, Convertible, convert};
-use crate::sender::{Credential, Sender, container_labels};
+use crate::sender::{Credential, Sender};
 use crate::wire::{self, LogRecord, Span};
 use crate::{Otlp, now_ns, status_of};
 use bytes::Bytes;
 use http::{Method, Response, StatusCode, Uri, Version};
 use synod_diagnose_collector::viewer::allows;
-use synod_event_service::Right;
+use synod_event_service::{Right, container_labels};
 use synod_events::{Error, Labels, label};
 use synod_http::{Body, Caller, Principal, Request, RequiredAccess, is_grpc, read_body, respond};
 use synod_kv_coordination::AuthAction;
@@ -160,6 +160,7 @@ impl Otlp {
         };
 
         let events = self.events.clone();
+        let errors = self.errors.clone();
         let (outlines, rejected) = run_blocking(move || {
             let body = otlp::checked_body(&request)?;
             let is_json = otlp::is_json(request.headers());
@@ -173,7 +174,8 @@ impl Otlp {
             let Converted { blocks, outlines, rejected } =
                 convert(resources, &sender, now_ns(), reserve)?;
 
-            events.ingest_blocking(blocks).map_err(failure)?;
+            let found = events.ingest_with_errors(blocks).map_err(failure)?;
+            errors.add(found, synod_clock::now_ms());
             Ok((outlines, rejected))
         })
         .await?;

@@ -7,7 +7,7 @@
 //!
 //! **Where to look**
 //! - `export.rs`: the way in. `wire.rs` decodes, and `convert.rs` makes events, with `fields.rs` and
-//!   `sampling.rs`.
+//!   `sampling.rs`. `errors.rs` counts the errors.
 //! - `sender.rs`: whose records they are, and who may send them.
 //! - `stored.rs`: reads spans back, for `jaeger/` and `examples.rs`.
 //!
@@ -16,6 +16,7 @@
 //! **Must not know**: how events or series are stored, or how a container reaches its machine.
 
 mod convert;
+mod errors;
 mod examples;
 mod export;
 mod fields;
@@ -25,10 +26,9 @@ mod sender;
 mod stored;
 mod wire;
 
-pub use sender::container_labels;
-
 use export::Signal;
 use http::StatusCode;
+use std::sync::Arc;
 use synod_diagnose_collector::viewer::Viewers;
 use synod_event_service::Events;
 use synod_events::Error;
@@ -43,12 +43,22 @@ const SEND: RequiredAccess =
 /// The parts of a node that these APIs use.
 #[derive(Clone)]
 pub struct Otlp {
-    pub events: Events,
-    pub monitor: Option<Monitor>,
-    pub viewers: Viewers,
+    events: Events,
+    monitor: Option<Monitor>,
+    viewers: Viewers,
+    errors: Arc<errors::SentErrors>,
 }
 
 impl Otlp {
+    pub fn new(events: Events, monitor: Option<Monitor>, viewers: Viewers) -> Otlp {
+        Otlp { events, monitor, viewers, errors: Arc::default() }
+    }
+
+    /// Returns the recent errors in the log records that this node has received.
+    pub fn errors(&self, now_ms: u64) -> Vec<synod_jobs_logs::ErrorCount> {
+        self.errors.recent(now_ms)
+    }
+
     /// Registers the APIs. A machine passes on a container's request under `container_prefix`, with
     /// the container's labels as its query.
     pub fn route(&self, router: &mut Router, container_prefix: &str) {

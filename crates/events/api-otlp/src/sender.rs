@@ -28,17 +28,6 @@ pub(crate) struct Credential {
     pub owners: BTreeMap<String, String>,
 }
 
-/// Reads the labels that a machine has put into the query of a container's request.
-pub fn container_labels(query: &str) -> Result<Labels, Error> {
-    let labels: Labels = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-
-    let required = [label::APPLICATION, label::SERVICE, label::INSTANCE, label::NODE];
-    match required.into_iter().find(|name| !labels.contains_key(*name)) {
-        Some(name) => Err(Error::Invalid(format!("the container's label {name} is missing"))),
-        None => Ok(labels),
-    }
-}
-
 impl Sender {
     /// Returns the labels of a resource's records.
     pub fn labels(&self, kind: Kind, resource: &[KeyValue]) -> Result<Labels, Error> {

@@ -79,6 +79,16 @@ impl Reader {
         Err(Error::Unavailable(format!("no node can answer: {failure}")))
     }
 
+    /// Returns whether any member is there, with or without a quorum.
+    pub async fn has_member(&self) -> bool {
+        for endpoint in &self.endpoints {
+            if self.ping(endpoint).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
     async fn ping(&self, endpoint: &str) -> std::io::Result<()> {
         tokio::time::timeout(self.patience, self.access.get(endpoint, PING_PATH)).await?.map(drop)
     }

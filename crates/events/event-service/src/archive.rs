@@ -166,7 +166,7 @@ impl Events {
         for block in blocks {
             let mut finder = ErrorFinder::new(&block);
             block.rows().for_each(|row| finder.push(row));
-            let errors = finder.finish().map(|found| found.into_block(&secrets));
+            let errors = finder.finish().map(|found| found.to_block(&secrets));
 
             for mut block in [masked(&block, &secrets)].into_iter().chain(errors) {
                 block.assign_sequences(next);

@@ -82,6 +82,8 @@ impl Events {
             )));
         }
 
+        self.erase_quotes(&work, &peers).await?;
+
         let call = Call::DeleteRecent(question.clone());
         let replies =
             join_all(peers.iter().map(|peer| self.require::<(Deletion, Coverage)>(peer, &call)));
@@ -105,7 +107,7 @@ impl Events {
         Ok(total)
     }
 
-    async fn require<T: DeserializeOwned + Send + 'static>(
+    pub(crate) async fn require<T: DeserializeOwned + Send + 'static>(
         &self,
         peer: &Peer,
         call: &Call,

@@ -19,6 +19,15 @@ struct Start {
     time_ns: i64,
     position: u64,
     trace_id: String,
+    weight: u32,
+}
+
+/// An error in the lines of a service.
+pub struct FoundError {
+    pub service: String,
+    pub error: LoggedError,
+    /// The number of errors that it stands for.
+    pub weight: u32,
 }
 
 /// The errors that were found in one stream.
@@ -30,11 +39,11 @@ pub(crate) struct Found {
 
 impl Found {
     /// Makes events that have the times and the positions of their first lines.
-    pub fn into_block(self, known: &KnownSecrets) -> Block {
+    pub fn to_block(&self, known: &KnownSecrets) -> Block {
         let secrets = Vec::from_iter(secrets_of(&self.stream, known));
-        let mut block = self.stream;
+        let mut block = self.stream.clone();
 
-        for (start, last, error) in self.errors {
+        for (start, last, error) in &self.errors {
             // The message was shortened, and may end within a secret.
             let message = synod_masking::mask(&error.message, &secrets);
             let template = template_of(&message);
@@ -43,7 +52,7 @@ impl Found {
                 message,
                 template,
                 location: error.location.clone(),
-                last,
+                last: *last,
             };
 
             block.push(Row {
@@ -52,10 +61,20 @@ impl Found {
                 line: error.text.strip_suffix('\n').unwrap_or(&error.text),
                 fields: &serde_json::to_string(&fields).expect("it has only plain fields"),
                 trace_id: &start.trace_id,
+                weight: start.weight,
                 ..Row::default()
             });
         }
         masked(&block, known)
+    }
+
+    pub fn into_errors(mut self) -> impl Iterator<Item = FoundError> {
+        let service = self.stream.labels.remove(synod_events::label::SERVICE).unwrap_or_default();
+        self.errors.into_iter().map(move |(Start { weight, .. }, _, error)| FoundError {
+            service: service.clone(),
+            error,
+            weight,
+        })
     }
 }
 
@@ -79,7 +98,7 @@ impl ErrorFinder {
         ErrorFinder {
             parser,
             stream,
-            start: Start::default(),
+            start: Start { weight: 1, ..Start::default() },
             last_position: 0,
             errors: Vec::new(),
         }
@@ -97,6 +116,7 @@ impl ErrorFinder {
             if !parsed.is_continuation {
                 self.start.time_ns = row.time_ns;
                 self.start.position = row.position;
+                self.start.weight = row.weight;
                 row.trace_id.clone_into(&mut self.start.trace_id);
             }
             self.last_position = row.position;
@@ -106,8 +126,8 @@ impl ErrorFinder {
     fn push_record(&mut self, row: Row<'_>) {
         let Some(error) = error_of(row) else { return };
 
-        let start =
-            Start { time_ns: row.time_ns, position: row.position, trace_id: row.trace_id.into() };
+        let Row { time_ns, position, weight, .. } = row;
+        let start = Start { time_ns, position, trace_id: row.trace_id.into(), weight };
         self.errors.push((start, row.position, error));
     }
 

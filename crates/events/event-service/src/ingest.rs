@@ -1,11 +1,15 @@
 //! The way in for all events.
 
-use crate::Events;
+use crate::errors::{Found, FoundError};
+use crate::{Events, lock};
 use std::borrow::Cow;
 use std::time::Duration;
-use synod_events::{Block, Error, Kind, Row, label};
+use synod_events::{Block, Dropped, Error, Kind, Labels, Row, label, millis};
 use synod_jobs_secrets::KnownSecrets;
 use synod_masking::{Secrets, mask_known};
+
+/// The notices of lost errors that wait for the store to recover.
+const NOTICES_MAX: usize = 10_000;
 
 impl Events {
     /// Stores events. The caller has checked that the sender may speak for their applications.
@@ -15,6 +19,11 @@ impl Events {
 
     /// Like [`Events::ingest`], but blocks.
     pub fn ingest_blocking(&self, blocks: Vec<Block>) -> Result<(), Error> {
+        self.ingest_with_errors(blocks).map(drop)
+    }
+
+    /// Like [`Events::ingest_blocking`], but returns the errors that it has found in the lines.
+    pub fn ingest_with_errors(&self, blocks: Vec<Block>) -> Result<Vec<FoundError>, Error> {
         let secrets = self.0.cluster.secrets().map_err(Error::Unavailable)?;
         let repeated = self.append(blocks.iter().map(|block| masked(block, &secrets)).collect())?;
 
@@ -25,8 +34,8 @@ impl Events {
                 errors.extend(self.0.errors.read(block, repeated));
             }
         }
-        self.append_errors(errors, &secrets);
-        Ok(())
+        self.append_errors(&errors, &secrets);
+        Ok(errors.into_iter().flat_map(Found::into_errors).collect())
     }
 
     fn append(&self, blocks: Vec<Block>) -> Result<Vec<usize>, Error> {
@@ -41,13 +50,30 @@ impl Events {
         Ok(repeated)
     }
 
-    fn append_errors(&self, errors: Vec<crate::errors::Found>, secrets: &KnownSecrets) {
-        let blocks = Vec::from_iter(errors.into_iter().map(|found| found.into_block(secrets)));
+    fn append_errors(&self, errors: &[Found], secrets: &KnownSecrets) {
+        let blocks = Vec::from_iter(errors.iter().map(|found| found.to_block(secrets)));
+        let notices = Vec::from_iter(blocks.iter().filter_map(notice_of_loss));
+
+        // Their lines are stored, so the sender must not send them again.
         if !blocks.is_empty()
             && let Err(error) = self.append(blocks)
         {
-            // Their lines are stored, so the sender must not send them again.
             tracing::warn!(%error, "cannot store the errors that were found in log lines");
+            self.keep_notices(notices);
+        }
+    }
+
+    fn keep_notices(&self, notices: Vec<Block>) {
+        let mut waiting = lock(&self.0.unstored_notices);
+        waiting.extend(notices);
+        waiting.truncate(NOTICES_MAX);
+    }
+
+    /// Stores the notices of the errors that the store has refused. Blocks.
+    pub(crate) fn store_notices(&self) {
+        let notices = std::mem::take(&mut *lock(&self.0.unstored_notices));
+        if !notices.is_empty() && self.append(notices.clone()).is_err() {
+            self.keep_notices(notices);
         }
     }
 
@@ -55,9 +81,31 @@ impl Events {
     pub(crate) fn close_errors(&self, pause: Duration) -> Result<(), Error> {
         if self.0.errors.has_paused(pause) {
             let secrets = self.0.cluster.secrets().map_err(Error::Unavailable)?;
-            self.append_errors(self.0.errors.close(pause), &secrets);
+            self.append_errors(&self.0.errors.close(pause), &secrets);
         }
         Ok(())
+    }
+}
+
+fn notice_of_loss(errors: &Block) -> Option<Block> {
+    let (from_ns, until_ns) = errors.time_bounds()?;
+    let dropped = Dropped {
+        missing: Kind::Error,
+        from_ms: millis(from_ns),
+        until_ms: millis(until_ns),
+        amount: errors.len() as u64,
+    };
+    Some(dropped.to_block(errors.labels.clone(), "", 0))
+}
+
+/// Reads the labels that a machine has put into the query of a container's request.
+pub fn container_labels(query: &str) -> Result<Labels, Error> {
+    let labels: Labels = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
+
+    let required = [label::APPLICATION, label::SERVICE, label::INSTANCE, label::NODE];
+    match required.into_iter().find(|name| !labels.contains_key(*name)) {
+        Some(name) => Err(Error::Invalid(format!("the container's label {name} is missing"))),
+        None => Ok(labels),
     }
 }
 

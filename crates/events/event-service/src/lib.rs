@@ -13,7 +13,8 @@
 //! - `ingest.rs`: the way in. `errors.rs` finds errors in lines, and `requests.rs` reads a
 //!   balancer's records. `record_errors.rs` finds the error in an OTLP record.
 //! - `query.rs`: the one query function. `part.rs` is a member's share, and `peers.rs` asks for it.
-//! - `upkeep.rs`: sealing, copying and the budgets. `deletion.rs` deletes by a query.
+//! - `upkeep.rs`: sealing, copying and the budgets. `deletion.rs` deletes by a query, and `quotes.rs`
+//!   has incidents forget those events.
 //! - `archive.rs`: converts the log archive's segments.
 //! - `cluster.rs`: what it needs from its node.
 //!
@@ -30,19 +31,23 @@ mod metrics;
 mod part;
 mod peers;
 mod query;
+mod quotes;
 mod record_errors;
 pub mod requests;
 mod upkeep;
 
 pub use cluster::{Bucket, Cluster, LostInstance, Peer, Right, Scope};
+pub use errors::FoundError;
+pub use ingest::container_labels;
 pub use metrics::METRICS;
+pub use quotes::EraseQuotes;
 pub use record_errors::RECORD_STREAM;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use synod_event_store::Store;
-use synod_events::Error;
+use synod_events::{Block, Error};
 use tokio::sync::Semaphore;
 
 /// The bucket of the sealed files.
@@ -82,6 +87,9 @@ struct Inner {
     uploading: tokio::sync::Mutex<()>,
     /// Whether the bucket may have segments of the log archive.
     may_have_segments: AtomicBool,
+    erase_quotes: OnceLock<EraseQuotes>,
+    /// The notices of errors that could not be stored.
+    unstored_notices: Mutex<Vec<Block>>,
     metrics: metrics::Metrics,
 }
 
@@ -103,6 +111,8 @@ impl Events {
             suspects: peers::Suspects::default(),
             uploading: tokio::sync::Mutex::default(),
             may_have_segments: AtomicBool::new(true),
+            erase_quotes: OnceLock::new(),
+            unstored_notices: Mutex::default(),
             metrics: metrics::Metrics::default(),
         })))
     }
@@ -135,6 +145,12 @@ impl Events {
         let done = synod_task::spawn_blocking(move || work(&events)).await;
         done.unwrap_or_else(|e| Err(Error::InDoubt(e.to_string())))
     }
+}
+
+/// Returns the time of the oldest event in the file with a key of [`BUCKET`], ms.
+pub fn oldest_in_file(key: &str) -> Option<u64> {
+    let listing = synod_event_store::Listing::new([(key.to_owned(), 0)]);
+    listing.files.first().map(|(name, _)| name.oldest_ms)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -24,6 +24,8 @@ const TRACE_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Question {
     pub request: Request,
+    /// Replaces the kinds that the request selects.
+    pub kind: Option<Kind>,
     pub scope: Scope,
     pub now_ns: i64,
     pub oldest_ns: i64,
@@ -44,8 +46,11 @@ impl Work {
             Scope::All => BTreeMap::new(),
             Scope::Applications(starts) => starts.clone(),
         };
-        let plan =
+        let mut plan =
             Plan::new(question.request.clone(), now_ns, oldest_ns)?.starting_at(starts.clone());
+        if let Some(kind) = question.kind {
+            plan = plan.for_kind(kind)?;
+        }
 
         let selector = Selector::new(Kind::Gap).optional_label(label::APPLICATION, named(&plan));
         let page = Page { limit: NOTICES_MAX, after: plan.cursor().cloned(), ..Page::default() };

@@ -22,6 +22,7 @@ pub(crate) enum Call {
     Ping,
     ScanRecent(Question),
     ScanSealed(Question, Vec<Coverage>, Part),
+    EraseQuotes(crate::quotes::Quotes),
     DeleteRecent(Question),
     DeleteSealed(Question, Vec<Coverage>),
 }
@@ -112,6 +113,7 @@ impl Events {
                 let work = CancelOnDrop(Work::new(question)?);
                 self.reply(self.scan_sealed(&work.0, &covered, part).await).await
             }
+            Call::EraseQuotes(quotes) => self.reply(self.erase_quotes_here(&quotes).await).await,
             Call::DeleteRecent(question) => {
                 self.reply::<(Deletion, Coverage)>(self.delete_recent(Work::new(question)?).await)
                     .await

@@ -60,12 +60,12 @@ impl Events {
             }
 
             let scope = events.0.cluster.scope(&caller, right, named(&plan))?;
-            Ok(Question { request, scope, now_ns, oldest_ns })
+            Ok(Question { request, kind: None, scope, now_ns, oldest_ns })
         })
         .await
     }
 
-    async fn answer(&self, work: &Arc<Work>) -> Result<Answer, Error> {
+    pub(crate) async fn answer(&self, work: &Arc<Work>) -> Result<Answer, Error> {
         let peers = self.0.cluster.peers();
         let call = Call::ScanRecent(work.question.clone());
         let asked = join_all(peers.iter().map(|peer| self.ask::<(Part, Coverage)>(peer, &call)));

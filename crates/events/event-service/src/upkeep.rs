@@ -87,7 +87,10 @@ impl Events {
     /// Seals the events that have waited for `age`. Blocks.
     pub fn seal(&self, age: Duration) -> Result<(), Error> {
         let closed = self.close_errors(TRACE_PAUSE.min(age));
-        self.0.store.seal_older_than(age, now_ms()).map_err(unavailable).and(closed)
+        let sealed = self.0.store.seal_older_than(age, now_ms()).map_err(unavailable);
+
+        self.store_notices();
+        sealed.and(closed)
     }
 
     /// Seals and uploads everything, before the member stops.

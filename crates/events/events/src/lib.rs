@@ -9,7 +9,7 @@
 //! **Where to look**
 //! - `block.rs`: events in columns, as they travel and wait to be sealed. `text.rs` makes output
 //!   searchable.
-//! - `stream.rs`: kinds and labels.
+//! - `stream.rs`: kinds and labels. `span.rs` reads a span's fields.
 //! - `request.rs`, `answer.rs`, `gap.rs`: a question, its answer, and what the answer lacks.
 //! - `collect/`: evaluates a question over rows, and merges partial results.
 //! - `selector.rs`: builds a query from flags or parameters.
@@ -24,6 +24,7 @@ mod collect;
 mod gap;
 mod request;
 mod selector;
+mod span;
 mod stream;
 mod text;
 
@@ -33,6 +34,7 @@ pub use collect::{Collected, Collector, LineMask, Plan};
 pub use gap::{Dropped, Gap, GapReport};
 pub use request::{Direction, EVENTS_MAX, Page, Request, Want};
 pub use selector::Selector;
+pub use span::Span;
 pub use stream::{Kind, label, stream_id};
 pub use synod_logql::{Labels, Series, label_name, quote};
 pub use text::{ENDPOINT_FIELD, fields_as_line};

@@ -2,6 +2,7 @@
 
 use crate::{Cursor, Error, NANOS_PER_MS, Position, millis, nanos};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::str::FromStr;
 
 /// The maximum number of events in one answer.
@@ -64,6 +65,8 @@ pub struct Request {
     pub until_ns: Option<i64>,
     /// The resolution of a metric query. Without it, the query is evaluated once.
     pub step_ns: Option<i64>,
+    /// The only times whose events a metric query counts, although its ranges may reach further.
+    pub within_ns: Option<Range<i64>>,
     pub want: Want,
     /// Whether whatever looks like a password is masked before the query sees it.
     pub is_masked: bool,
@@ -91,6 +94,11 @@ impl Request {
                 ("since_ms", _) => request.since_ns = Some(nanos(parse(&name, &value)?)),
                 ("until_ms", _) => request.until_ns = Some(nanos(parse(&name, &value)?)),
                 ("step_ms", _) => request.step_ns = Some(nanos(parse(&name, &value)?)),
+                ("within_ms", _) => {
+                    let (start, end) = value.split_once('-').unwrap_or((&value, ""));
+                    request.within_ns =
+                        Some(nanos(parse(&name, start)?)..nanos(parse(&name, end)?));
+                }
                 ("limit", _) => page.limit = parse(&name, &value)?,
                 ("direction", "forward") => page.direction = Direction::Forward,
                 ("direction", "backward") => page.direction = Direction::Backward,
@@ -112,11 +120,13 @@ impl Request {
     /// Returns the query string, in which times are whole milliseconds.
     pub fn to_query(&self) -> String {
         let time = |time_ns: Option<i64>| time_ns.map(|time_ns| millis(time_ns).to_string());
+        let range = |times: &Range<i64>| format!("{}-{}", millis(times.start), millis(times.end));
         let mut pairs = vec![
             ("query", Some(self.query.clone())),
             ("since_ms", time(self.since_ns)),
             ("until_ms", time(self.until_ns)),
             ("step_ms", time(self.step_ns.map(|step_ns| step_ns.max(NANOS_PER_MS)))),
+            ("within_ms", self.within_ns.as_ref().map(range)),
             ("masked", self.is_masked.then(|| "1".into())),
         ];
         match &self.want {
@@ -159,6 +169,7 @@ mod tests {
                 since_ns: Some(nanos(1)),
                 until_ns: Some(nanos(2)),
                 step_ns: Some(nanos(3)),
+                within_ns: Some(nanos(4)..nanos(5)),
                 want,
                 is_masked: true,
             };

@@ -41,6 +41,16 @@ impl Query {
         &self.scans
     }
 
+    /// Makes all selectors require a label to have this value, instead of what they required of it.
+    pub fn pin_label(&mut self, name: &str, value: &str) -> Result<(), Error> {
+        let pinned = crate::Matcher::new(name, "=", value).map_err(Error::Evaluation)?;
+        for scan in &mut self.scans {
+            scan.matchers.retain(|matcher| matcher.name != name);
+            scan.matchers.push(pinned.clone());
+        }
+        Ok(())
+    }
+
     /// Computes a metric query's result from one merged partial for each scan, in their order.
     pub fn finish(&self, steps: Steps, partials: Vec<Partial>) -> Result<Vec<Series>, Error> {
         let Some(expression) = &self.expression else {

@@ -7,7 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_jobs::CallMember;
+use synod_diagnose_collector::Recording;
 use synod_event_service::Events;
+use synod_kv_services::Keyspace;
+use synod_kv_services::access::{Principal, run_as};
 
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// The time for a stopping node to hand its last events to the object store.
@@ -47,6 +50,21 @@ pub(crate) fn member_caller(settings: &Settings) -> CliResult<CallMember> {
             }
         })
     }))
+}
+
+/// Makes a deletion of events reach the incidents that quote them.
+pub(crate) fn erase_quotes(events: &Events, keyspace: &Keyspace, recording: &Recording) {
+    let keyspace = keyspace.clone();
+    let recording = recording.clone();
+    events.on_deletion(Box::new(move |erasure| {
+        let keyspace = keyspace.clone();
+        let recording = recording.clone();
+        synod_task::boxed(run_as(Principal::Member, async move {
+            // From here on, the leader writes no such quote.
+            recording.erase(erasure.clone()).await.map_err(|e| e.to_string())?;
+            synod_notify_service::erase_quotes(&keyspace, &erasure).await.map_err(|e| e.to_string())
+        }))
+    }));
 }
 
 /// Lets the others answer for this node while it is down. What this leaves stays on its disk.

@@ -419,9 +419,9 @@ async fn start_apis(
     synod_api_jobs::list::route(&mut router, keyspace.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context)?)?;
     let events = job_api.events.clone();
-    let otlp = Otlp { events: events.clone(), monitor: monitor.cloned(), viewers: viewers.clone() };
+    let otlp = Otlp::new(events.clone(), monitor.cloned(), viewers.clone());
     otlp.route(&mut router, synod_jobs_agent::CONTAINER_PREFIX);
-    synod_api_loki::route(&mut router, &events);
+    synod_api_loki::route(&mut router, &events, synod_jobs_agent::CONTAINER_PREFIX);
     synod_join::routes::route(
         &mut router,
         keyspace,
@@ -433,14 +433,26 @@ async fn start_apis(
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, keyspace, monitor::member_client(settings));
     let failing = FailingReceivers::default();
-    let mut diagnosis_config =
-        collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone(), &failing);
+    let mut diagnosis_config = collector_config(
+        context,
+        load.clone(),
+        zookeeper.clone(),
+        all_listeners.clone(),
+        &failing,
+        &events,
+    );
     crate::remedies::start(&router, keyspace, monitor.cloned(), &mut diagnosis_config);
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
     if let Some(monitor) = monitor {
         crate::series_reports::route(&mut router, monitor, &diagnosis_config.findings, handle);
+        synod_task::spawn(crate::series_reports::report_sent_errors(
+            monitor.clone(),
+            settings.name.clone(),
+            otlp,
+        ));
     }
     let recording = synod_diagnose_collector::start(handle, fetch.clone(), &diagnosis_config);
+    crate::events::erase_quotes(&events, keyspace, &recording);
     let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);
     synod_console::add_routes(&mut router, &recording, &viewers, keyspace);
@@ -511,6 +523,7 @@ fn collector_config(
     zookeeper: Option<Arc<synod_api_zookeeper::Server>>,
     ports: Vec<ListenConfig>,
     failing: &FailingReceivers,
+    events: &Events,
 ) -> CollectorConfig {
     let ApiContext { settings, handle, keyspace, clients, monitor, objects } = context;
     CollectorConfig {
@@ -531,6 +544,7 @@ fn collector_config(
         series: crate::series_limit::watch(monitor.cloned()),
         findings: synod_diagnose_services::ranking::watch(
             monitor.cloned(),
+            events.clone(),
             handle.clone(),
             timeline::job_facts,
         ),

@@ -42,6 +42,7 @@ pub(crate) fn start(
     predictor.clone().route(router);
     let query_url = monitor.is_some().then(|| format!("{own_url}/api/v1/query"));
 
+    let erasing = recording.clone();
     let recording = recording.clone();
     let own_console = is_open.then(|| format!("{own_url}/console"));
     let shared = keyspace.clone();
@@ -51,6 +52,7 @@ pub(crate) fn start(
         is_rehearsal: synod_backup_service::status::is_rehearsal,
         superseded_name: synod_backup_service::superseded_name,
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
+        erasures: Box::new(move || erasing.erasures()),
         has_monitor: monitor.is_some(),
         errors: Box::new(move || monitor.as_ref().map(recent_errors).unwrap_or_default()),
         fetch,

@@ -18,9 +18,10 @@ use synod_diagnose_services::wire_series;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_jobs::digest::NodeDigest;
 use synod_jobs::exec::VOLUMES_DIR;
+use synod_jobs::logs::ErrorCount;
 use synod_jobs::now_ms;
 use synod_jobs_agent::{TaskResources, TaskSample, TaskUsage};
-use synod_jobs_output::{ErrorCount, LineCount, LogCounts};
+use synod_jobs_output::{LineCount, LogCounts};
 use synod_kv_coordination::{RequiredAccess, worker_user};
 use synod_metrics::{Family, Format, MetricsPage, counter, gauge, requests};
 use synod_monitor::{
@@ -211,6 +212,16 @@ pub(crate) fn route(
     }
 }
 
+/// Reports the errors in the log records that this node has received, as a worker reports those in
+/// the output of its tasks.
+pub(crate) async fn report_sent_errors(monitor: Monitor, node: String, otlp: synod_api_otlp::Otlp) {
+    let render = move || {
+        let page = render_logs(LogCounts { lines: Vec::new(), errors: otlp.errors(now_ms()) });
+        Some(page).filter(|page| !page.is_empty())
+    };
+    monitor.keep_reporting(ReportKind::Logs, format!("{node}/otlp"), render).await;
+}
+
 /// The reason no node accepted a report.
 pub(crate) struct Failure {
     pub reason: String,
@@ -385,7 +396,7 @@ fn render_machine(dir: &Path) -> String {
 
 /// Renders the counts, followed by examples of the latest errors.
 fn render_logs(LogCounts { lines, mut errors }: LogCounts) -> String {
-    if lines.is_empty() {
+    if lines.is_empty() && errors.is_empty() {
         return String::new();
     }
     let line_labels = |count: &LineCount| {

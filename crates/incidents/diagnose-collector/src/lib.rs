@@ -13,6 +13,7 @@
 
 mod changes;
 mod collector;
+mod erasure;
 pub mod history;
 mod image_grants;
 mod mtu_probe;

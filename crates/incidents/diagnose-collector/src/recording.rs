@@ -4,6 +4,7 @@
 use crate::CollectorConfig;
 use crate::changes::{self, TrackedObjects};
 use crate::collector::{SignalCollector, replace_ids};
+use crate::erasure::{ActiveErasures, erase_stored_incident, erased_record};
 use crate::registry::ServiceView;
 use crate::sampler::unix_ms;
 use serde_json::Value;
@@ -22,6 +23,8 @@ use synod_diagnose_recorder::Recorder;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::WriteTarget;
 use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, authorize_caller};
+use synod_masking::Erasure;
+use tokio::sync::oneshot;
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age, in seconds, of the record used to diagnose a past time.
@@ -60,6 +63,8 @@ enum WriterMessage {
     Timeline(Timeline),
     /// The incidents and the current time.
     Incidents(Vec<Value>, u64),
+    /// Rewrites all files, with this timeline and these incidents.
+    Erase(Arc<Erasure>, Timeline, Vec<Value>, oneshot::Sender<std::io::Result<()>>),
 }
 
 struct Shared {
@@ -70,7 +75,8 @@ struct Shared {
     /// The signals of the last round, and its end.
     latest: Mutex<Option<(Arc<ClusterRecord>, Instant)>>,
     /// Incidents from earlier runs.
-    prior_incidents: Vec<Value>,
+    prior_incidents: Mutex<Vec<Value>>,
+    erasures: ActiveErasures,
     timeline: Mutex<Timeline>,
     registry: ServiceView,
     findings: Arc<dyn Fn() -> Arc<MonitorFindings> + Send + Sync>,
@@ -145,7 +151,7 @@ impl Recording {
         let writer = writer.flatten();
         let timeline = Mutex::new(changes::load_timeline(&dir));
         let registry = ServiceView::new(handle.clone(), config);
-        let prior_incidents = changes::load_incidents(&dir);
+        let prior_incidents = Mutex::new(changes::load_incidents(&dir));
         let findings = config.findings.clone();
         let shared = Shared {
             name,
@@ -154,6 +160,7 @@ impl Recording {
             history,
             latest: Mutex::default(),
             prior_incidents,
+            erasures: ActiveErasures::default(),
             timeline,
             registry,
             findings,
@@ -201,7 +208,7 @@ impl Recording {
                 }
             }
             self.track_writes(&nodes, &mut seen_writes).await;
-            let findings = Arc::unwrap_or_clone((self.0.findings)());
+            let findings = self.findings();
             self.track_changes(unix_ms(now), tracked, &all_services, &findings);
             let mut diagnosis = analyze_with(nodes, &all_services, &findings);
             if !diagnosis.verdicts.is_empty() {
@@ -329,6 +336,39 @@ impl Recording {
         self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn prior_incidents(&self) -> std::sync::MutexGuard<'_, Vec<Value>> {
+        self.0.prior_incidents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn findings(&self) -> MonitorFindings {
+        self.0.erasures.applied_to(Arc::unwrap_or_clone((self.0.findings)()))
+    }
+
+    /// Returns the recent erasures, which still apply to new findings.
+    pub fn erasures(&self) -> Vec<Arc<Erasure>> {
+        self.0.erasures.all()
+    }
+
+    /// Removes the quotes of deleted events from this node's incidents, timeline and recording.
+    pub async fn erase(&self, erasure: Arc<Erasure>) -> std::io::Result<()> {
+        // The round that is under way may have taken its findings already.
+        self.0.erasures.add(erasure.clone());
+        tokio::time::sleep(2 * RECORD_INTERVAL).await;
+
+        self.history().erase(&erasure);
+        self.timeline().erase(&erasure);
+        self.prior_incidents().iter_mut().for_each(|past| erase_stored_incident(&erasure, past));
+
+        let Some(writer) = &self.0.writer else { return Ok(()) };
+        let timeline = self.timeline().clone();
+        let (done, written) = oneshot::channel();
+        let stalled = || std::io::Error::other("the flight recorder cannot write");
+        match writer.try_send(WriterMessage::Erase(erasure, timeline, self.all_incidents(), done)) {
+            Ok(()) => written.await.map_err(|_| stalled())?,
+            Err(_) => Err(stalled()),
+        }
+    }
+
     /// Returns the client that queries the members.
     pub fn members(&self) -> &SignalCollector {
         &self.0.members
@@ -395,7 +435,7 @@ impl Recording {
         }
         let current_run = incidents.iter().map(|past| serde_json::json!(past));
         let (mut incidents, over): (Vec<Value>, Vec<Value>) = current_run
-            .chain(self.0.prior_incidents.iter().cloned())
+            .chain(self.prior_incidents().clone())
             .partition(|past| past["until_ms"].is_null());
         incidents.extend(trim_history(over, |past| past["cause"].as_str().unwrap_or_default()));
         incidents.sort_by_key(|past| std::cmp::Reverse(past["from_ms"].as_u64()));
@@ -416,7 +456,7 @@ impl Recording {
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
     pub async fn diagnose_now(&self, audience: &Audience) -> Diagnosis {
         let nodes = self.0.members.nodes().await;
-        let findings = Arc::unwrap_or_clone((self.0.findings)());
+        let findings = self.findings();
         let diagnosis = audience.diagnose(nodes, self.0.registry.services(), findings);
         self.add_history(diagnosis, audience)
     }
@@ -540,6 +580,13 @@ fn write_loop(
             WriterMessage::Timeline(timeline) => (changes::save_timeline(dir, &timeline), None),
             WriterMessage::Incidents(incidents, now_ms) => {
                 (changes::save_incidents(dir, incidents, now_ms), None)
+            }
+            WriterMessage::Erase(erasure, timeline, incidents, done) => {
+                let erased = changes::save_timeline(dir, &timeline)
+                    .and(changes::save_incidents(dir, incidents, unix_ms(SystemTime::now())))
+                    .and(recorder.rewrite(|record| erased_record(&erasure, record)));
+                let _ = done.send(erased);
+                continue;
             }
             WriterMessage::Record(mut record, done) => {
                 // Recording continues while clients drain, so repeat the shutdown reason to keep it

@@ -14,6 +14,7 @@
 //!
 //! **Must not know**: what it records.
 
+use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -103,18 +104,27 @@ fn read_record(file: &File, offset: u64) -> io::Result<Option<Record>> {
     Ok(Some(Record { at_ms: header.at_ms, bytes: text, sequence: header.sequence, length }))
 }
 
+/// Yields the records of one file. The caller must stop at an error.
+fn records_of(file: &File) -> impl Iterator<Item = io::Result<Record>> {
+    let mut offset = 0;
+    let mut expected = None;
+    let mut next = move || {
+        let is_consecutive = |record: &Record| expected.is_none_or(|it| it == record.sequence);
+        let record = read_record(file, offset)?.filter(is_consecutive);
+        if let Some(record) = &record {
+            offset += record.length as u64;
+            expected = Some(record.sequence + 1);
+        }
+        Ok(record)
+    };
+    std::iter::from_fn(move || next().transpose())
+}
+
 /// Returns the records of one file and the offset at which they end.
 fn read_file(file: &File) -> io::Result<(Vec<Record>, u64)> {
-    let mut records = Vec::<Record>::new();
-    let mut offset = 0;
-    while let Some(record) = read_record(file, offset)? {
-        if records.last().is_some_and(|last| record.sequence != last.sequence + 1) {
-            break;
-        }
-        offset += record.length as u64;
-        records.push(record);
-    }
-    Ok((records, offset))
+    let records: Vec<Record> = records_of(file).collect::<io::Result<_>>()?;
+    let end = records.iter().map(|record| record.length as u64).sum();
+    Ok((records, end))
 }
 
 /// Returns all records in a directory, oldest first.
@@ -198,30 +208,80 @@ impl Recorder {
 
     /// Appends a record. When the active file is full, the older half of the records is discarded.
     pub fn write(&mut self, at_ms: u64, bytes: &[u8]) -> io::Result<()> {
-        let body = lz4_flex::compress_prepend_size(bytes);
-        if body.len() > RECORD_BYTES_MAX {
-            return Err(io::Error::other(format!("a record of {} bytes is too large", body.len())));
-        }
-        if self.end + (HEADER_LEN + body.len()) as u64 > self.size {
+        let record = encode(self.next_sequence, at_ms, bytes)?;
+        if self.end + record.len() as u64 > self.size {
             (self.active, self.end) = (1 - self.active, 0);
         }
-        let mut record = Vec::with_capacity(HEADER_LEN + body.len());
-        record.extend(MAGIC.to_le_bytes());
-        record.extend((body.len() as u32).to_le_bytes());
-        record.extend(self.next_sequence.to_le_bytes());
-        record.extend(at_ms.to_le_bytes());
-        record.extend(crc32c_concat(&[&record, &body]).to_le_bytes());
-        record.extend(&body);
         self.files[self.active].write_all_at(&record, self.end)?;
         self.end += record.len() as u64;
         self.next_sequence += 1;
         Ok(())
     }
+
+    /// Offers each payload to `edit`, which may return a replacement, and wipes the stale data. If a
+    /// file's records grow beyond its size, it loses its oldest.
+    pub fn rewrite(&mut self, mut edit: impl FnMut(&[u8]) -> Option<Vec<u8>>) -> io::Result<()> {
+        for (index, file) in self.files.iter().enumerate() {
+            let mut kept = VecDeque::new();
+            let mut length = 0;
+            for record in records_of(file) {
+                let Record { at_ms, bytes, sequence, .. } = record?;
+                let encoded = encode(sequence, at_ms, &edit(&bytes).unwrap_or(bytes))?;
+                length += encoded.len();
+                kept.push_back(encoded);
+            }
+            while length as u64 > self.size {
+                length -= kept.pop_front().map_or(length, |oldest| oldest.len());
+            }
+
+            let mut contents = kept.make_contiguous().concat();
+            contents.resize(self.size as usize, 0);
+            file.write_all_at(&contents, 0)?;
+            file.sync_data()?;
+            if index == self.active {
+                self.end = length as u64;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn encode(sequence: u64, at_ms: u64, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let body = lz4_flex::compress_prepend_size(bytes);
+    if body.len() > RECORD_BYTES_MAX {
+        return Err(io::Error::other(format!("a record of {} bytes is too large", body.len())));
+    }
+
+    let mut record = Vec::with_capacity(HEADER_LEN + body.len());
+    record.extend(MAGIC.to_le_bytes());
+    record.extend((body.len() as u32).to_le_bytes());
+    record.extend(sequence.to_le_bytes());
+    record.extend(at_ms.to_le_bytes());
+    record.extend(crc32c_concat(&[&record, &body]).to_le_bytes());
+    record.extend(&body);
+    Ok(record)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rewritten_recording_goes_on_without_a_trace_of_the_old_payload() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut recorder = Recorder::open(dir.path(), 0).unwrap();
+        for (at_ms, text) in [(1, "first"), (2, "a private payload"), (3, "third")] {
+            recorder.write(at_ms, text.as_bytes()).unwrap();
+        }
+
+        recorder.rewrite(|bytes| bytes.starts_with(b"a private").then(|| b"-".into())).unwrap();
+        recorder.write(4, b"new").unwrap();
+
+        let payloads = read(dir.path()).unwrap().into_iter().map(|record| record.bytes);
+        assert_eq!(Vec::from_iter(payloads), ["first", "-", "third", "new"].map(str::as_bytes));
+        let file = std::fs::read(dir.path().join(FILES[0])).unwrap();
+        assert!(!String::from_utf8_lossy(&file).contains("private"));
+    }
 
     /// Returns incompressible bytes that differ for each seed.
     fn bytes(n: u64) -> Vec<u8> {

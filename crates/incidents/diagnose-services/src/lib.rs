@@ -17,6 +17,7 @@
 //!   clients and pages (`demand.rs`), processes and commands (`interior.rs`), and files and limits
 //!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks, and `databases.rs` what
 //!   databases know.
+//! - `spans/`: adds what the harmed spans have in common.
 //! - `trace.rs`: writes the inputs of the rounds to a file, which the tests of `recorded.rs` replay.
 //! - `usage.rs`: finds slow instances.
 //! - `release_verdicts.rs`: the leader's loop that judges releases
@@ -54,6 +55,7 @@ mod release_traffic;
 pub mod release_verdicts;
 mod resumption;
 mod service_signals;
+mod spans;
 mod sparse;
 pub mod statement_series;
 mod statements;

@@ -115,6 +115,7 @@ pub(crate) struct State {
 /// while something is unusual. Must be called within a Tokio runtime.
 pub fn watch(
     monitor: Option<Monitor>,
+    events: synod_event_service::Events,
     handle: MemberHandle,
     read_jobs: fn(&MemberHandle) -> Jobs,
 ) -> FindingsFn {
@@ -128,6 +129,7 @@ pub fn watch(
     synod_task::spawn(async move {
         let mut state: Option<(State, IncidentMemory)> = None;
         let trace = Trace::open(&monitor).map(Arc::new);
+        let mut spans = crate::spans::SpanEvidence::new(events);
         let mut pause = START_POLL_INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
@@ -147,8 +149,9 @@ pub fn watch(
             let found;
             (state, found) = round.await.unwrap_or_else(|e| (None, Err(e.to_string())));
             // Findings with a problem resolve no incident.
-            let found = found
+            let mut found = found
                 .unwrap_or_else(|e| MonitorFindings { problem: Some(e), ..Default::default() });
+            spans.add_to(&mut found.verdicts, synod_jobs::now_ms()).await;
             *latest.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(found);
         }
     });

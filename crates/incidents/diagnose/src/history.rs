@@ -104,6 +104,14 @@ impl IncidentHistory {
         records
     }
 
+    /// Removes the quotes of deleted events.
+    pub fn erase(&mut self, erasure: &synod_masking::Erasure) {
+        let open = self.open.values_mut().map(|open| &mut open.record);
+        for record in open.chain(&mut self.resolved) {
+            record.incident.erase(erasure);
+        }
+    }
+
     /// Returns the time an ongoing incident was first observed.
     pub fn since(&self, incident: &Incident) -> Option<u64> {
         self.open.get(&key(incident)).map(|open| open.record.from_ms)

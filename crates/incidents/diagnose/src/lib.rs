@@ -29,6 +29,7 @@ mod client_errors;
 mod correlation;
 mod crowding;
 mod diagnosis;
+mod erasure;
 mod evidence;
 mod exhaustion;
 mod health_checks;

@@ -190,6 +190,13 @@ impl Timeline {
         changes
     }
 
+    /// Removes the quotes of deleted events.
+    pub fn erase(&mut self, erasure: &synod_masking::Erasure) {
+        for change in &mut self.changes {
+            self.unsaved |= change.erase(erasure);
+        }
+    }
+
     pub(crate) fn changes(&self) -> &[ChangeEvent] {
         &self.changes
     }

@@ -30,7 +30,7 @@ mod transport;
 mod weekly;
 
 pub use alerts::{ALERTS_PATH, ClusterAlerts};
-pub use records::METRICS as INCIDENT_METRICS;
+pub use records::{METRICS as INCIDENT_METRICS, erase_quotes};
 pub use store::SCHEMAS;
 pub use transport::METRICS;
 pub use weekly::WeeklySources;
@@ -87,6 +87,8 @@ pub struct Config {
     pub diagnose: DiagnoseFn,
     /// Returns the recent errors of services, each with whether it is an exception.
     pub errors: Box<dyn Fn() -> Vec<(ErrorExample, bool)> + Send + Sync>,
+    /// Returns the recent erasures, which still apply to new findings.
+    pub erasures: Box<dyn Fn() -> Vec<Arc<synod_masking::Erasure>> + Send + Sync>,
     pub has_monitor: bool,
     /// Gets a member's URL with this member's credentials, within a timeout.
     pub fetch: Arc<dyn Fn(String) -> BodyFuture + Send + Sync>,

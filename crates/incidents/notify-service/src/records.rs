@@ -23,8 +23,9 @@ use synod_kv_coordination::txn::{between, change_if, delete, mod_revision_eq, pu
 use synod_kv_coordination::{
     AuthAction, JOB_RECORDS, KEYRING, RequiredAccess, SERVICES, prefix_range,
 };
-use synod_kv_services::Result;
+use synod_kv_services::{Keyspace, Result};
 use synod_kv_state::{Command, KeyPermission, KeyRange, Outcome};
+use synod_masking::Erasure;
 use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
 use synod_notify::api::{IncidentInfo, IncidentState};
 use synod_notify::{Ending, Finding, IncidentRecord, Muting, PastIncident, Tracker, expired};
@@ -101,6 +102,30 @@ impl Store {
             published.page(&prefix_range(prefix.as_bytes()), 1, 1).is_ok_and(|kvs| !kvs.is_empty())
         })
     }
+}
+
+/// Removes the quotes of deleted events from the stored incidents. All members may do so at once.
+pub async fn erase_quotes(keyspace: &Keyspace, erasure: &Erasure) -> Result<()> {
+    let store = Store(keyspace.clone());
+    let mut is_done = false;
+
+    // An incident that ends meanwhile moves to another key.
+    while !std::mem::replace(&mut is_done, true) {
+        keyspace.barrier().await?;
+        let mut stored = store.page(&prefix_range(open_key("").as_bytes()))?;
+        stored.extend(store.page(&prefix_range(PAST.key("").as_bytes()))?);
+
+        for kv in stored {
+            if let Some(mut record) = synod_facts::if_readable::<IncidentRecord>(&kv.value)
+                && record.erase(erasure)
+            {
+                let change = put(kv.key.clone(), json!(record).to_string(), 0);
+                is_done &=
+                    store.commit(mod_revision_eq(kv.key, kv.mod_revision), vec![change]).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// What the leader knows about the stored records.

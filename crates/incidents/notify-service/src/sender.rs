@@ -266,9 +266,18 @@ async fn observe_loop(service: &Arc<Service>) {
         observer.harmed.remove("");
 
         let Some(observation) = observer.observe(service).await else { continue };
+        let erasures = (service.config.erasures)();
+        for (error, _) in &mut errors.news {
+            for erasure in &erasures {
+                erasure.apply(&[&error.service], &mut error.message);
+            }
+        }
+
         let observation =
             Observation { receivers: names, new_errors: errors.news.clone(), ..observation };
         let round = Arc::new(Round::lead(&mut tracker, observation));
+        erasures.iter().for_each(|erasure| tracker.erase(erasure));
+
         observer.needs_rules = round.needs_rules();
         let open = round.incidents.iter().filter(|one| !one.finding.is_event);
         service.metrics.open.set(open.count() as i64);

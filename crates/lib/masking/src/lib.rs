@@ -4,16 +4,18 @@
 //! printed it, unless its value is too short to recognise or is part of a public name.
 //!
 //! **Where to look**: `names.rs` judges the names of variables, `patterns.rs` finds secrets by their form,
-//! and `credentials.rs` finds them in a spec.
+//! and `credentials.rs` finds them in a spec. `erasure.rs` removes the quotes of deleted events.
 //!
 //! **Must not know**: where a text comes from, and who reads it.
 
 mod credentials;
+mod erasure;
 mod names;
 mod patterns;
 mod text;
 
 pub use credentials::{credentials_in_argument, credentials_in_variable};
+pub use erasure::Erasure;
 pub use text::plain;
 
 use patterns::{flag_values, has_digit, labelled_values, long_runs, passwords};

@@ -140,6 +140,8 @@ pub const PAGES: &[(&str, &str, &str)] = &[
         "/synod/event/container/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
         "jobs",
     ),
+    ("POST", "/synod/event/container/loki/api/v1/push", "jobs"),
+    ("GET", "/ready", ""),
     ("POST", "/loki/api/v1/push", "jobs"),
     ("GET", "/loki/api/v1/labels", "jobs"),
     ("POST", "/loki/api/v1/query_range", "jobs"),

@@ -67,7 +67,8 @@ fn pushed_lines_answer_grafanas_requests() {
     assert!(status == 400 && reason.starts_with("1 of 5 lines were not stored"), "{reason}");
 
     // Lines come with exact times, in the direction that was asked for.
-    let (start, end) = (at(0), at(2 * MINUTE_NS));
+    let start = at(0);
+    let end = at(2 * MINUTE_NS);
     let get = |path, params: &[(&str, &str)]| {
         loki.get(path, &[params, &[("start", &start), ("end", &end)]].concat())
     };

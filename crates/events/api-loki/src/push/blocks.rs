@@ -36,6 +36,8 @@ pub(super) struct Line<'a> {
 }
 
 pub(super) struct Blocks {
+    /// The labels that every stream gets, whatever its sender says.
+    pub fixed_labels: Labels,
     now_ns: i64,
     /// Many senders repeat a stream for each of its lines.
     by_stream: BTreeMap<Labels, Block>,
@@ -46,7 +48,14 @@ pub(super) struct Blocks {
 
 impl Blocks {
     pub fn new(now_ns: i64) -> Blocks {
-        Blocks { now_ns, by_stream: BTreeMap::new(), lines: 0, refused: 0, first_reason: None }
+        Blocks {
+            fixed_labels: Labels::new(),
+            now_ns,
+            by_stream: BTreeMap::new(),
+            lines: 0,
+            refused: 0,
+            first_reason: None,
+        }
     }
 
     /// Adds the valid lines of a stream. An error refuses the whole push.
@@ -59,7 +68,7 @@ impl Blocks {
             return Err(too_many(STREAMS_MAX, "streams"));
         }
 
-        let mut block = stream_labels(labels).map(|labels| {
+        let mut block = stream_labels(labels, &self.fixed_labels).map(|labels| {
             self.by_stream
                 .entry(labels)
                 .or_insert_with_key(|labels| Block::new(Kind::Log, labels.clone()))
@@ -98,7 +107,7 @@ fn too_many(max: usize, noun: &str) -> Refusal {
 }
 
 /// Returns the labels under which a pushed stream is stored.
-fn stream_labels(pushed: Labels) -> Result<Labels, String> {
+fn stream_labels(pushed: Labels, fixed: &Labels) -> Result<Labels, String> {
     if pushed.len() > LABELS_MAX {
         return Err(format!("a stream has more than {LABELS_MAX} labels"));
     }
@@ -113,13 +122,14 @@ fn stream_labels(pushed: Labels) -> Result<Labels, String> {
         }
 
         let name = label_name(&name);
-        if RESERVED_LABELS.contains(&&*name) {
+        if RESERVED_LABELS.contains(&&*name) || fixed.get(&*name).is_some_and(|own| *own != value) {
             labels.insert(format!("exported_{name}"), value);
         } else if !name.starts_with("__") {
             labels.insert(name.into_owned(), value);
         }
     }
     labels.retain(|_, value| !value.is_empty());
+    labels.extend(fixed.clone());
 
     if let Some(service) = SERVICE_LABELS.iter().find_map(|name| labels.get(*name).cloned()) {
         labels.entry(label::SERVICE.into()).or_insert(service);
@@ -185,7 +195,16 @@ mod tests {
             ("kind", "log"),
             ("service", "a"),
         ];
-        assert_eq!(stream_labels(labels(&pushed)), Ok(labels(&stored)));
+        assert_eq!(stream_labels(labels(&pushed), &Labels::new()), Ok(labels(&stored)));
+    }
+
+    #[test]
+    fn a_container_cannot_speak_for_another_application() {
+        let fixed = labels(&[("application", "shop"), ("service", "shop-web")]);
+        let pushed = labels(&[("application", "bank"), ("service", "shop-web")]);
+
+        let added = labels(&[("exported_application", "bank"), ("kind", "log")]);
+        assert_eq!(stream_labels(pushed, &fixed), Ok(fixed.into_iter().chain(added).collect()));
     }
 
     #[test]

@@ -3,15 +3,15 @@
 mod blocks;
 mod wire;
 
-use crate::{Call, Refusal};
+use crate::Refusal;
 use blocks::Blocks;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, Response, StatusCode};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use synod_event_service::Right;
-use synod_events::{Error, label};
-use synod_http::{Body, Request, read_body};
+use synod_event_service::{Events, Right, container_labels};
+use synod_events::{Error, Labels, label};
+use synod_http::{Body, Principal, Request, read_body};
 use tokio::sync::Semaphore;
 
 /// The maximum size of a push, as it is sent and after decompression.
@@ -22,8 +22,27 @@ fn header(headers: &HeaderMap, name: http::HeaderName) -> String {
     value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
+pub(crate) enum Sender {
+    /// A container, with the labels that its machine gave it.
+    Container(Labels),
+    Caller(Principal),
+}
+
+pub(crate) async fn serve_container(
+    events: Events,
+    request: Request,
+    pushes: Arc<Semaphore>,
+) -> Result<Response<Body>, Refusal> {
+    let mut labels = container_labels(request.uri().query().unwrap_or_default())?;
+    // It would make these lines a part of the run's output, whose positions are offsets.
+    labels.remove(label::RUN);
+
+    serve(events, Sender::Container(labels), request, pushes).await
+}
+
 pub(crate) async fn serve(
-    call: Call,
+    events: Events,
+    sender: Sender,
     request: Request,
     pushes: Arc<Semaphore>,
 ) -> Result<Response<Body>, Refusal> {
@@ -36,8 +55,12 @@ pub(crate) async fn serve(
     let stored = synod_task::spawn_blocking(move || {
         let _permit = permit;
         let mut blocks = Blocks::new(synod_events::nanos(synod_clock::now_ms()));
+        if let Sender::Container(labels) = &sender {
+            blocks.fixed_labels.clone_from(labels);
+        }
+
         wire::decode(&body, &content_type, &encoding, &mut blocks)?;
-        store(&call, blocks)
+        store(&events, &sender, blocks)
     });
     stored.await.map_err(|e| Error::InDoubt(e.to_string()))??;
 
@@ -47,15 +70,17 @@ pub(crate) async fn serve(
 }
 
 /// Blocks.
-fn store(call: &Call, blocks: Blocks) -> Result<(), Refusal> {
+fn store(events: &Events, sender: &Sender, blocks: Blocks) -> Result<(), Refusal> {
     let (blocks, refusal) = blocks.finish();
 
-    let applications = blocks.iter().filter_map(|block| block.labels.get(label::APPLICATION));
-    for application in BTreeSet::from_iter(applications) {
-        call.events.cluster().scope(&call.caller, Right::Write, Some(application))?;
+    if let Sender::Caller(caller) = sender {
+        let applications = blocks.iter().filter_map(|block| block.labels.get(label::APPLICATION));
+        for application in BTreeSet::from_iter(applications) {
+            events.cluster().scope(caller, Right::Write, Some(application))?;
+        }
     }
 
     // A sender drops a batch that gets 400, so its valid lines must not depend on the others.
-    call.events.ingest_blocking(blocks)?;
+    events.ingest_blocking(blocks)?;
     refusal.map_or(Ok(()), Err)
 }

@@ -241,3 +241,49 @@ async fn a_masked_query_cannot_search_for_a_password() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_deletion_erases_the_quotes_on_every_member_before_the_events() {
+    let members = Members::start();
+    let texts = ["ERROR no card for ann", "ERROR no card for bob"];
+    members.member(1).ingest(lines("shop", "web", 0, &texts)).await.unwrap();
+
+    let quoted = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let connect = |number: usize, outcome: Result<(), String>| {
+        let quoted = quoted.clone();
+        members.member(number).on_deletion(Box::new(move |erasure| {
+            let mut text = format!("web: {}", texts.join("; "));
+            erasure.apply(&[], &mut text);
+            quoted.lock().unwrap().push(text);
+            Box::pin(std::future::ready(outcome.clone()))
+        }));
+    };
+    let delete = async || members.member(0).delete(&Principal::Member, all(r#"{} |= "ann""#)).await;
+
+    connect(0, Ok(()));
+    connect(1, Ok(()));
+    connect(2, Err("the disk hangs".into()));
+    assert!(matches!(delete().await, Err(Error::InDoubt(_))));
+    assert_eq!(members.query(all("{}")).await.page.len(), 2);
+
+    members.restart(2);
+    connect(2, Ok(()));
+    assert_eq!(delete().await.unwrap().deleted, 1);
+    assert_eq!(*quoted.lock().unwrap(), ["web: (deleted); ERROR no card for bob"; 6]);
+}
+
+#[tokio::test]
+async fn a_search_of_large_files_finds_any_part_of_a_word() {
+    let members = Members::start();
+    let mut texts = vec!["an ordinary line of some length, 12345"; 60_000];
+    texts[40_000] = "Deadlock 4711 余额不足";
+    members.member(0).ingest(lines("shop", "web", 0, &texts)).await.unwrap();
+    members.member(0).flush().await.unwrap();
+
+    for (text, count) in
+        [("eadloc", 1), ("k 4711 余", 1), ("deadlock", 0), ("k 4712", 0), ("De", 1)]
+    {
+        let answer = members.query(all(&format!("{{}} |= {text:?}"))).await;
+        assert_eq!((answer.page.len(), gaps(answer)), (count, Vec::new()), "{text}");
+    }
+}

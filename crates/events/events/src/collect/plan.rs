@@ -49,6 +49,12 @@ impl Plan {
         Plan { starts, ..self }
     }
 
+    /// Reads the events of a kind, instead of those that the query names.
+    pub fn for_kind(mut self, kind: Kind) -> Result<Plan, Error> {
+        self.query.pin_label(label::KIND, kind.name())?;
+        Ok(self)
+    }
+
     pub(super) fn start_of(&self, labels: &Labels) -> i64 {
         let start = labels.get(label::APPLICATION).and_then(|name| self.starts.get(name));
         start.copied().unwrap_or(i64::MIN)
@@ -94,7 +100,9 @@ impl Plan {
     /// Returns the times that a scan asks for, whatever the retention. An open start is `i64::MIN`.
     pub fn requested_window(&self, scan: usize) -> Range<i64> {
         if let Some(steps) = self.steps {
-            return self.query.scans()[scan].window(steps);
+            let window = self.query.scans()[scan].window(steps);
+            let within = self.request.within_ns.clone().unwrap_or(i64::MIN..i64::MAX);
+            return window.start.max(within.start)..window.end.min(within.end);
         }
 
         let first = self.page().and_then(|page| page.start).map(|start| start.time_ns);

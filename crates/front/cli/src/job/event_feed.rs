@@ -78,6 +78,7 @@ impl Feed {
             since_ns: self.since_ms.map(nanos),
             until_ns: self.until_ms.map(nanos),
             step_ns: None,
+            within_ns: None,
             want,
             is_masked: masking::is_requested(),
         }

@@ -5,6 +5,7 @@ use crate::{Ending, Finding};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use synod_masking::Erasure;
 
 /// How long an incident is kept after its end.
 pub const RETENTION_DAYS: u64 = 90;
@@ -54,6 +55,12 @@ pub struct IncidentRecord {
 }
 
 impl Finding {
+    /// Removes the quotes of deleted events, and returns whether it had any.
+    pub fn erase(&mut self, erasure: &Erasure) -> bool {
+        let Finding { service, origin, title, details, output, .. } = self;
+        erasure.apply_all(&[service, origin], details.iter_mut().chain([title, output]))
+    }
+
     /// Returns the finding within the limits of a record.
     pub(super) fn bounded(&self) -> Finding {
         let line = |text: &String| head(text, LINE_BYTES_MAX);
@@ -77,6 +84,11 @@ pub struct PastIncident {
 }
 
 impl IncidentRecord {
+    /// Removes the quotes of deleted events, and returns whether it had any.
+    pub fn erase(&mut self, erasure: &Erasure) -> bool {
+        self.worst.erase(erasure) | self.team_view.as_mut().is_some_and(|view| view.erase(erasure))
+    }
+
     /// Returns `None` while the incident is open.
     pub fn as_past(&self) -> Option<PastIncident> {
         let id = self.id.clone();

@@ -547,6 +547,19 @@ impl Tracker {
         self.ended.iter().chain(open).take(WRITE_MAX).cloned().collect()
     }
 
+    /// Removes the quotes of deleted events, so that no later write brings them back.
+    pub fn erase(&mut self, erasure: &synod_masking::Erasure) {
+        for Tracked { record, latest, .. } in &mut self.open {
+            record.erase(erasure);
+            for finding in latest.iter_mut().flat_map(Symptom::findings_mut) {
+                finding.erase(erasure);
+            }
+        }
+        for record in &mut self.ended {
+            record.erase(erasure);
+        }
+    }
+
     pub fn mark_saved(&mut self, records: Vec<IncidentRecord>) {
         self.ended.retain(|one| !records.contains(one));
         for record in records {

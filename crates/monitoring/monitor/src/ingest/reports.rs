@@ -42,6 +42,7 @@ const SENDER_NAME_MAX: usize = 512;
 /// Time without a report after which a sender's series go stale, and how often that is checked.
 const SENDER_TIMEOUT: Duration = Duration::from_secs(15);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+const OWN_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout and maximum response size for relaying a report to another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 const RELAY_RESPONSE_MAX: usize = 64 << 10;
@@ -345,6 +346,28 @@ impl Monitor {
         match stored {
             Ok(()) => text_response(StatusCode::NO_CONTENT, super::TEXT, String::new()),
             Err(error) => error.into_response(),
+        }
+    }
+
+    /// Reports what this node counts itself, for as long as the future is polled. `render` may block,
+    /// and returns `None` if there is nothing to report.
+    pub async fn keep_reporting(
+        &self,
+        kind: ReportKind,
+        sender: String,
+        render: impl Fn() -> Option<String> + Clone + Send + 'static,
+    ) {
+        let sender = crate::api::handlers::url_encode(&sender);
+        let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
+
+        for sequence in 1..u64::MAX {
+            tokio::time::sleep(OWN_REPORT_INTERVAL).await;
+            let Ok(Some(page)) = synod_task::spawn_blocking(render.clone()).await else { continue };
+
+            let request = Request::post(format!("{path}&sequence={sequence}"));
+            if let Ok(report) = request.body(Bytes::from(page)) {
+                self.handle_report(kind, report).await;
+            }
         }
     }
 

@@ -6,7 +6,6 @@
 
 mod call_graph;
 
-use crate::api::handlers::url_encode;
 use crate::ingest::reports::ReportKind;
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
 use bytes::Bytes;
@@ -19,8 +18,6 @@ pub use call_graph::{Span, SpanKind};
 
 /// The path at which a node takes a JSON list of [`Span`]s from the others.
 pub const SPANS_PATH: &str = "/synod/series/spans";
-/// Time between reports.
-const INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout and maximum response size for forwarding traces to another node.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 const FORWARD_RESPONSE_MAX: usize = 64 << 10;
@@ -79,18 +76,7 @@ impl Monitor {
 /// Reports the requests that this node has seen in traces.
 pub(crate) async fn report_loop(monitor: Monitor) {
     let node = if monitor.node().is_empty() { "local" } else { monitor.node() };
-    let kind = ReportKind::Traces;
-    let sender = url_encode(node);
-    let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
-    for sequence in 1..u64::MAX {
-        tokio::time::sleep(INTERVAL).await;
-        let task_monitor = monitor.clone();
-        let counted = synod_task::spawn_blocking(move || task_monitor.count_requests()).await;
-        let Ok(Some(page)) = counted else { continue };
-        if let Ok(report) =
-            Request::post(format!("{path}&sequence={sequence}")).body(Bytes::from(page))
-        {
-            monitor.handle_report(kind, report).await;
-        }
-    }
+    let counting = monitor.clone();
+    let render = move || counting.count_requests();
+    monitor.keep_reporting(ReportKind::Traces, node.to_owned(), render).await;
 }

@@ -6,6 +6,7 @@
 import json
 import socket
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -66,6 +67,11 @@ def test() -> None:
     record = {"resourceLogs": [{"scopeLogs": [{"logRecords": [{"body": {"stringValue": "by hand"}}]}]}]}
     assert post("/v1/logs?application=bank&service=bank-vault", record) == "{}"
     assert "by hand" in synod("logs", "orders")
+
+    assert inside("wget -qO- http://synod-telemetry:4318/ready") == "ready"
+    push = {"streams": [{"stream": {"application": "bank"}, "values": [[str(time.time_ns()), "from a shipper"]]}]}
+    assert post("/loki/api/v1/push", push) == ""
+    assert "from a shipper" in synod("logs", "orders")
 
     metric = {"name": "synod_service_requests_total", "gauge": {"dataPoints": [{"asInt": 1}]}}
     assert "reserved" in post("/v1/metrics", {"resourceMetrics": [{"scopeMetrics": [{"metrics": [metric]}]}]})
