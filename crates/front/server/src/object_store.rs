@@ -433,6 +433,16 @@ impl Keyspace for MemberKeyspace {
         Some(synod_s3::ImageQuota { bytes, check })
     }
 
+    fn shared_with(
+        &self,
+        caller: &synod_kv_coordination::Principal,
+        bucket: &str,
+        key: &str,
+        is_prefix: bool,
+    ) -> Option<String> {
+        synod_api_jobs::readable_event_files(&self.0, caller, bucket, key, is_prefix)
+    }
+
     fn is_member(&self, node: &str) -> bool {
         let published = self.0.handle().published();
         let members = published.members();

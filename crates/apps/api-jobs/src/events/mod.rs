@@ -1,11 +1,13 @@
 //! The HTTP API of events, and what the event service needs to know of jobs.
 
 mod cluster;
+mod files;
 mod intake;
 mod job_logs;
 mod log_filter;
 
 pub use cluster::CallMember;
+pub use files::readable_event_files;
 
 use crate::Config;
 use http::{Method, Response, StatusCode};

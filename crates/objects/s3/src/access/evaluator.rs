@@ -49,9 +49,17 @@ impl<'a> Evaluator<'a> {
         let ctx = &call.ctx;
         let bucket = &access.bucket;
         let policy = access.policy()?;
+        let by_application = || match request.action {
+            "GetObject" => requester.check_application(ctx, bucket, request.key, false),
+            "ListBucket" => {
+                requester.check_application(ctx, bucket, call.query.get("prefix")?, true)
+            }
+            _ => None,
+        };
         let role = requester
             .check_role(ctx, bucket, !actions::is_read_only(request.action))
-            .map_err(|e| e.message);
+            .or_else(|e| by_application().ok_or(e.message));
+
         let mut object = None;
         let mut upload = None;
         let needs_tags = policy.statements().any(Statement::needs_tags);

@@ -233,6 +233,20 @@ impl Requester {
         roles_allow(&users, &self.principal(&users), bucket, permission)
     }
 
+    /// Describes the permission on an application that lets the caller read an object or list a prefix.
+    pub fn check_application(
+        &self,
+        ctx: &StoreContext,
+        bucket: &str,
+        key: &str,
+        is_prefix: bool,
+    ) -> Option<String> {
+        let user = self.name()?;
+        let application =
+            ctx.keys.shared_with(&self.principal(&ctx.keys.users()), bucket, key, is_prefix)?;
+        Some(format!("a role of {user:?} may read the application {application}"))
+    }
+
     /// Returns whether the caller has full access.
     pub fn is_root(&self, ctx: &StoreContext) -> bool {
         self.has_permission(ctx, "", KeyPermission::Write)
@@ -345,6 +359,16 @@ impl Keyspace for AuthorizedKeyspace {
 
     fn image_quota(&self, application: &str) -> Option<crate::ImageQuota> {
         self.ctx.keys.image_quota(application)
+    }
+
+    fn shared_with(
+        &self,
+        caller: &Principal,
+        bucket: &str,
+        key: &str,
+        is_prefix: bool,
+    ) -> Option<String> {
+        self.ctx.keys.shared_with(caller, bucket, key, is_prefix)
     }
 
     fn snapshot(&self) -> Box<dyn Snapshot> {

@@ -135,6 +135,17 @@ pub trait Keyspace: Send + Sync + 'static {
     fn image_quota(&self, _application: &str) -> Option<crate::ImageQuota> {
         None
     }
+    /// Returns the application whose team may read an object of the cluster's own buckets, or list a
+    /// prefix of one, if the caller is on that team.
+    fn shared_with(
+        &self,
+        _caller: &synod_kv_coordination::Principal,
+        _bucket: &str,
+        _key: &str,
+        _is_prefix: bool,
+    ) -> Option<String> {
+        None
+    }
     /// Returns the connection to the members if this is a storage worker's keyspace.
     fn as_remote(&self) -> Option<&RemoteKeyspace> {
         None
