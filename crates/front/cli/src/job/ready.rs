@@ -1,5 +1,6 @@
 //! Waits, within the command's timeout, for a cluster that is starting.
 
+use super::event_feed::Feed;
 use super::{never_fits, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -10,11 +11,13 @@ use synod_client::Error;
 use synod_facts::KeyspaceError;
 use synod_jobs_client::{JobClient, now_ms};
 use synod_jobs_records::{Job, JobError, JobSnapshot, NodeState};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Most reloads end sooner, and need no mention.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// The time that a reader of events waits for a quorum.
+const ELECTION_TIME: Duration = Duration::from_secs(4);
 
 async fn may_be_starting(connect: &ConnectArgs) -> bool {
     // Without either, a refused connection most likely means that there is no cluster.
@@ -56,6 +59,29 @@ pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
         (Err(_), Some(reason)) => Err(Error::Unavailable(reason).to_string()),
         (Err(silence), None) => Err(silence),
     }
+}
+
+/// Like [`connect`], but settles for a node without a quorum. Also returns whether it has one.
+pub(super) async fn connect_for_events(args: &ConnectArgs) -> CliResult<(JobClient, bool)> {
+    let jobs = JobClient::new(args.client().await?).as_one_batch();
+    let deadline = Instant::now() + ELECTION_TIME.min(args.time_limit());
+
+    while let Ok(ready) = timeout_at(deadline, jobs.check_ready()).await {
+        match ready {
+            Err(JobError::Cluster(KeyspaceError::Unavailable(_))) => {}
+            _ => return Ok((jobs, true)),
+        }
+        if !may_be_starting(args).await {
+            return Ok((jobs, true));
+        }
+        sleep(RETRY_DELAY).await;
+    }
+
+    if Feed::open(args, None, None).await.reader().has_member().await {
+        note("warning: no node with a quorum answers, so names are looked up among the events");
+        return Ok((jobs, false));
+    }
+    Ok((connect(args).await?, true))
 }
 
 /// Reads a snapshot for a plan that depends on every node. A node answers requests shortly before it takes

@@ -2,16 +2,21 @@
 
 ## test: lines_of_any_size_and_encoding_are_kept_and_found lines
 ## test: requests_are_filtered_by_their_fields requests
+## test: a_team_reads_only_its_own_files files
 ## test: events_count_once_while_nodes_die failures
 
 import json
+import os
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 from scenarios.harness.base import STOP_AT_EXIT, SYNOD, Machine, main, start, start_cluster, synod
+from scenarios.harness.objects import pair_in, s3
+from scenarios.harness.users import add_team, enable_passwords
 from scenarios.monitoring.client import NODES, deploy, fetch, start_worker, try_synod, wait_until
 
 SECRET = "hunter2-hunter2"
@@ -73,7 +78,11 @@ def lines(_: list[Machine]) -> None:
         assert b"has the field custmer" in try_synod("events", "app", "--grep", "bob", *flags).stderr, flags
     assert b"has the field" not in try_synod("events", "app", "--where", "customer=nobody").stderr
     assert set(counts("kind", "app", "--kind", "all")) == {"log", "error"}
-    assert b"periods are whole" in try_synod("events", "app", "--grep", "bob", "--step", "1h", "--since", "61m").stderr
+
+    # The lines are in the same day as this time, but before it.
+    later = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
+    per_day = ("app", "--grep", "bob", "--step", "1d")
+    assert sum(row["value"] for row in rows(*per_day, "--until", later)) == 2 and not rows(*per_day, "--since", later)
 
     assert try_synod("events", "app", "--where", "customer=bob", "--delete").returncode == 1
     assert rows("app", "--where", "customer=bob", "--delete", "--yes")[0]["deleted"] == 2
@@ -101,6 +110,34 @@ def requests(_: list[Machine]) -> None:
 
     last = json.loads(synod("logs", "web", "--access", "--tail", "1", "--output", "json"))
     assert last["status"] == 404 and " status=404 instance=0@w1 " in last["text"], last
+
+    trace = "4bf92f3577b34da6a3ce929d0e0e4736"
+    fetch("http://127.0.0.1:8080/500", traceparent=f"00-{trace}-00f067aa0ba902b7-01")
+    wait_until("the request of a trace", lambda: counts("path", "--trace", trace.upper()), lambda found: found == {"/500": 1})
+
+
+def files(_: list[Machine]) -> None:
+    now = str(time.time_ns())
+    streams = [{"stream": {"application": name, "job": "web"}, "values": [[now, "paid"]]} for name in ("shop", "shop-admin")]
+    assert fetch(f"http://{NODES[0]}/loki/api/v1/push", json.dumps({"streams": streams}).encode(), Content_Type="application/json")[0] == 204
+
+    stored = "synod/s3/object/synod-logs/"
+    keys = wait_until("the files", lambda: synod("get", "--prefix", "--keys-only", stored).split(), lambda found: len(found) == 2, 90)
+    foreign, own = sorted("/synod-logs/" + key.removeprefix(stored) for key in keys)
+
+    enable_passwords()
+    team = add_team("ann")
+    synod("role", "grant-application", "ann", "shop")
+    pair = pair_in(synod("object", "key", "-ojson", team, env=os.environ | {"SYNOD_USER": ""}))
+
+    def status(method: str, path: str) -> int:
+        return s3(pair, method, path, url="http://127.0.0.2:9000")
+
+    listing = "/synod-logs?list-type=2&prefix="
+    wait_until("the team's file", lambda: status("GET", own) == 200)
+    assert status("GET", listing + "shop%2F") == 200
+    refused = [("GET", foreign), ("GET", listing + "shop"), ("GET", listing), ("PUT", own), ("DELETE", own), ("GET", "/synod-logs/shop/other")]
+    assert [status(*request) for request in refused] == [403] * len(refused)
 
 
 def failures(machines: list[Machine]) -> None:
@@ -159,11 +196,15 @@ def failures(machines: list[Machine]) -> None:
     answer = json.loads(body)
     assert status == 200 and answer["page"]["events"] and {"n1", "n2"} <= {gap.get("node") for gap in answer["gaps"]}, answer
 
+    for command in (("logs", "app", "--tail=1"), ("logs", "--tail=1"), ("events", "app", "--count")):
+        alone = try_synod(*command, "--endpoints", NODES[2])
+        assert alone.returncode == 0 and alone.stdout and b"quorum" in alone.stderr, alone
+
 
 def test() -> None:
     machines = start_cluster(3)
     start_worker("w1")
-    {"lines": lines, "requests": requests, "failures": failures}[sys.argv[3]](machines)
+    {"lines": lines, "requests": requests, "files": files, "failures": failures}[sys.argv[3]](machines)
 
 
 main(test)

@@ -1,6 +1,7 @@
 //! `synod errors`: the errors in the logs of services, grouped.
 
 use super::events::selector::{owner_of, select};
+use super::events::sources::find_sources;
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
 use crate::client::notify::{Node, check_status, parse};
@@ -43,6 +44,10 @@ pub struct ErrorsArgs {
 type States = BTreeMap<Vec<String>, &'static str>;
 
 async fn states(finder: &Finder) -> States {
+    if !finder.has_quorum {
+        return States::new();
+    }
+
     let list = Node::list(&finder.connect, ERRORS_PATH, check_status).await;
     let records: Vec<ErrorInfo> = list.and_then(|(_, text)| parse(&text)).unwrap_or_else(|e| {
         note(&format!("warning: the errors' states are unknown: {e}"));
@@ -56,14 +61,19 @@ impl ErrorsArgs {
         if let Some(id) = self.ignore.as_ref().or(self.unignore.as_ref()) {
             return self.set_ignored(id, self.ignore.is_some()).await;
         }
-        let finder = self.project.open(Intent::Read).await?;
-        let selections = finder.find_all(&self.targets).await?;
-        for job in selections.iter().flat_map(|selection| &selection.jobs) {
+        let finder = self.project.open_for_events().await?;
+        let mut sources = find_sources(&finder, &self.targets).await?;
+        for job in sources.iter().flat_map(|source| &source.jobs).flat_map(|found| &found.jobs) {
             note_discarded_output(job.spec(), &job.label());
         }
 
+        // All includes the programs that run elsewhere.
+        if self.targets.is_empty() && finder.application().is_err() {
+            sources.clear();
+        }
+
         let mut feed = Feed::open(&finder.connect, Some(self.since), None).await;
-        let query = select(Selector::new(Kind::Error), &selections).to_string();
+        let query = select(Selector::new(Kind::Error), &sources).to_string();
         let request =
             feed.request(&query, Want::Groups(vec![label::SERVICE.into(), "error".into()]));
         let answer = feed.ask(&request).await.map_err(|e| e.to_string())?;

@@ -1,7 +1,8 @@
 //! `synod logs`: the lines or the requests of several jobs, merged by time and labelled.
 
 use super::events::selector::{owner_of, select};
-use super::target::{Finder, Intent, ProjectArgs, Selection};
+use super::events::sources::{Source, find_sources};
+use super::target::{Finder, ProjectArgs, Selection};
 use crate::CliResult;
 use crate::job::event_feed::{Feed, POLL_INTERVAL, Past};
 use crate::job::log_search::{line_json, of_job, parse_pattern, parse_time, task_of};
@@ -96,44 +97,46 @@ impl<'a> Activity<'a> {
 
 impl LogsArgs {
     pub(super) async fn run(self) -> CliResult {
-        let finder = self.project.open(Intent::Read).await?;
-        let mut selections = Vec::new();
-        for selection in finder.find_all(&self.targets).await? {
-            let selection = selection.with_index(self.index)?;
-            if self.access && selection.instance.is_some() {
+        let finder = self.project.open_for_events().await?;
+        let mut sources = Vec::new();
+        for source in find_sources(&finder, &self.targets).await? {
+            let source = source.with_index(self.index)?;
+            if self.access && source.instance.is_some() {
                 return Err("an access log belongs to a whole service; select an instance with --grep instance=0@".into());
             }
-            for job in selection.jobs.iter().filter(|_| !self.access) {
+            for job in source.jobs.iter().flat_map(|found| &found.jobs).filter(|_| !self.access) {
                 note_discarded_output(job.spec(), &job.label());
             }
-            selections.push(selection);
+            sources.push(source);
         }
 
-        let Some(first) = selections.first() else {
+        let Some(first) = sources.first() else {
             return Err(
                 "there are no services or jobs: `synod deploy` starts an application".into()
             );
         };
-        let login = finder.jobs.for_job(&first.jobs[0].name);
-        while_accepted(&login, self.print(&finder, &selections)).await
+        let printing = self.print(&finder, &sources);
+        match first.jobs {
+            Some(_) => while_accepted(&finder.jobs.for_job(&first.names[0]), printing).await,
+            None => printing.await,
+        }
     }
 
     fn selector(&self) -> Selector {
         Selector::new(if self.access { Kind::Request } else { Kind::Log })
     }
 
-    async fn print(&self, finder: &Finder, selections: &[Selection]) -> CliResult {
-        let applications =
-            BTreeSet::from_iter(selections.iter().map(|it| it.jobs[0].application()));
+    async fn print(&self, finder: &Finder, sources: &[Source]) -> CliResult {
+        let applications = BTreeSet::from_iter(sources.iter().map(|source| &source.application));
         let is_json = finder.connect.is_json();
         let mut printer =
             Printer { args: self, is_json, shows_application: applications.len() > 1, width: 0 };
 
-        let query = select(self.selector(), selections).grep(self.grep.as_deref()).to_string();
+        let query = select(self.selector(), sources).grep(self.grep.as_deref()).to_string();
         let mut feed = Feed::open(&finder.connect, self.since, self.until).await;
         match Past::new(self.tail, self.since) {
             Past::Last(count) => {
-                printer.print(&self.last_of_each(&mut feed, selections, count).await?)
+                printer.print(&self.last_of_each(&mut feed, sources, count).await?)
             }
             past => feed.past(&query, past, |events| printer.print(events)).await?,
         }
@@ -142,14 +145,16 @@ impl LogsArgs {
         }
 
         let mut activities = Vec::new();
-        for selection in selections {
+        for selection in sources.iter().flat_map(|source| &source.jobs) {
             activities.push(Activity::watch(finder, selection).await?);
         }
         loop {
             // A job's last lines are stored before its end is.
             let active = activities.iter_mut().map(Activity::is_active).filter(|is| *is).count();
             feed.poll(&query, |events| printer.print(events)).await?;
-            if active == 0 {
+
+            // Nothing tells when a program that is no job has ended.
+            if active == 0 && activities.len() == sources.len() {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -160,17 +165,17 @@ impl LogsArgs {
     async fn last_of_each(
         &self,
         feed: &mut Feed,
-        selections: &[Selection],
+        sources: &[Source],
         count: usize,
     ) -> CliResult<Vec<Event>> {
         let mut queries = BTreeSet::new();
-        for selection in selections {
-            for job in &selection.jobs {
-                let name = if selection.is_application { service_of(&job.name) } else { &job.name };
+        for source in sources {
+            for job in &source.names {
+                let name = if source.is_application { service_of(job) } else { job };
                 let selector =
-                    of_job(self.selector().label(label::APPLICATION, job.application()), name);
+                    of_job(self.selector().label(label::APPLICATION, &source.application), name);
                 queries.insert(
-                    selector.instance(selection.instance).grep(self.grep.as_deref()).to_string(),
+                    selector.instance(source.instance).grep(self.grep.as_deref()).to_string(),
                 );
             }
         }
@@ -180,7 +185,7 @@ impl LogsArgs {
             events.extend(feed.last(&query, count).await?);
         }
         events.sort_by_key(|event| event.position);
-        // The selections may overlap.
+        // The sources may overlap.
         events.dedup();
         Ok(events)
     }

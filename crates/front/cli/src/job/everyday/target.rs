@@ -56,6 +56,15 @@ pub(super) enum Intent {
 impl ProjectArgs {
     /// Determines the current application, and connects to the cluster.
     pub(super) async fn open(&self, intent: Intent) -> CliResult<Finder> {
+        self.open_with(intent, true).await
+    }
+
+    /// Opens it for a command that reads events, which needs no quorum.
+    pub(super) async fn open_for_events(&self) -> CliResult<Finder> {
+        self.open_with(Intent::Read, false).await
+    }
+
+    async fn open_with(&self, intent: Intent, needs_quorum: bool) -> CliResult<Finder> {
         // An unset variable in a script must not select the application of this directory.
         if self.project_name.as_deref() == Some("") {
             return Err("--project-name is empty: name the application".into());
@@ -81,7 +90,11 @@ impl ProjectArgs {
             enter_application((name, environment.as_deref()), search.file, search.env_files);
         }
 
-        let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
+        let connect = self.connect.clone();
+        let (jobs, has_quorum) = match needs_quorum {
+            true => (ready::connect(&connect).await?, true),
+            false => ready::connect_for_events(&connect).await?,
+        };
         if let Some(name) = application.as_deref().filter(|_| intent == Intent::Change) {
             let whole = Application { connect: &connect, jobs: &jobs, name };
             check_is_environment(whole, search.application, environment.as_deref()).await?;
@@ -91,6 +104,7 @@ impl ProjectArgs {
         Ok(Finder {
             connect,
             jobs,
+            has_quorum,
             intent,
             application,
             lone_service,
@@ -240,14 +254,14 @@ fn list<'a>(jobs: impl IntoIterator<Item = &'a FoundJob>) -> String {
 
 /// A parsed `[APPLICATION/]NAME[/INSTANCE]`.
 #[derive(PartialEq, Eq, Debug)]
-struct Target<'a> {
-    application: Option<&'a str>,
-    name: &'a str,
-    instance: Option<u32>,
+pub(super) struct Target<'a> {
+    pub application: Option<&'a str>,
+    pub name: &'a str,
+    pub instance: Option<u32>,
 }
 
 impl Target<'_> {
-    fn parse(word: &str) -> CliResult<Target<'_>> {
+    pub fn parse(word: &str) -> CliResult<Target<'_>> {
         let numbered =
             word.rsplit_once('/').and_then(|(rest, n)| Some((rest, Some(n.parse().ok()?))));
         let (rest, instance) = numbered.unwrap_or((word, None));
@@ -303,7 +317,9 @@ fn find_anywhere(jobs: &[FoundJob], name: &str, intent: Intent) -> CliResult<Sel
 pub(super) struct Finder {
     pub connect: ConnectArgs,
     pub jobs: JobClient,
-    intent: Intent,
+    /// Whether jobs can be read.
+    pub has_quorum: bool,
+    pub intent: Intent,
     /// The application that bare names refer to.
     application: Option<String>,
     /// The service that `-p default/NAME` selects as an application of one.
@@ -408,6 +424,20 @@ impl Finder {
         }
     }
 
+    /// Returns whether a bare name that the current application lacks may be another's.
+    pub fn may_look_elsewhere(&self) -> bool {
+        // Production's service is no stand-in for one that staging lacks.
+        self.intent == Intent::Read
+            && self.environment.as_deref().is_none_or(|name| name == PRODUCTION)
+    }
+
+    /// Returns whether a word, without its instance, could be a job or the application of one.
+    pub async fn has_jobs_named(&self, word: &str) -> CliResult<bool> {
+        let Target { application, name, .. } = Target::parse(word)?;
+        let jobs = self.read(application).await?;
+        Ok(find_service(&jobs, name).or_else(|| whole_application(&jobs, name)).is_some())
+    }
+
     async fn find_in(&self, application: &str, name: &str, is_bare: bool) -> CliResult<Selection> {
         let jobs = self.read(Some(application)).await?;
         if let Some(service) = find_service(&jobs, name) {
@@ -433,10 +463,7 @@ impl Finder {
             false => format!("{application} has no service {name:?}; it has {}", list(&jobs)),
         };
         if is_bare && let Ok(other) = find_anywhere(&self.read(None).await?, name, self.intent) {
-            // Production's service is no stand-in for one that staging lacks.
-            if self.intent == Intent::Read
-                && self.environment.as_deref().is_none_or(|name| name == PRODUCTION)
-            {
+            if self.may_look_elsewhere() {
                 return Ok(other);
             }
             let job = &other.jobs[0];

@@ -2,6 +2,7 @@
 
 mod print;
 pub(super) mod selector;
+pub(super) mod sources;
 
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
@@ -9,6 +10,8 @@ use crate::job::event_feed::{Feed, POLL_INTERVAL, Past};
 use crate::job::log_search::{parse_pattern, parse_time};
 use clap::Args;
 use selector::{Condition, parse_condition, parse_field, select};
+use sources::find_sources;
+use std::collections::BTreeSet;
 use synod_cli_base::{input, line, note};
 use synod_events::{DELETE_PATH, Deletion, Kind, Page, Selector, Want, label, nanos, quote};
 use synod_formats::format_timestamp_ms;
@@ -26,7 +29,7 @@ pub struct EventsArgs {
     /// of the Compose file in the current directory, or else all]
     #[arg(value_name = "NAME")]
     targets: Vec<String>,
-    /// log, error, request, span or all [default: log, or with --trace all]
+    /// log, error, request, call, span or all [default: log, or with --trace all]
     #[arg(long, short, value_parser = parse_kind)]
     kind: Option<Kinds>,
     /// Require a field or a label to have a value: customer=42, 'status>=500', 'path=~/api/.*'.
@@ -36,7 +39,7 @@ pub struct EventsArgs {
     /// Require the line to contain this regular expression
     #[arg(long, value_parser = parse_pattern, allow_hyphen_values = true, value_name = "PATTERN")]
     grep: Option<String>,
-    /// Select the events of this trace. A list covers any time
+    /// Select the events of this trace, of any age unless you pass --since or --step
     #[arg(long, value_name = "ID")]
     trace: Option<String>,
     /// Begin at this time: an age such as 10m, or a UTC time such as 2030-01-31T12:00:00 [default: 1h]
@@ -92,13 +95,14 @@ fn parse_kind(text: &str) -> CliResult<Kinds> {
     match Kind::parse(text.strip_suffix('s').unwrap_or(text)) {
         Some(kind) => Ok(Kinds::Only(kind)),
         None if text == "all" => Ok(Kinds::All),
-        None => Err("expected log, error, request, span or all".into()),
+        None => Err("expected log, error, request, call, span or all".into()),
     }
 }
 
 fn parse_step(text: &str) -> CliResult<u64> {
-    let step_ms = synod_formats::parse_duration_ns(text).map(|ns| ns / 1_000_000);
-    step_ms.filter(|ms| *ms > 0).ok_or_else(|| "expected a duration such as 1m".into())
+    let step_ms =
+        humantime::parse_duration(text).ok().and_then(|step| step.as_millis().try_into().ok());
+    step_ms.filter(|ms| *ms > 0).ok_or_else(|| "expected a duration such as 1m or 1d".into())
 }
 
 fn parse_percentile(text: &str) -> CliResult<f64> {
@@ -110,8 +114,10 @@ fn parse_percentile(text: &str) -> CliResult<f64> {
 
 impl EventsArgs {
     pub(super) async fn run(mut self) -> CliResult {
-        let finder =
-            self.project.open(if self.delete { Intent::Change } else { Intent::Read }).await?;
+        let finder = match self.delete {
+            true => self.project.open(Intent::Change).await?,
+            false => self.project.open_for_events().await?,
+        };
         let is_json = finder.connect.is_json();
         let until_ms = self.until.unwrap_or_else(now_ms);
 
@@ -119,7 +125,7 @@ impl EventsArgs {
             return Err("--since is later than --until, or than now".into());
         }
 
-        let has_range = !self.delete && (self.trace.is_none() || self.is_summary());
+        let has_range = !self.delete && (self.trace.is_none() || self.step.is_some());
         let since_ms = self.since.or(has_range.then(|| until_ms.saturating_sub(RANGE_MS)));
         let range_ms = until_ms.saturating_sub(since_ms.unwrap_or(0)).max(1);
 
@@ -164,7 +170,7 @@ impl EventsArgs {
         // An application that only sends events has no jobs.
         Ok(match finder.application() {
             _ if !self.targets.is_empty() || finder.lone_service().is_some() => {
-                select(selector, &finder.find_all(&self.targets).await?)
+                select(selector, &find_sources(finder, &self.targets).await?)
             }
             Ok(application) => selector.label(label::APPLICATION, application),
             Err(reason) if self.delete => return Err(reason),
@@ -175,7 +181,10 @@ impl EventsArgs {
     fn filtered(&self, owners: Selector) -> Selector {
         let mut selector = owners.grep(self.grep.as_deref());
         if let Some(id) = &self.trace {
-            selector = selector.condition(&format!("trace_id={}", quote(id)));
+            // OTLP's IDs are stored in lower case, and those in lines as they were written.
+            let forms = BTreeSet::from([id.clone(), id.to_ascii_lowercase()]);
+            let filters = Vec::from_iter(forms.iter().map(|id| format!("trace_id={}", quote(id))));
+            selector = selector.condition(&filters.join(" or "));
         }
         self.conditions.iter().fold(selector, |selector, it| selector.condition(&it.filter))
     }
@@ -240,9 +249,10 @@ impl EventsArgs {
             request.until_ns = Some(nanos(last_end_ms));
             request.step_ns = Some(nanos(step_ms));
 
-            if [self.since, self.until].iter().flatten().any(|time_ms| time_ms % step_ms != 0) {
-                let [since, until] = [first_end_ms - step_ms, last_end_ms].map(format_timestamp_ms);
-                note(&format!("periods are whole, so they cover {since} to {until}"));
+            // The ranges of a user's own query may look further back on purpose.
+            if self.query.is_none() {
+                request.within_ns =
+                    Some(nanos(since_ms)..nanos(until_ms + u64::from(self.until.is_none())));
             }
         }
 
@@ -321,8 +331,7 @@ impl EventsArgs {
         if let Some(time) = backups_since {
             note(&format!(
                 "the backups taken since {time} may still have them: `synod backup list` shows those. \
-                 So may the last 16 MiB of a run's output on its machine, and the incidents that \
-                 quote an error"
+                 So may the last 16 MiB of a run's output on its machine, and the record of a crash"
             ));
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Translates names and flags into LogQL, and labels back into names.
 
+use super::sources::Source;
 use crate::CliResult;
-use crate::job::everyday::target::Selection;
 use synod_events::{Labels, Selector, label, label_name, quote};
 use synod_jobs_logs::service_of;
 use synod_jobs_records::DEFAULT_APPLICATION;
@@ -9,36 +9,33 @@ use synod_jobs_records::DEFAULT_APPLICATION;
 /// Longer operators come before those that they begin with.
 const OPERATORS: [&str; 9] = ["=~", "!~", "!=", ">=", "<=", "==", "=", ">", "<"];
 
-/// Narrows a selector to what the selections name. Without any, it selects all.
-pub(in crate::job) fn select(selector: Selector, selections: &[Selection]) -> Selector {
-    if selections.is_empty() {
+/// Narrows a selector to some sources. Without any, it selects all.
+pub(in crate::job::everyday) fn select(selector: Selector, sources: &[Source]) -> Selector {
+    if sources.is_empty() {
         return selector;
     }
 
-    let applications = selections.iter().map(|selection| selection.jobs[0].application());
+    let applications = sources.iter().map(|source| source.application.as_str());
     let selector = selector.any_of(label::APPLICATION, applications);
-    match selections {
-        _ if selections.iter().all(|selection| selection.is_application) => selector,
-        [only] => {
-            crate::job::log_search::of_job(selector, &only.jobs[0].name).instance(only.instance)
-        }
-        _ => selector.condition(&Vec::from_iter(selections.iter().map(condition_of)).join(" or ")),
+    match sources {
+        _ if sources.iter().all(|source| source.is_application) => selector,
+        [only] => crate::job::log_search::of_job(selector, &only.names[0]).instance(only.instance),
+        _ => selector.condition(&Vec::from_iter(sources.iter().map(condition_of)).join(" or ")),
     }
 }
 
-fn condition_of(selection: &Selection) -> String {
-    let job = &selection.jobs[0];
-    let name = if service_of(&job.name) == job.name { label::SERVICE } else { label::JOB };
-
-    match selection.instance {
-        _ if selection.is_application => {
-            format!("{}={}", label::APPLICATION, quote(job.application()))
-        }
-        None => format!("{name}={}", quote(&job.name)),
-        Some(number) => {
-            format!("({name}={} and {}=~\"{number}(@.*)?\")", quote(&job.name), label::INSTANCE)
-        }
+fn condition_of(source: &Source) -> String {
+    let application = format!("{}={}", label::APPLICATION, quote(&source.application));
+    if source.is_application {
+        return application;
     }
+
+    // A sender may give its service the name of another application's.
+    let job = &source.names[0];
+    let name = if service_of(job) == job { label::SERVICE } else { label::JOB };
+    let instance = source.instance.map(|number| format!("{}=~\"{number}(@.*)?\"", label::INSTANCE));
+    let parts = [application, format!("{name}={}", quote(job))].into_iter().chain(instance);
+    format!("({})", Vec::from_iter(parts).join(" and "))
 }
 
 #[derive(Clone)]
