@@ -39,6 +39,11 @@ pub(crate) fn is_health_check(message: &str) -> bool {
         && text.ends_with("\" does not exist")
 }
 
+/// Returns whether a verdict quotes a logged error that includes this exception.
+pub(crate) fn is_logged(verdict: &ServiceVerdict, exception: &str) -> bool {
+    verdict.errors.iter().any(|error| error.message.contains(exception))
+}
+
 fn is_warning(template: &str) -> bool {
     template.to_lowercase().contains("warn")
         || template.split(' ').any(|word| matches!(word, "W" | "WRN"))

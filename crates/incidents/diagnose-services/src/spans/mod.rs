@@ -116,8 +116,7 @@ impl SpanEvidence {
 
             // A program often logs the exception that it records.
             let is_new = |fact: &&Evidence| {
-                fact.label != compare::EXCEPTION
-                    || !verdict.errors.iter().any(|error| error.message.contains(&fact.quote))
+                fact.label != compare::EXCEPTION || !crate::errors::is_logged(verdict, &fact.quote)
             };
             verdict.add(Vec::from_iter(inquiry.facts.iter().filter(is_new).cloned()));
         }
