@@ -5,7 +5,7 @@
 
 use crate::part::{Question, Work};
 use crate::peers::Call;
-use crate::{Events, Peer};
+use crate::{Events, Peer, RECORD_STREAM};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +28,13 @@ const QUOTE_BYTES_MAX: usize = 640;
 
 /// Returns the texts of an event that an incident may quote.
 fn quotable(event: &Event) -> Vec<String> {
+    // No incident quotes a pushed line. Its sender chooses the name of its service, and so could
+    // erase from another team's incidents.
+    let is_pushed =
+        event.label(label::RUN).is_empty() && event.label(label::STREAM) != RECORD_STREAM;
+
     match Kind::of(&event.labels) {
-        Some(Kind::Error) => vec![event.field("message")],
+        Some(Kind::Error) if !is_pushed => vec![event.field("message")],
         Some(Kind::Request) => vec![event.field("client")],
         Some(Kind::Span) => {
             let span = event.span();

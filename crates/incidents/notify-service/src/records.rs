@@ -106,6 +106,11 @@ impl Store {
 
 /// Removes the quotes of deleted events from the stored incidents. All members may do so at once.
 pub async fn erase_quotes(keyspace: &Keyspace, erasure: &Erasure) -> Result<()> {
+    // It cannot write, and the voters have the same records.
+    if keyspace.handle().is_learner() {
+        return Ok(());
+    }
+
     let store = Store(keyspace.clone());
     let mut is_done = false;
 

@@ -122,7 +122,9 @@ fn stream_labels(pushed: Labels, fixed: &Labels) -> Result<Labels, String> {
         }
 
         let name = label_name(&name);
-        if RESERVED_LABELS.contains(&&*name) || fixed.get(&*name).is_some_and(|own| *own != value) {
+        let is_reserved = RESERVED_LABELS.contains(&&*name)
+            || name == label::STREAM && value == synod_event_service::RECORD_STREAM;
+        if is_reserved || fixed.get(&*name).is_some_and(|own| *own != value) {
             labels.insert(format!("exported_{name}"), value);
         } else if !name.starts_with("__") {
             labels.insert(name.into_owned(), value);
@@ -201,9 +203,14 @@ mod tests {
     #[test]
     fn a_container_cannot_speak_for_another_application() {
         let fixed = labels(&[("application", "shop"), ("service", "shop-web")]);
-        let pushed = labels(&[("application", "bank"), ("service", "shop-web")]);
+        let pushed =
+            labels(&[("application", "bank"), ("service", "shop-web"), ("stream", "otlp")]);
 
-        let added = labels(&[("exported_application", "bank"), ("kind", "log")]);
+        let added = labels(&[
+            ("exported_application", "bank"),
+            ("exported_stream", "otlp"),
+            ("kind", "log"),
+        ]);
         assert_eq!(stream_labels(pushed, &fixed), Ok(fixed.into_iter().chain(added).collect()));
     }
 

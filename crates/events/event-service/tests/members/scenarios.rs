@@ -248,6 +248,11 @@ async fn a_deletion_erases_the_quotes_on_every_member_before_the_events() {
     let texts = ["ERROR no card for ann", "ERROR no card for bob"];
     members.member(1).ingest(lines("shop", "web", 0, &texts)).await.unwrap();
 
+    // Another team pushes a line in the name of that service.
+    let mut forged = lines("blog", "web", 2, &["ERROR no card for bob\n    forged"]);
+    forged[0].labels.remove(label::RUN);
+    members.member(2).ingest(forged).await.unwrap();
+
     let quoted = Arc::new(std::sync::Mutex::new(Vec::new()));
     let connect = |number: usize, outcome: Result<(), String>| {
         let quoted = quoted.clone();
@@ -258,17 +263,18 @@ async fn a_deletion_erases_the_quotes_on_every_member_before_the_events() {
             Box::pin(std::future::ready(outcome.clone()))
         }));
     };
-    let delete = async || members.member(0).delete(&Principal::Member, all(r#"{} |= "ann""#)).await;
+    let query = r#"{} |~ "ann|forged""#;
+    let delete = async || members.member(0).delete(&Principal::Member, all(query)).await;
 
     connect(0, Ok(()));
     connect(1, Ok(()));
     connect(2, Err("the disk hangs".into()));
     assert!(matches!(delete().await, Err(Error::InDoubt(_))));
-    assert_eq!(members.query(all("{}")).await.page.len(), 2);
+    assert_eq!(members.query(all("{}")).await.page.len(), 3);
 
     members.restart(2);
     connect(2, Ok(()));
-    assert_eq!(delete().await.unwrap().deleted, 1);
+    assert_eq!(delete().await.unwrap().deleted, 2);
     assert_eq!(*quoted.lock().unwrap(), ["web: (deleted); ERROR no card for bob"; 6]);
 }
 
