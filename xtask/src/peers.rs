@@ -177,6 +177,10 @@ const BALANCERS: [(&str, &str, &str); 12] = [
 ];
 /// The Go module of MinIO, the object store to compare with.
 pub const MINIO: &str = "github.com/minio/minio@v0.0.0-20260212201848-7aac2a2c5b7c";
+/// The Go package of VictoriaLogs, the event store to compare with.
+const VICTORIA_LOGS: &str = "github.com/VictoriaMetrics/VictoriaLogs/app/victoria-logs@v1.52.2";
+/// The independent reader of the event store's Parquet files, in its own virtual environment.
+const DUCKDB: &str = "duckdb==2.0.1";
 /// The etcd version whose API Synod implements, built from Go modules.
 pub const NEWEST_ETCD: &str = "3.7.0";
 /// The version of protox, which replaces protoc for the Rust client's build script.
@@ -197,12 +201,17 @@ fn create_dir(root: &Path) -> Result<PathBuf, String> {
 /// Fetches what the gate uses: etcdctl, and the programs that make and run images.
 pub fn quick(root: &Path) -> Result<(), String> {
     etcdctl(root)?;
-    let fetch = |(name, version): &(&str, &str)| debian(&dir(root), name, version);
     // Other distributions have other versions, and two tests are not worth stopping all for.
-    if let Err(error) = CONTAINERS.iter().try_for_each(fetch) {
+    if let Err(error) = containers(root) {
         eprintln!("the tests of containers will be skipped: {error}");
     }
     Ok(())
+}
+
+/// Fetches the programs that make and run images.
+pub fn containers(root: &Path) -> Result<(), String> {
+    let dir = create_dir(root)?;
+    CONTAINERS.iter().try_for_each(|(name, version)| debian(&dir, name, version))
 }
 
 /// Fetches etcd's command line client.
@@ -536,6 +545,26 @@ pub fn minio(root: &Path) -> Result<PathBuf, String> {
         crate::run_with(root, "go", &["install", MINIO], &set)?;
     }
     Ok(program)
+}
+
+/// Builds VictoriaLogs if it is missing. No test needs it.
+pub fn victoria_logs(root: &Path) -> Result<(), String> {
+    let dir = dir(root).join("go");
+    if dir.join("victoria-logs").exists() {
+        return Ok(());
+    }
+
+    eprintln!("building in target/peers/go: {VICTORIA_LOGS}");
+    // Without cgo, it would compress with another and slower implementation of zstd.
+    let set = [("GOBIN", &*dir.to_string_lossy()), ("CGO_ENABLED", "1")];
+    crate::run_with(root, "go", &["install", VICTORIA_LOGS], &set)
+}
+
+/// Fetches DuckDB if it is missing, and returns the Python that has it.
+pub fn python_with_duckdb(root: &Path) -> Result<PathBuf, String> {
+    let dir = create_dir(root)?;
+    python(&dir, "duckdb", &[DUCKDB])?;
+    Ok(dir.join("duckdb/bin/python3"))
 }
 
 /// Builds `etcd`, `etcdctl` and `etcdutl` if they are missing, and returns their directory.

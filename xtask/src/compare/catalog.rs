@@ -21,6 +21,8 @@ type Benchmark = (&'static str, &'static str, Runner);
 const SECONDS: &str = "[--seconds S]";
 const ETCD: &str = "[--short] [--seconds S]";
 const RESTIC: &str = "[--nodes N --keys N --objects N --mib N --runs N --seconds S]";
+const INTERFACES: &str = "[--applications FEW MANY --top N --save FILE]";
+const EVENTS: &str = "[--lines N... --rounds N --skip-merges --save FILE]";
 const SCHEDULER: &str = "[--workers N --tasks N --deploys N --placements N]";
 
 /// Each of these writes the section of the same name on the performance page.
@@ -48,12 +50,18 @@ const BENCHMARKS: &[Benchmark] = &[
     ("standby", "failover of an active/passive service", Plain(standby::standby)),
     ("series", "monitoring vs. Prometheus and VictoriaMetrics", Plain(series::series)),
     ("dashboards", "dashboard queries vs. Prometheus", Plain(dashboards::dashboards)),
+    ("events", "events vs. VictoriaLogs (needs root)", WithArgs(EVENTS, containers::events)),
     ("sort", "MapReduce vs. sort", WithArgs("[MIB]", mapreduce::sort)),
     ("words", "MapReduce vs. Hadoop and Spark", WithArgs("[MB...]", word_count::word_count)),
     ("scheduler", "placing tasks vs. Nomad", WithArgs(SCHEDULER, scheduler::scheduler)),
     ("recording", "the cost of service metrics", WithArgs(SECONDS, recording::recording)),
     ("idle", "the cost of an idle `synod up`", Plain(idle::idle)),
     ("age", "a machine after a year's work (needs root)", Plain(containers::age)),
+    (
+        "interfaces",
+        "all that users call (needs root)",
+        WithArgs(INTERFACES, containers::interfaces),
+    ),
     ("sessions", "the cost of idle sessions", Plain(idle::sessions)),
     ("summary", "the summary and chart of the other tables", Plain(summary::summary)),
 ];

@@ -1,9 +1,9 @@
-//! Measures containers: their network, their cost while idle, and the update of a large image.
+//! Runs the benchmarks that are scenarios, such as those of containers, interfaces and events.
 
 use super::{build, describe_machine, publish};
 use crate::peers;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// `cargo xtask compare docker`.
 pub fn docker(root: &Path) -> Result<(), String> {
@@ -41,19 +41,45 @@ pub fn redeploy(root: &Path) -> Result<(), String> {
     run(root, "redeploy", "benchmarks.redeploy")
 }
 
-/// Runs a module of `crates/synod/tests/scenarios` that prints a table, and publishes the table.
-fn run(root: &Path, benchmark: &str, script: &str) -> Result<(), String> {
+/// `cargo xtask compare interfaces`.
+pub fn interfaces(root: &Path, args: &[&str]) -> Result<(), String> {
+    peers::containers(root)?;
+    run_module(root, Path::new("python3"), "interfaces", "benchmarks.interfaces", args)
+}
+
+/// `cargo xtask compare events`.
+pub fn events(root: &Path, args: &[&str]) -> Result<(), String> {
+    peers::containers(root)?;
+    peers::victoria_logs(root)?;
+    run_module(root, &peers::python_with_duckdb(root)?, "events", "benchmarks.events", args)
+}
+
+/// Like [`run_module`], for a module that needs Docker or a load generator.
+fn run(root: &Path, benchmark: &str, module: &str) -> Result<(), String> {
     peers::docker(root)?;
     peers::balancers(root)?;
-    let mut command = Command::new("python3");
-    command.env("PYTHONPATH", "crates/synod/tests");
-    command.args(["-B", "-m", &format!("scenarios.{script}")]);
-    command.args([build(root)?, peers::dir(root)]).current_dir(root);
-    let output = command.output().map_err(|e| format!("cannot run python3: {e}"))?;
+    run_module(root, Path::new("python3"), benchmark, module, &[])
+}
+
+/// Runs a module of `crates/synod/tests/scenarios` that prints a table, and publishes the table.
+fn run_module(
+    root: &Path,
+    python: &Path,
+    benchmark: &str,
+    module: &str,
+    args: &[&str],
+) -> Result<(), String> {
+    let mut command = Command::new(python);
+    command.env("PYTHONPATH", "crates/synod/tests").current_dir(root);
+    command.args(["-B", "-m", &format!("scenarios.{module}")]);
+    command.args([build(root)?, peers::dir(root)]).args(args).stderr(Stdio::inherit());
+
+    let output = command.output().map_err(|e| format!("cannot run {}: {e}", python.display()))?;
     let table = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
-        return Err(format!("{script} failed: {table}{}", String::from_utf8_lossy(&output.stderr)));
+        return Err(format!("{module} failed: {table}"));
     }
+
     let text = format!("Machine: {}.\n\n{table}", describe_machine());
     eprint!("{text}");
     publish(root, benchmark, &text)

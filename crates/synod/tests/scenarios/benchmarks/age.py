@@ -20,6 +20,7 @@ from typing import Any
 
 from reference.push import MEDIA_TYPE, Registry
 
+from scenarios.benchmarks.report import progress
 from scenarios.harness.base import main, packaged, run, wait_for
 from scenarios.harness.booted import DOWNLOAD, Booted, machines
 from scenarios.harness.laptop import BUCKET, S3_URL, WEBHOOK, start_bucket, start_webhook
@@ -57,10 +58,6 @@ Row = dict[str, float]
 def share(work: str, parts: int = 1) -> int:
     """Returns a quarter's count for each of `parts` applications."""
     return max(1, round(YEAR[work] * SCALE / 4 / parts))
-
-
-def progress(text: str) -> None:
-    print(time.strftime("%T"), text, file=sys.stderr)
 
 
 def length(field: Any) -> int:

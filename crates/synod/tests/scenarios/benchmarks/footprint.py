@@ -24,19 +24,18 @@ from pathlib import Path
 from scenarios.harness.base import (
     COMPOSE,
     STOP_AT_EXIT,
-    SYNOD,
     Machine,
     build_image,
-    key_pair,
     main,
     run,
-    start,
     start_docker,
     synod,
     wait_for,
 )
-from scenarios.harness.boxes import Service, box, push_box, serve
+from scenarios.harness.boxes import Service, box, serve
 from scenarios.harness.disk import Disk
+from scenarios.harness.one_machine import OneMachine
+from scenarios.harness.processes import cpu_seconds
 
 PARSER = argparse.ArgumentParser()
 PARSER.add_argument("loads", nargs="*", default=["idle", "5", "50"])
@@ -97,12 +96,8 @@ def kind_of(process: Path) -> str:
     return KINDS.get(name) or KINDS.get("".join(command[1:2]), CHECKS)
 
 
-def cpu_seconds(process: Path) -> float:
-    """Includes threads that have exited, and children that were waited for, such as runc and the checks."""
-    fields = (process / "stat").read_text().rpartition(")")[2].split()
-    # The ID that `clock_getcpuclockid` returns. The counters in `stat` are rounded to 10 ms.
-    own = time.clock_gettime(~int(process.name) << 3 | 2)
-    return own + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+def cpu_of(process: Path) -> float:
+    return cpu_seconds(int(process.name))
 
 
 def mebibytes(process: Path, field: str) -> float:
@@ -137,9 +132,9 @@ class Meter:
         running = main_processes()
         assert len(running) == containers, f"{len(running)} of {containers} containers run"
 
-        written, cpu, started = self.written_bytes(), self.by_kind(cpu_seconds), time.monotonic()
+        written, cpu, started = self.written_bytes(), self.by_kind(cpu_of), time.monotonic()
         time.sleep(OPTIONS.seconds)
-        used, elapsed = self.by_kind(cpu_seconds), time.monotonic() - started
+        used, elapsed = self.by_kind(cpu_of), time.monotonic() - started
         written = self.written_bytes() - written
         assert main_processes() == running, "a container has restarted"
 
@@ -178,35 +173,9 @@ def measure_loads(meter: Meter, up: Callable[[str], object], down: Callable[[str
     return results
 
 
-def start_synod(home: Path) -> None:
-    machine = Machine(1, is_apart=True)
-    cluster_file = str(Path("cluster.pem").resolve())
-    synod("cluster-file", cluster_file)
-    client = {"SYNOD_ENDPOINTS": f"{machine.address}:2379", "SYNOD_CLUSTER_FILE": cluster_file}
-    plain = dict(os.environ)
-    os.environ.update(client, SSL_CERT_FILE=cluster_file)
-
-    def start_part(*command: str, env: dict[str, str]) -> None:
-        STOP_AT_EXIT.insert(0, start(command[0], *machine.enter, SYNOD, *command, env=env))
-
-    ports = {"client": 2379, "peer": 2380, "s3": 9000}
-    urls = [f"--listen-{api}-urls=https://{machine.address}:{port}" for api, port in ports.items()]
-    timings = ["--heartbeat-ms=100", "--election-ms=1000", "--auto-compaction-s=86400"]
-    start_part("server", "--name=n1", f"--data-dir={home}/node", f"--cluster-file={cluster_file}", *urls, *timings, env=plain)
-
-    token = json.loads(wait_for("a token", lambda: synod("join-token", "create", "--output=json")))["token"]
-    worker = ["--join", token, "--name=w1", f"--data-dir={home}/worker", "--job-offer=cores=64,memory=64GiB"]
-    start_part("worker", *worker, env=plain | {"SYNOD_PRIVATE_PORTS": "true"})
-    listeners = ["--listen=127.0.0.1:8403", "--public-listen=0.0.0.0:80", "--https-listen=0.0.0.0:443"]
-    start_part("proxy", *listeners, "--acme-directory=https://127.0.0.1:1", env=plain | client)
-
-    wait_for("the worker", lambda: "ready" in synod("job", "nodes"), 60)
-    push_box(f"https://{machine.address}:9000", wait_for("the object store", key_pair))
-
-
 def measure_synod() -> dict[str, Usage]:
     meter = Meter("synod")
-    start_synod(meter.directory)
+    OneMachine(Machine(1, is_apart=True), meter.directory)
     results = measure_loads(
         meter,
         up=lambda project: synod("deploy", "--min-healthy-time=0s", cwd=project),

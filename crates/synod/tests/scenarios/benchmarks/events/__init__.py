@@ -1,0 +1,1 @@
+"""The event store beside VictoriaLogs, and under sustained output."""
