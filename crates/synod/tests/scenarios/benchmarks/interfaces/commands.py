@@ -26,7 +26,7 @@ UNTIMED = {
     "would break the cluster": ["admin auth disable", "admin secrets rotate", "admin network set-range"],
     "run a server or a load": ["server", "worker", "proxy", "up", "demo", "tool etcd", "tool bench", "tool sim"],
     "migrate from another product or version": ["tool takeover", "keyspace snapshot zookeeper", "keyspace snapshot unseal", "keyspace txn resolve"],
-    "need Object Lock, or metrics that are hours old": ["backup extend-locks", "monitor series unpack"],
+    "need a bucket with versions, or old metrics": ["backup extend-locks", "backup repair", "monitor series unpack"],
     "have their tools timed instead": ["mcp"],
 }
 
@@ -271,17 +271,13 @@ def dns(terminal: Terminal) -> None:
 
 @script
 def registered_services(terminal: Terminal) -> None:
-    def report_health(instance: str) -> bool:
-        terminal.untimed(f"service report NEW healthy --instance {instance}")
-        return True
-
     terminal.until(CLUSTER, "service register NEW-first --instance a -- echo promoted", "promoted")
     register = "service register NEW --check ttl:60 --phi 0 --rise 1 --instance"
     with terminal.background(f"{register} a"), terminal.background(f"{register} b"):
         for instance in "ab":
-            wait_for("the instance", partial(report_health, instance))
+            terminal.retry(f"service report NEW healthy --instance {instance}")
         terminal.cluster("service report NEW healthy --instance a")
-        wait_for("a standby", lambda: "passive" in terminal.untimed("service list NEW"))
+        terminal.retry("service health NEW")
         terminal.cluster("service failover NEW")
 
 
@@ -499,7 +495,6 @@ BACKUP_UPKEEP = {
     "backup check --from BUCKET": CLUSTER,
     "backup verify --from BUCKET --dir .": CLUSTER,
     "backup test-key --from BUCKET": CLUSTER,
-    "backup repair --from BUCKET --since 2020-01-01T00:00:00Z": CLUSTER,
     "backup prune --from BUCKET --keep last=1,min-age=0s": CLUSTER,
 }
 

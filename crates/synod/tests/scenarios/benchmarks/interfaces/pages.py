@@ -51,9 +51,9 @@ RECORD = """{
   };
 }"""
 #: The pause is longer than the one after which a page draws a response, and may ask for more.
-SETTLE = f"""new Promise((resolve, reject) => setInterval(() => {{
+SETTLE = f"""new Promise((resolve) => setInterval(() => {{
   if (requests.length && !in_flight && performance.now() - last_ms > 250 && {IS_LOADED}) resolve(requests);
-  if (performance.now() > 30000) reject(new Error(`still loading: ${{document.body.innerText}}`));
+  if (performance.now() > 30000) resolve(null);
 }}, 30))"""
 TABS = "[...document.querySelectorAll('.tabs a:not([aria-current])')].map((link) => [link.textContent, link.hash.slice(1)])"
 
@@ -102,6 +102,7 @@ def record(site: Site, stopwatch: Stopwatch, scope: str) -> dict[tuple[str, str]
                 browser.call("Page.navigate", url="about:blank")
                 browser.call("Page.navigate", url=f"http://{RELAYS[scope]}/console#{fragment}")
                 requests = browser.run(SETTLE)
+                assert requests, f"still loading: {browser.texts('#page')}"
                 check_subject(browser)
             except AssertionError as error:
                 stopwatch.fail(stopwatch.row(KIND, name, scope), error)

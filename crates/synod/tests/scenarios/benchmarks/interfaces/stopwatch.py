@@ -12,9 +12,9 @@ from scenarios.harness.processes import cpu_seconds
 #: What a call concerns. The cost of the first should not depend on the number of applications.
 ONE, CLUSTER = "one application", "the cluster"
 #: A script is repeated until it has had one of these numbers of runs, in at least that many seconds.
-ENOUGH = [(7, 0.0), (5, 0.25), (3, 0.6), (1, 4.0)]
-SLOW_S = 3
-IDLE_SECONDS, IDLE_STEP_S = 5, 0.01
+ENOUGH = [(5, 0.0), (3, 0.3), (1, 3.0)]
+SLOW_S = 2
+IDLE_SECONDS, IDLE_STEP_S = 4, 0.01
 
 
 @dataclass

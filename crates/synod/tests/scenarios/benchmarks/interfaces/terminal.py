@@ -14,7 +14,7 @@ from pathlib import Path
 
 from scenarios.benchmarks.interfaces.site import Application, Site
 from scenarios.benchmarks.interfaces.stopwatch import CLUSTER, ONE, Stopwatch
-from scenarios.harness.base import SYNOD, synod
+from scenarios.harness.base import SYNOD, synod, wait_for
 from scenarios.harness.laptop import BUCKET
 
 KIND = "command"
@@ -60,6 +60,9 @@ class Terminal:
         assert done.returncode in statuses, f"exit status {done.returncode}: {(done.stdout + done.stderr)[-350:]}"
         return done.stdout
 
+    def retry(self, line: str) -> None:
+        wait_for(line, lambda: [self.untimed(line)])
+
     def timed(
         self, scope: str, line: str, shows: str = "", stdin: str = "", directory: str = ".", env: dict[str, str] | None = None, statuses: tuple[int, ...] = (0,)
     ) -> str:
@@ -87,14 +90,11 @@ class Terminal:
     def background(self, line: str) -> Iterator[subprocess.Popen[str]]:
         """Runs a command until the block ends."""
         with subprocess.Popen(self.argv(line), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-            watchdog = threading.Timer(TIMEOUT_S * 3, process.kill)
-            watchdog.start()
             try:
                 yield process
             finally:
                 process.send_signal(signal.SIGINT)
                 process.communicate()
-                watchdog.cancel()
 
     def until(self, scope: str, line: str, text: str) -> None:
         """Times a command that never returns, until it prints a text."""
@@ -104,10 +104,14 @@ class Terminal:
 
 def read_until(process: subprocess.Popen[str], text: str) -> str:
     """Returns the first line that has a text."""
-    line = ""
-    for line in process.stdout or ():
-        if text in line:
-            return line
+    line, watchdog = "", threading.Timer(TIMEOUT_S, process.kill)
+    watchdog.start()
+    try:
+        for line in process.stdout or ():
+            if text in line:
+                return line
+    finally:
+        watchdog.cancel()
     raise AssertionError(f"it has ended without {text!r}: {line}")
 
 
