@@ -130,7 +130,10 @@ def replay(pool: ThreadPoolExecutor, connections: queue.SimpleQueue[http.client.
             body = response.read()
         finally:
             connections.put(connection)
-        return "" if response.status == 200 else f"{request['path'][:150]}: {response.status} {body[:150]!r}"
+
+        # The page of a ZooKeeper API that nobody uses expects this.
+        is_unused = response.status == 404 and request["path"].startswith("/synod/zookeeper?")
+        return "" if response.status == 200 or is_unused else f"{request['path'][:150]}: {response.status} {body[:150]!r}"
 
     failures = list(filter(None, pool.map(send, requests)))
     assert not failures, failures
