@@ -60,9 +60,9 @@ def test() -> None:
             progress(part)
             PARTS[part](site, stopwatch)
 
-        rounds[count] = list(stopwatch.rows.values())
-        idle[count] = stopwatch.idle_share()
-        save(OPTIONS.save, {size: {"idle_cores": idle[size], "rows": list(map(asdict, rows))} for size, rows in rounds.items()})
+            rounds[count] = list(stopwatch.rows.values())
+            idle[count] = stopwatch.idle_share()
+            save(OPTIONS.save, {size: {"idle_cores": idle[size], "rows": list(map(asdict, rows))} for size, rows in rounds.items()})
 
     print("The idle servers use", " and ".join(f"{share * 100:.1f} % of a core among {count}" for count, share in idle.items()), "applications.")
     print(describe(rounds, OPTIONS.top))
