@@ -1,0 +1,1 @@
+"""A blind trial of the diagnosis, which `docs/internals/trial.md` describes."""

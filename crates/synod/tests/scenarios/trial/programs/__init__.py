@@ -1,0 +1,1 @@
+"""Programs without a fault, and the libraries of all programs."""
