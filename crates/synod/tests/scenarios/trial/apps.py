@@ -43,8 +43,10 @@ class App:
     def launch(self) -> None:
         """Starts the declared services."""
 
+    def service_names(self) -> list[str]:
+        raise NotImplementedError
+
     def end(self) -> None:
-        self.clients.ended.set()
         for process in self.processes:
             process.kill()
 
@@ -117,7 +119,10 @@ class Project(App):
         return start(f"{self.name}-deploy", SYNOD, "deploy", *options, cwd=self.directory)
 
     def launch(self) -> None:
-        assert self.deploy("--start-empty", "--min-healthy-time=1s").wait() == 0, Path(f"{self.name}-deploy.log").read_text()
+        assert self.deploy("--start-empty").wait() == 0, Path(f"{self.name}-deploy.log").read_text()
+
+    def service_names(self) -> list[str]:
+        return list(self.services)
 
     def release(self) -> None:
         """Deploys the changed services with the default options. The release may fail."""
@@ -137,10 +142,11 @@ class Project(App):
         marker = f"SERVICE_NAME={self.name}-{service}\0".encode()
         for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
             with suppress(OSError):
-                # Databases overwrite their environment, so their volume or their mount table has to tell.
-                if (process / "root/bin/busybox").exists() and not (process / "root/etc/debian_version").exists():
-                    if marker in (process / "environ").read_bytes() or f"{self.name}-{service}" in (process / "root/etc/hosts").read_text():
-                        return int(process.name)
+                if (process / "root/etc/debian_version").exists() or not (process / "root/bin/busybox").exists():
+                    continue
+                # Databases overwrite their environment, so the container's host name may have to tell.
+                if marker in (process / "environ").read_bytes() or f"{self.name}-{service}" in (process / "root/etc/hosts").read_text():
+                    return int(process.name)
         raise AssertionError(f"{self.name}-{service} does not run")
 
     def beside(self, service: str) -> list[str]:
@@ -168,6 +174,9 @@ class Elsewhere(App):
 
     def port(self, service: str) -> int:
         return self.ports[service]
+
+    def service_names(self) -> list[str]:
+        return list(self.running)
 
     def forward(self, service: str, output: IO[bytes]) -> None:
         for line in output:

@@ -98,7 +98,7 @@ def java_layer() -> bytes:
     shutil.rmtree("jre", ignore_errors=True)
     run("jlink", f"--add-modules={modules}", "--output=jre")
     run("jre/bin/java", "-Xshare:dump")
-    return archive({"opt/java": Path("jre").resolve()} | same_paths(JDBC))
+    return archive({"opt/java": Path("jre").resolve(), JDBC: Path(JDBC)})
 
 
 @cache

@@ -20,20 +20,25 @@ from scenarios.trial.faults import FAULTS, Fault
 from scenarios.trial.images import Images
 from scenarios.trial.sealed import faults as sealed
 
-DAY_RATE, NIGHT_RATE = 1.5, 0.05
-PARALLEL_LAUNCHES = 6
+DAY_RATE, NIGHT_RATE = 1.0, 0.05
+PARALLEL_LAUNCHES = 16
 #: Coprime with 48, so that neighbours in a list, which are often alike, start far apart.
-STRIDE = 11
+STRIDE = 19
+#: A fault at night lasts this much longer, because few requests meet it.
+NIGHT_EXTRA_SECONDS = 120
+#: An application is stopped this long after its traffic, so that the stop does not fall into its incident.
+COOL_DOWN_SECONDS = 60
 MAX_EVENTS = 20_000
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("faults", nargs="*", help="numbers, `open` or `sealed`; by default all")
 parser.add_argument("--calm", type=float, default=300, help="seconds before the first fault")
-parser.add_argument("--spacing", type=float, default=15, help="seconds between two faults")
-parser.add_argument("--window", type=float, default=300, help="seconds that each fault lasts")
+parser.add_argument("--spacing", type=float, default=20, help="seconds between two faults")
+parser.add_argument("--window", type=float, default=180, help="seconds that a fault lasts by day")
 parser.add_argument("--name", default="latest", help="the directory in target/trial for the record")
 OPTIONS = parser.parse_args(sys.argv[3:])
-RECORD = ROOT / "target/trial" / OPTIONS.name
+# What Synod says about one application may tell of any other, so the whole record is sealed.
+RECORD = ROOT / "target/trial" / OPTIONS.name / "sealed"
 
 
 def is_chosen(fault: Fault) -> bool:
@@ -60,7 +65,7 @@ class Case:
         self.fault = fault
         self.app: App = (Elsewhere if fault.is_elsewhere else Project)(fault.application, images)
         self.steps = fault.script(self.app)
-        self.directory = RECORD / ("sealed" if fault.is_sealed else "open") / str(fault.number)
+        self.directory = RECORD / str(fault.number)
         self.directory.mkdir(parents=True)
         self.record: dict[str, Any] = {"number": fault.number}
 
@@ -81,25 +86,29 @@ class Case:
             self.record["error"] = traceback.format_exc()
 
     def play(self, onset: float) -> None:
+        end = onset + OPTIONS.window + (NIGHT_EXTRA_SECONDS if self.fault.at_night else 0)
         if "error" not in self.record:
             sleep_until(onset)
             threading.Thread(target=self.plant, daemon=True).start()
-            sleep_until(onset + OPTIONS.window)
+            sleep_until(end)
             self.question()
 
-        self.record |= {"onset": onset, "end": onset + OPTIONS.window, "samples": list(self.app.clients.samples)}
+        self.record |= {"onset": onset, "end": end, "samples": list(self.app.clients.samples)}
         (self.directory / "record.json").write_text(json.dumps(self.record))
-        self.app.end()
+
+        self.app.clients.ended.set()
+        removal = threading.Timer(COOL_DOWN_SECONDS, self.app.end)
+        removal.daemon = True
+        removal.start()
 
     def question(self) -> None:
         """Saves what Synod says about the application, and its events."""
         name = self.app.name
-        self.record["service"] = ask("explain", "service", f"{name}-web")
+        self.record["services"] = {service: ask("explain", "service", f"{name}-{service}") for service in self.app.service_names()}
+        self.record["cluster"] = ask("explain", "--all")
         self.record["incidents"] = ask("incidents", "--application", name)
         identifiers = [incident["id"] for incident in score.json_lines(self.record["incidents"]["json"]) if "id" in incident]
         self.record["details"] = {identifier: ask("incidents", identifier) for identifier in identifiers}
-        # The whole cluster's verdicts tell of sealed faults too.
-        (RECORD / "sealed" / f"explain-{self.fault.number}.json").write_text(json.dumps(ask("explain", "--all")))
 
         events = synod("events", "--application", name, "--kind=all", f"--tail={MAX_EVENTS}", "--output=json", check=False)
         (self.directory / "events.jsonl").write_text(events)
@@ -108,7 +117,7 @@ class Case:
 def trial() -> None:
     began, used = time.time(), cpu_seconds()
     assert not RECORD.exists(), f"{RECORD} exists: remove it, or pass --name"
-    (RECORD / "sealed").mkdir(parents=True)
+    RECORD.mkdir(parents=True)
 
     outside.use_own_resolver()
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=32,memory=20GiB", is_apart=True)
@@ -130,9 +139,9 @@ def trial() -> None:
 
     seconds = time.time() - began
     whole = {"version": synod("--version").strip(), "calm": calm, "seconds": seconds, "cores": (cpu_seconds() - used) / seconds, "chat": outside.messages}
-    (RECORD / "sealed/run.json").write_text(json.dumps(whole))
-    run("sh", "-c", 'cp ./*.log "$0"', RECORD / "sealed")
-    score.report(RECORD)
+    (RECORD / "run.json").write_text(json.dumps(whole))
+    run("sh", "-c", 'cp ./*.log "$0"', RECORD)
+    score.report(RECORD.parent)
 
 
 if os.getpid() != 2:

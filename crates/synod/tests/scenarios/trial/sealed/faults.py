@@ -58,11 +58,11 @@ def release_leaks_until_it_is_killed(app: Project) -> Steps:
 
 @fault(10, "egret", LAB + "infra/traffic-spike.yaml", "GET /quotes/{n}", place=rf"{API}|{WEB}", mechanism=TRAFFIC, logs=False)
 def traffic_grows_fivefold(app: Project) -> Steps:
-    app.program("api", PRICING, cpus=0.1)
+    app.program("api", PRICING, cpus=0.08)
     app.program("web", GATEWAY)
     yield
     yield
-    app.clients.add("GET /quotes/{n}", 6)
+    app.clients.add("GET /quotes/{n}", 4)
 
 
 @fault(12, "finch", LAB + "network/network-delay-product-catalog.yaml", "GET /pages/{n}",

@@ -215,7 +215,7 @@ def one_task_kills_every_worker(app: Project) -> Steps:
     wait_for("the database", lambda: app.sql("SELECT 1"), 90)
     app.sql("CREATE TABLE flags (id serial, team int, filters text); CREATE INDEX ON flags (team)", "app")
     yield
-    app.sql("INSERT INTO flags (team, filters) SELECT 2, repeat(md5(n::text), 2000) FROM generate_series(1, 2000) n", "app")
+    app.sql("INSERT INTO flags (team, filters) SELECT 2, repeat(md5(n::text), 2000) FROM generate_series(1, 640) n", "app")
     app.clients.add("POST /teams/2", 0.2, [SINGLE_CLIENT])
 
 

@@ -8,12 +8,12 @@ public final class Shipments {
     private static Visit history;
 
     static synchronized void record(int shipment) {
-        for (var step = 0; step < 5_200; step++) {
+        for (var step = 0; step < 11_000; step++) {
             history = new Visit(shipment, System.currentTimeMillis(), history);
         }
     }
 
-    static int track(int shipment) {
+    static synchronized int track(int shipment) {
         List<long[]> legs = new ArrayList<>();
         for (var leg = 0; leg < 1_500; leg++) {
             legs.add(new long[400]);

@@ -4,7 +4,7 @@ import os
 
 from scenarios.trial.programs.kit import Request, fetch, query, route, serve
 
-COUNT = "SELECT count(*) FROM orders o JOIN products p ON p.id = o.product WHERE md5(p.name || o.status) LIKE %s"
+COUNT = "SELECT count(*) FROM orders WHERE id <= 200000 AND md5(status || total) LIKE %s"
 
 
 @route("GET", "/facets/{id}")

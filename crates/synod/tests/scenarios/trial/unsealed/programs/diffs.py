@@ -9,7 +9,7 @@ from scenarios.trial.programs.kit import VERSION, Request, enqueue, fetch, redis
 @route("POST", "/changes/{id}")
 def submit(request: Request) -> object:
     enqueue("compute_diff", request.id)
-    for package in range(12 if VERSION > (1, 0) else 1):
+    for package in range(20 if VERSION > (1, 0) else 1):
         enqueue("update_index", package)
     return "accepted"
 
