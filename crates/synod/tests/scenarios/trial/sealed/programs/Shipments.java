@@ -8,7 +8,7 @@ public final class Shipments {
     private static Visit history;
 
     static synchronized void record(int shipment) {
-        for (var step = 0; step < 11_000; step++) {
+        for (var step = 0; step < 9_300; step++) {
             history = new Visit(shipment, System.currentTimeMillis(), history);
         }
     }
