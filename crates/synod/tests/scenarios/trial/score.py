@@ -51,7 +51,7 @@ class Verdict:
     """A verdict or a chat message, as its reader sees it."""
 
     lines: list[str]
-    #: The service or the machine at which Synod says that the problem begins, if it says so.
+    #: The service or the machine at which Synod says that the problem begins, or else the headline.
     origin: str
 
     def blames_another(self, fault: Fault) -> bool:
@@ -75,12 +75,12 @@ class Verdict:
 
     def has_wrong_place(self, fault: Fault) -> bool:
         """Returns whether it leads the reader away: to another application, or to a service that the key does not accept."""
-        return not self.is_right(fault) and (self.blames_another(fault) or not re.search(fault.place, self.origin or self.lines[0], re.IGNORECASE))
+        return not self.is_right(fault) and (self.blames_another(fault) or not re.search(fault.place, self.origin, re.IGNORECASE))
 
 
 def parse(lines: list[str]) -> Verdict:
     origin = re.search(r"begins? (?:at|in|with) ([^,(\n]+)", "\n".join(lines[:2]))
-    return Verdict(lines, origin[1] if origin else "")
+    return Verdict(lines, origin[1] if origin else lines[0])
 
 
 def new_incidents(record: dict[str, Any]) -> list[dict[str, Any]]:
