@@ -89,12 +89,12 @@ impl Broker {
         let main = format!("cli EVAL '{}' 0 {arguments} </dev/null", include_str!("queues.lua"));
         let script = script_for(Database::Redis, &self.job, &main);
 
-        let mut output = Vec::new();
-        let run = run_script(&script, &self.run_name, &self.run_dir, &mut output);
+        let output = Mutex::default();
+        let run = run_script(&script, &self.run_name, &self.run_dir, &output);
         let has_ended = matches!(tokio::time::timeout(TIMEOUT, run).await, Ok(Ok(())));
 
         // The client prints a server's error as text, and exits with 0.
-        let output = String::from_utf8_lossy(&output);
+        let output = String::from_utf8_lossy(&lock(&output)).into_owned();
         let numbers: Vec<i64> = output.lines().map_while(|line| line.trim().parse().ok()).collect();
 
         let mut state = lock(&self.state);

@@ -3,6 +3,8 @@
 //! **Invariants**
 //! - No database is asked unless a node's diagnosis has named its application within [`FRESH_MS`].
 //! - A survey runs like any command in the task, so it has the task's user and limits.
+//! - A survey that is late is left to end by itself. Killing it would hand its processes to the
+//!   container's first process, and PostgreSQL takes their death for a crash.
 
 use super::{Run, TaskUsage, wire};
 use std::collections::BTreeSet;
@@ -15,7 +17,7 @@ use synod_jobs::exec::{self, ExecRequest, FRAME_BYTES_MAX, FrameKind};
 use synod_jobs::{Database, Job, now_ms};
 use synod_jobs_rules::volumes::databases::{Script, script_for};
 use tokio::io::AsyncWriteExt;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// The environment variable that a service sets to `off` to be left alone.
 const SURVEY_VARIABLE: &str = "SYNOD_SURVEY_DATABASE";
@@ -67,6 +69,8 @@ struct State {
     due_ms: u64,
     findings: Vec<Finding>,
     found_ms: u64,
+    /// The script of a survey that was late.
+    late: Option<JoinHandle<io::Result<()>>>,
 }
 
 /// Runs a script in a task. Dropping the future kills it.
@@ -74,7 +78,7 @@ pub(super) async fn run_script(
     script: &Script,
     run: &str,
     run_dir: &Path,
-    output: &mut Vec<u8>,
+    output: &Mutex<Vec<u8>>,
 ) -> io::Result<()> {
     let command = ["sh", "-c", &script.command].map(str::to_owned).into();
     let request = ExecRequest { run: run.to_owned(), command, terminal: None };
@@ -85,17 +89,18 @@ pub(super) async fn run_script(
         shim.write_all(&FrameKind::Stdin.encode(frame)).await?;
     }
 
-    while output.len() < OUTPUT_BYTES_MAX {
+    loop {
         match FrameKind::read(&mut shim).await? {
-            (FrameKind::Stdout, data) => output.extend(data),
-            (FrameKind::Exit, code) if code == [0] => break,
+            (FrameKind::Stdout, data) if lock(output).len() < OUTPUT_BYTES_MAX => {
+                lock(output).extend(data);
+            }
+            (FrameKind::Exit, code) if code == [0] => return Ok(()),
             (FrameKind::Exit, code) => {
                 return Err(io::Error::other(format!("its script ended with {code:?}")));
             }
             _ => {}
         }
     }
-    Ok(())
 }
 
 impl Subject {
@@ -122,17 +127,38 @@ impl Subject {
             run_dir,
             script: script_for(database, job, engine.script()),
             memory_max: job.memory_max,
-            state: Mutex::new(State { surveyor, due_ms: 0, findings: Vec::new(), found_ms: 0 }),
+            state: Mutex::new(State {
+                surveyor,
+                due_ms: 0,
+                findings: Vec::new(),
+                found_ms: 0,
+                late: None,
+            }),
         })
     }
 
-    async fn survey(&self) {
-        let mut output = Vec::new();
-        let outcome = tokio::time::timeout(
-            TIMEOUT,
-            run_script(&self.script, &self.run_name, &self.run_dir, &mut output),
-        )
-        .await;
+    /// Returns the script's output so far, and its result unless it is late.
+    async fn ask(self: &Arc<Self>) -> (Vec<u8>, Option<io::Result<()>>) {
+        if lock(&self.state).late.as_ref().is_some_and(|script| !script.is_finished()) {
+            return (Vec::new(), None);
+        }
+
+        let output = Arc::new(Mutex::new(Vec::new()));
+        let subject = self.clone();
+        let written = output.clone();
+        let mut script = synod_task::spawn(async move {
+            run_script(&subject.script, &subject.run_name, &subject.run_dir, &written).await
+        });
+
+        let result = tokio::time::timeout(TIMEOUT, &mut script).await.ok();
+        lock(&self.state).late = result.is_none().then_some(script);
+
+        let output = std::mem::take(&mut *lock(&output));
+        (output, result.map(|joined| joined?))
+    }
+
+    async fn survey(self: Arc<Self>) {
+        let (output, outcome) = self.ask().await;
 
         let now_ms = now_ms();
         let mut state = lock(&self.state);
@@ -142,14 +168,14 @@ impl Subject {
         // A database in trouble answers slowly, so the output of an unfinished script counts too.
         state.findings = state.surveyor.observe(&String::from_utf8_lossy(&output), now_ms);
         match outcome {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
+            Some(Ok(())) => {}
+            Some(Err(error)) => {
                 tracing::info!(job = self.job, %error, "cannot survey a database");
                 state.due_ms = now_ms + FAILURE_PAUSE_MS;
                 state.findings = vec![Finding::Unreadable];
             }
-            Err(_) if state.findings.is_empty() => state.findings.push(Finding::NoAnswer),
-            Err(_) => {}
+            None if state.findings.is_empty() => state.findings.push(Finding::NoAnswer),
+            None => {}
         }
     }
 }
@@ -181,7 +207,7 @@ impl TaskUsage {
 
             let mut surveys = JoinSet::new();
             for subject in self.due_databases(now_ms()) {
-                surveys.spawn(synod_task::boxed(async move { subject.survey().await }));
+                surveys.spawn(synod_task::boxed(subject.survey()));
             }
             surveys.join_all().await;
         }
@@ -220,5 +246,29 @@ impl TaskUsage {
             }
         }
         digests
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_script_outlasts_its_command_after_a_hangup() {
+        let dir = tempfile::tempdir().unwrap();
+        let main = "rows=$(kill -HUP $$; sleep 0.3; touch finished)\ntouch continued";
+        let script = script_for(Database::Postgresql, &Job::service("db"), main);
+
+        std::fs::write(dir.path().join("input"), script.input).unwrap();
+        let input = std::fs::File::open(dir.path().join("input")).unwrap();
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script.command]).current_dir(&dir).stdin(Stdio::from(input));
+
+        assert_eq!(shell.status().unwrap().code(), Some(1));
+        assert_eq!(
+            ["finished", "continued"].map(|name| dir.path().join(name).exists()),
+            [true, false]
+        );
     }
 }

@@ -1,4 +1,7 @@
 set -e
+# With a trap, the shell waits for its command before it ends. An orphan would go to the container's first
+# process, and PostgreSQL takes the death of any child for a crash.
+trap 'exit 1' HUP
 fail() { echo "$1" >&2; exit 1; }
 setting() {
     eval "value=\$$1 file=\$$1_FILE"
