@@ -4,10 +4,11 @@
 use crate::run;
 use std::path::Path;
 
-const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
+const JS_TOOLS: [&str; 3] = ["typescript@5.9.3", "eslint@9.39.1", "@types/node@20.19.9"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/front/console/pages/console.js";
+const TRIAL: &str = "crates/synod/tests/scenarios/trial";
 const PROGRAMS: [&str; 23] = [
     "crates/front/cli/src/mapreduce/buckets.py",
     "crates/front/cli/src/mapreduce/spark.py",
@@ -80,7 +81,7 @@ pub fn check(root: &Path) -> Result<(), String> {
     run(root, "python3", &["-B", "xtask/tests/manual/check.py"])?;
     let tools = root.join("target/lint");
     std::fs::create_dir_all(&tools).map_err(|e| format!("{}: {e}", tools.display()))?;
-    let pages = tools.join(JS_TOOLS.join("-"));
+    let pages = tools.join(JS_TOOLS.join("-").replace('/', "-"));
     if !pages.join("node_modules").exists() {
         let into = pages.display().to_string();
         let install = ["install", "--no-audit", "--no-fund", "--silent", "--prefix", &into];
@@ -100,6 +101,12 @@ pub fn check(root: &Path) -> Result<(), String> {
         &of_pages("eslint"),
         &["--max-warnings", "0", "pages"],
     )?;
+
+    let trial = root.join(TRIAL);
+    let types = pages.join("node_modules/@types").display().to_string();
+    let rules = root.join("crates/front/console/eslint.config.mjs").display().to_string();
+    run(&trial, &of_pages("tsc"), &["--typeRoots", &types])?;
+    run(&trial, &of_pages("eslint"), &["--max-warnings", "0", "--config", &rules, "."])?;
 
     let python = tools.join(PYTHON_TOOLS.join("-"));
     let of_python = |name: &str| python.join("bin").join(name).display().to_string();

@@ -1,7 +1,7 @@
 // What the type checker does not see. It needs no packages beside ESLint.
 export default [
   {
-    files: ["pages/*.js"],
+    files: ["pages/*.js", "**/programs/*.mjs"],
     rules: {
       eqeqeq: "error",
       "no-constant-condition": ["error", { checkLoops: false }],
