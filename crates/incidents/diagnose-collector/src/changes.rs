@@ -19,11 +19,11 @@ const SETTINGS_FILE: &str = "settings.json";
 const CHECKSUM_PREFIX: char = '#';
 
 /// Loads a JSON file. Errors are ignored, since a missing or corrupt file loses only history.
-fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
+pub(crate) fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(file).ok()?).ok()
 }
 
-fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
+pub(crate) fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
     let temp_file = file.with_extension("new");
     std::fs::write(&temp_file, serde_json::to_vec(value)?)?;
     std::fs::rename(temp_file, file)

@@ -153,6 +153,7 @@ impl Recording {
         let registry = ServiceView::new(handle.clone(), config);
         let prior_incidents = Mutex::new(changes::load_incidents(&dir));
         let findings = config.findings.clone();
+        let erasures = ActiveErasures::load(&dir);
         let shared = Shared {
             name,
             members: collector,
@@ -160,7 +161,7 @@ impl Recording {
             history,
             latest: Mutex::default(),
             prior_incidents,
-            erasures: ActiveErasures::default(),
+            erasures,
             timeline,
             registry,
             findings,
@@ -341,18 +342,23 @@ impl Recording {
     }
 
     fn findings(&self) -> MonitorFindings {
-        self.0.erasures.applied_to(Arc::unwrap_or_clone((self.0.findings)()))
+        let findings = Arc::unwrap_or_clone((self.0.findings)());
+        self.0.erasures.applied_to(findings, unix_ms(SystemTime::now()))
     }
 
     /// Returns the recent erasures, which still apply to new findings.
     pub fn erasures(&self) -> Vec<Arc<Erasure>> {
-        self.0.erasures.all()
+        self.0.erasures.all(unix_ms(SystemTime::now()))
     }
 
     /// Removes the quotes of deleted events from this node's incidents, timeline and recording.
     pub async fn erase(&self, erasure: Arc<Erasure>) -> std::io::Result<()> {
+        let shared = self.0.clone();
+        let added = erasure.clone();
+        synod_task::spawn_blocking(move || shared.erasures.add(added, unix_ms(SystemTime::now())))
+            .await??;
+
         // The round that is under way may have taken its findings already.
-        self.0.erasures.add(erasure.clone());
         tokio::time::sleep(2 * RECORD_INTERVAL).await;
 
         self.history().erase(&erasure);

@@ -1,6 +1,6 @@
 //! Removes the quotes of deleted events from findings and incidents.
 //!
-//! Each function returns whether it has changed anything.
+//! Each `erase` returns whether it has changed anything.
 
 use crate::{
     ChangeEvent, Evidence, Incident, IncidentContext, MonitorFindings, QuotedError, Sentences,
@@ -28,6 +28,16 @@ impl ServiceVerdict {
 }
 
 impl MonitorFindings {
+    /// Returns what they quote, each with the service that has written it.
+    pub fn quotes(&self) -> impl Iterator<Item = (&str, &str)> {
+        let verdicts = || self.verdicts.iter().chain(&self.inquiries);
+        let facts = verdicts().flat_map(|verdict| &verdict.facts).chain(&self.anomalies);
+        let errors = verdicts().flat_map(|verdict| &verdict.errors);
+
+        let of_facts = facts.filter_map(|fact| Some((fact.owner.as_deref()?, &*fact.quote)));
+        of_facts.chain(errors.map(|error| (&*error.service, &*error.message)))
+    }
+
     pub fn erase(&mut self, erasure: &Erasure) -> bool {
         let mut has_changed = erase_facts(erasure, &mut self.anomalies, &mut []);
         for verdict in self.verdicts.iter_mut().chain(&mut self.inquiries) {

@@ -28,6 +28,11 @@ impl<'a> FromIterator<&'a (String, String)> for Erasure {
 }
 
 impl Erasure {
+    /// Returns each service with each of its texts.
+    pub fn texts(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().flat_map(|(service, texts)| texts.iter().map(|text| (&**service, &**text)))
+    }
+
     /// Replaces the quotes in a text, and returns whether it had any.
     ///
     /// A service's texts count only if it is among the record's `subjects`, or if the text names it.
