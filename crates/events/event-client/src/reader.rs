@@ -63,6 +63,9 @@ impl Reader {
                     StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                         return Err(Error::Denied(text_of(&response)));
                     }
+                    StatusCode::SERVICE_UNAVAILABLE if is_change => {
+                        return Err(Error::Unavailable(text_of(&response)));
+                    }
                     StatusCode::NOT_FOUND => "it keeps no events: upgrade it".to_owned(),
                     _ => text_of(&response),
                 },

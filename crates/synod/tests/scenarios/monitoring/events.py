@@ -2,6 +2,7 @@
 
 ## test: lines_of_any_size_and_encoding_are_kept_and_found lines
 ## test: requests_are_filtered_by_their_fields requests
+## test: counts_and_lists_have_the_same_bounds bounds
 ## test: a_team_reads_only_its_own_files files
 ## test: events_count_once_while_nodes_die failures
 
@@ -79,11 +80,6 @@ def lines(_: list[Machine]) -> None:
     assert b"has the field" not in try_synod("events", "app", "--where", "customer=nobody").stderr
     assert set(counts("kind", "app", "--kind", "all")) == {"log", "error"}
 
-    # The lines are in the same day as this time, but before it.
-    later = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
-    per_day = ("app", "--grep", "bob", "--step", "1d")
-    assert sum(row["value"] for row in rows(*per_day, "--until", later)) == 2 and not rows(*per_day, "--since", later)
-
     assert try_synod("events", "app", "--where", "customer=bob", "--delete").returncode == 1
     assert rows("app", "--where", "customer=bob", "--delete", "--yes")[0]["deleted"] == 2
     assert counts("service", "app") == {"app": 135_004}
@@ -114,6 +110,21 @@ def requests(_: list[Machine]) -> None:
     trace = "4bf92f3577b34da6a3ce929d0e0e4736"
     fetch("http://127.0.0.1:8080/500", traceparent=f"00-{trace}-00f067aa0ba902b7-01")
     wait_until("the request of a trace", lambda: counts("path", "--trace", trace.upper()), lambda found: found == {"/500": 1})
+
+
+def bounds(_: list[Machine]) -> None:
+    start = (int(time.time()) // 60 - 10) * 60
+    values = [[f"{start + 10 * number}000000000", f"number={number}"] for number in range(13)]
+    body = json.dumps({"streams": [{"stream": {"application": "shop", "job": "web"}, "values": values}]}).encode()
+    assert fetch(f"http://{NODES[0]}/loki/api/v1/push", body, Content_Type="application/json")[0] == 204
+
+    def between(first: int, last: int) -> list[str]:
+        since, until = (time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(start + seconds)) for seconds in (first, last))
+        return ["shop", "--since", since, "--until", until]
+
+    assert len(rows(*between(0, 30))) == 3 and sorted(counts("number", *between(0, 30))) == ["0", "1", "2"]
+    assert [row["value"] for row in rows(*between(0, 120), "--step=1m")] == [6, 6]
+    assert [row["value"] for row in rows(*between(20, 70), "--step=1m")] == [4, 1]
 
 
 def files(_: list[Machine]) -> None:
@@ -204,7 +215,7 @@ def failures(machines: list[Machine]) -> None:
 def test() -> None:
     machines = start_cluster(3)
     start_worker("w1")
-    {"lines": lines, "requests": requests, "files": files, "failures": failures}[sys.argv[3]](machines)
+    {"lines": lines, "requests": requests, "bounds": bounds, "files": files, "failures": failures}[sys.argv[3]](machines)
 
 
 main(test)

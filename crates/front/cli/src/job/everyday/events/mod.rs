@@ -119,7 +119,7 @@ impl EventsArgs {
             false => self.project.open_for_events().await?,
         };
         let is_json = finder.connect.is_json();
-        let until_ms = self.until.unwrap_or_else(now_ms);
+        let until_ms = self.until.unwrap_or_else(|| now_ms() + 1);
 
         if self.since.is_some_and(|since_ms| since_ms > until_ms) && !self.follow {
             return Err("--since is later than --until, or than now".into());
@@ -153,6 +153,10 @@ impl EventsArgs {
             false if self.delete => self.delete(&mut feed, &query, is_json).await,
             false => self.list(&mut feed, &query, is_json).await,
         }
+    }
+
+    fn has_bounds(&self) -> bool {
+        self.since.or(self.until).or(self.step).is_some()
     }
 
     fn is_summary(&self) -> bool {
@@ -216,14 +220,18 @@ impl EventsArgs {
             ms if ms % 1_000 == 0 => format!("{}s", ms / 1_000),
             ms => format!("{ms}ms"),
         };
+
+        // LogQL's ranges include their end and not their start, which is the reverse of the flags.
+        let range = format!("[{range}]{}", if self.has_bounds() { " offset 1ns" } else { "" });
+
         let by = self.by.join(", ");
         let summary = match self.percentile {
             Some(percentile) => format!(
-                "quantile_over_time({}, {selector} | unwrap {} | __error__=\"\" [{range}]) by ({by})",
+                "quantile_over_time({}, {selector} | unwrap {} | __error__=\"\" {range}) by ({by})",
                 (percentile * 1e6).round() / 1e8,
                 self.of
             ),
-            None => format!("sum by ({by}) (count_over_time({selector} [{range}]))"),
+            None => format!("sum by ({by}) (count_over_time({selector} {range}))"),
         };
 
         match self.tail.unwrap_or(Past::Last(LISTED)) {
@@ -248,12 +256,13 @@ impl EventsArgs {
             request.since_ns = Some(nanos(first_end_ms));
             request.until_ns = Some(nanos(last_end_ms));
             request.step_ns = Some(nanos(step_ms));
+        }
 
-            // The ranges of a user's own query may look further back on purpose.
-            if self.query.is_none() {
-                request.within_ns =
-                    Some(nanos(since_ms)..nanos(until_ms + u64::from(self.until.is_none())));
-            }
+        // The ranges of a user's own query may look further back on purpose.
+        if self.query.is_none() && self.has_bounds() {
+            let since_ns = feed.request(query, Want::default()).since_ns.unwrap_or(0);
+            request.within_ns = Some(since_ns..nanos(until_ms));
+            request.until_ns.get_or_insert(nanos(until_ms));
         }
 
         let series =
