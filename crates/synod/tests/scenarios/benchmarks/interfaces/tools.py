@@ -29,7 +29,7 @@ CALLS = {
         'query promql=synod_task_threads{service="APP-web"}': "APP",
     },
     CLUSTER: {
-        "incidents": "INCIDENT",
+        "incidents": "state_note",
         "explain": "",
         "errors": "KeyError",
         "logs": "app",
