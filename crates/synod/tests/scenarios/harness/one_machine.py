@@ -22,6 +22,8 @@ class OneMachine:
         # The variables for a bucket of backups would make the worker look for its images there.
         bucket = {name: value for name, value in os.environ.items() if name in BUCKET_VARIABLES}
         self.without_login = {name: value for name, value in os.environ.items() if name not in bucket}
+        # The worker would prefer an earlier cluster's address to that in its token.
+        self.without_login.pop("SYNOD_ENDPOINTS", None)
         self.processes: list[subprocess.Popen[bytes]] = []
 
         cluster_file = str(Path("cluster.pem").resolve())
