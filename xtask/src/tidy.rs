@@ -19,7 +19,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ]),
     // Pure cores.
     ("1", &[
-        "call-parser", "consensus", "diagnose", "diagnose-databases", "diagnose-ranker", "events", "forecast",
+        "call-parser", "consensus", "diagnose", "diagnose-comparison", "diagnose-databases", "diagnose-ranker",
+        "events", "forecast",
         "jobs-logs", "jobs-network", "jobs-placement", "kv-coordination", "kv-state", "kv-twophase",
         "logql", "mapreduce", "monitor-rules", "notify", "oci", "promql", "proxy-balance",
         "public-dns", "s3-md5", "s3-placement",
@@ -73,6 +74,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const WITHIN_LAYERS: &[(&str, &[&str])] = &[
     ("facts", &["advice", "base"]),
     ("diagnose", &["forecast"]),
+    ("diagnose-comparison", &["call-parser", "diagnose", "events", "jobs-logs"]),
     ("diagnose-databases", &["call-parser"]),
     ("diagnose-ranker", &["diagnose"]),
     ("events", &["logql"]),
@@ -128,6 +130,7 @@ pub const PURE: &[&str] = &[
     "adoption",
     "kv-twophase",
     "diagnose",
+    "diagnose-comparison",
     "diagnose-databases",
     "diagnose-ranker",
     "forecast",

@@ -9,7 +9,8 @@
 //! **Where to look**
 //! - `block.rs`: events in columns, as they travel and wait to be sealed. `text.rs` makes output
 //!   searchable.
-//! - `stream.rs`: kinds and labels. `span.rs` reads a span's fields.
+//! - `stream.rs`: kinds and labels. `span.rs` reads a span's fields, and `sample.rs` names a
+//!   sample's.
 //! - `request.rs`, `answer.rs`, `gap.rs`: a question, its answer, and what the answer lacks.
 //! - `collect/`: evaluates a question over rows, and merges partial results.
 //! - `selector.rs`: builds a query from flags or parameters.
@@ -23,6 +24,7 @@ mod block;
 mod collect;
 mod gap;
 mod request;
+pub mod sample;
 mod selector;
 mod span;
 mod stream;

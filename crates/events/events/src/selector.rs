@@ -16,10 +16,10 @@ impl Selector {
         Selector { matchers: Vec::new(), stages: Vec::new() }.label(label::KIND, kind.name())
     }
 
-    /// Selects events of every kind, but not the notices of gaps.
+    /// Selects events of every kind, but neither samples nor the notices of gaps.
     pub fn all_kinds() -> Selector {
-        let matcher = format!("{}!={}", label::KIND, quote(Kind::Gap.name()));
-        Selector { matchers: vec![matcher], stages: Vec::new() }
+        let exclude = |kind: Kind| format!("{}!={}", label::KIND, quote(kind.name()));
+        Selector { matchers: [Kind::Gap, Kind::Sample].map(exclude).into(), stages: Vec::new() }
     }
 
     /// Requires a label to have a value.

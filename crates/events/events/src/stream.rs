@@ -33,13 +33,15 @@ pub enum Kind {
     /// A call from a container to a service, or several that are alike.
     Call,
     Span,
+    /// Time that a task's threads have spent in one state and stack.
+    Sample,
     /// The notice that events were lost before they were stored.
     Gap,
 }
 
 impl Kind {
-    pub const ALL: [Kind; 6] =
-        [Kind::Log, Kind::Error, Kind::Request, Kind::Call, Kind::Span, Kind::Gap];
+    pub const ALL: [Kind; 7] =
+        [Kind::Log, Kind::Error, Kind::Request, Kind::Call, Kind::Span, Kind::Sample, Kind::Gap];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -48,6 +50,7 @@ impl Kind {
             Kind::Request => "request",
             Kind::Call => "call",
             Kind::Span => "span",
+            Kind::Sample => "sample",
             Kind::Gap => "gap",
         }
     }
@@ -62,7 +65,7 @@ impl Kind {
 
     /// Returns whether events of this kind store only fields, from which their line is made.
     pub fn has_only_fields(self) -> bool {
-        matches!(self, Kind::Request | Kind::Call)
+        matches!(self, Kind::Request | Kind::Call | Kind::Sample)
     }
 }
 

@@ -13,11 +13,9 @@
 //! - `score.rs`, `growth.rs`: how unusual one series is.
 //! - `ranking.rs`: which service comes first. `verdict.rs`: the facts that say why.
 //! - `tracker.rs`: the history of live signals.
-//! - `comparison.rs`: what harmed work has in common.
 //!
 //! **Must not know**: clocks, the query language, and where samples are stored.
 
-mod comparison;
 mod graph;
 mod growth;
 mod ranking;
@@ -26,7 +24,6 @@ mod signal;
 mod tracker;
 mod verdict;
 
-pub use comparison::{Contrast, Work, contrast};
 pub use graph::CallGraph;
 pub use ranking::{Candidate, Level, Ranking, rank};
 pub use score::{Deviation, Series, surprise};

@@ -120,6 +120,11 @@ impl Tracker {
         &self.ties
     }
 
+    /// Returns the services whose clients are affected.
+    pub fn harmed(&self) -> impl Iterator<Item = &String> {
+        self.onsets.keys()
+    }
+
     /// Returns the calls of the last hour, as pairs of caller and callee.
     pub fn calls(&self) -> impl Iterator<Item = &(String, String)> {
         self.calls.keys()

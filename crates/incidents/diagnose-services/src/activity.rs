@@ -35,12 +35,14 @@ pub(crate) enum Measure {
     Cores,
     /// The cores for which its runnable threads wait.
     CpuWait,
+    Throttled,
     Memory,
     MemoryLimit,
     Requests,
+    RequestSeconds,
     OpenTo(String),
     WaitingFor(String),
-    /// The rate of successful requests to a page, or with an empty name to all.
+    /// The rate of successful requests to a page or an instance, or with an empty name to all.
     Successes(String),
     /// The 4xx and the 5xx responses of the last minute.
     Refusals,
@@ -97,6 +99,8 @@ pub(crate) fn read(reader: &mut Reader<'_>, connections: &[PeerUsage]) -> BTreeM
         (Measure::LogLines, format!("rate({LOG_LINES}[20s])")),
         (Measure::Cores, "rate(synod_task_cpu_seconds_total[20s])".to_owned()),
         (Measure::CpuWait, "rate(synod_task_cpu_waiting_seconds_total[20s])".to_owned()),
+        (Measure::Throttled, "rate(synod_task_cpu_throttled_seconds_total[20s])".to_owned()),
+        (Measure::RequestSeconds, "rate(synod_service_request_seconds_sum[20s])".to_owned()),
         (Measure::Memory, "synod_task_memory_bytes".to_owned()),
         (Measure::MemoryLimit, "synod_task_memory_limit_bytes".to_owned()),
         (Measure::Requests, format!("rate({}[20s])", requests(".*"))),
@@ -113,6 +117,13 @@ pub(crate) fn read(reader: &mut Reader<'_>, connections: &[PeerUsage]) -> BTreeM
     for (labels, rate) in reader.query(&format!("{all} - {failed} or {all}")) {
         let page = Measure::Successes(labels.get("path").into());
         values.insert((labels.get(SERVICE).into(), page), rate.max(0.0));
+    }
+    let successes = format!("sum by ({SERVICE}, task) (rate({}[20s]))", requests("2xx|3xx"));
+    for (labels, rate) in
+        reader.query(&successes).iter().filter(|row| !row.0.get("task").is_empty())
+    {
+        let instance = Measure::Successes(labels.get("task").into());
+        values.insert((labels.get(SERVICE).into(), instance), *rate);
     }
     let calls = format!(r#"sum by ({CALLER}, {SERVICE}) (rate({REQUESTS}{{{CALLER}!=""}}[20s]))"#);
     for (labels, rate) in reader.query(&calls) {
@@ -164,6 +175,12 @@ impl Activity {
         self.track(service, Measure::Cores)?.quantile(50)?;
         let track = self.track(service, measure)?;
         Some((track.quantile(50).unwrap_or(0.0), track.latest()))
+    }
+
+    /// Returns the services that have had requests.
+    pub fn served(&self) -> impl Iterator<Item = &str> {
+        let keys = self.tracks.keys().filter(|(_, measure)| *measure == Measure::Requests);
+        keys.map(|(service, _)| service.as_str())
     }
 
     pub fn latest(&self, service: &str, measure: Measure) -> f64 {
@@ -236,7 +253,18 @@ impl Activity {
         let minimum = if *measure == Measure::Cores { CORES_MIN } else { RATE_MIN };
         // A service that works in batches is often idle.
         let is_steady = usual >= minimum && track.quantile(20)? >= usual / 3.0;
-        if !is_steady || now > SILENT_SHARE * usual || !self.is_worker(service, graph) {
+        if !is_steady || now > SILENT_SHARE * usual {
+            return None;
+        }
+
+        // Only its own spans tell of a program that runs elsewhere, and its visitors may have left.
+        let is_elsewhere = self.absent_ms(service).is_none() && graph.callers(service).is_empty();
+        if is_elsewhere && *measure == Measure::Requests && now == 0.0 {
+            let rate = format!("{service} reports no requests, usually {usual:.1} a second");
+            return Some((format!("{rate}; it is down, or its traffic has ended"), false));
+        }
+
+        if !self.is_worker(service, graph) {
             return None;
         }
         let what = match measure {

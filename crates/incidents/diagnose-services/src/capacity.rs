@@ -3,19 +3,24 @@
 
 use crate::activity::Measure;
 use crate::placement::Facts;
-use crate::time_split::TimeSplit;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
+use synod_diagnose_comparison::Sink;
+
+/// Without a past to compare with, requests that take this long are not answered.
+const TIMEOUT_SECONDS_MIN: f64 = 2.0;
 
 /// Describes an origin that takes requests, answers none, and waits for no dependency. `has_queue` says
 /// whether connections wait to be accepted.
 fn hang(verdict: &ServiceVerdict, facts: &Facts<'_>, has_queue: bool) -> Option<Evidence> {
     let origin = &verdict.origin;
-    let (usual, successes) = facts.activity.compare(origin, Measure::Successes(String::new()))?;
+    let successes = facts.activity.latest(origin, Measure::Successes(String::new()));
 
     // A service that fails at once does answer. The balancer counts an abandoned request as a 4xx.
     let unanswered = [Measure::Refusals, Measure::Failures];
-    let has_timeouts = verdict.is_slow
-        && usual > 0.0
+    let [requests, seconds] = [Measure::Requests, Measure::RequestSeconds]
+        .map(|measure| facts.activity.latest(origin, measure));
+    let is_slow = verdict.is_slow || seconds > TIMEOUT_SECONDS_MIN * requests;
+    let has_timeouts = is_slow
         && unanswered.into_iter().any(|measure| facts.activity.latest(origin, measure) > 0.0);
 
     // A proxy in front of it keeps the requests open, so none is counted. A service that still sends
@@ -26,29 +31,31 @@ fn hang(verdict: &ServiceVerdict, facts: &Facts<'_>, has_queue: bool) -> Option<
         .facts
         .iter()
         .any(|fact| fact.kind == EvidenceKind::Behaviour && fact.is_owned_by(origin));
+    let usual = facts.activity.compare(origin, Measure::Successes(String::new()));
     let has_waiters = verdict.is_slow
-        && usual > 0.0
+        && usual.is_some_and(|(usual, _)| usual > 0.0)
         && !is_at_work
         && facts.graph.callers(origin).iter().any(waits);
 
-    if successes > 0.0 || !has_queue && !has_timeouts && !has_waiters {
+    let is_measured = facts.usage(origin).is_some();
+    if !is_measured || successes > 0.0 || !has_queue && !has_timeouts && !has_waiters {
         return None;
     }
 
-    let time = TimeSplit::of(origin, facts.activity, facts.graph)?;
+    let sink = facts.sink(verdict);
     let is_blocked = verdict.facts.iter().any(|fact| {
         matches!(fact.kind, EvidenceKind::Outage | EvidenceKind::Obstacle) && fact.is_about(origin)
     });
-    if is_blocked || time.awaited.is_some() {
+    if is_blocked || matches!(sink, Some(Sink::Peer(_))) {
         return None;
     }
 
     // Other facts name the process that spins.
-    if time.is_busy {
+    if facts.is_busy(verdict) {
         let advice = Evidence::new(EvidenceKind::Context, origin, "");
         return Some(advice.with_remedy(facts.restart_advice(origin)));
     }
-    if time.is_bottleneck {
+    if sink == Some(Sink::Cpu) {
         return None;
     }
 
@@ -59,13 +66,11 @@ fn hang(verdict: &ServiceVerdict, facts: &Facts<'_>, has_queue: bool) -> Option<
 
 /// Advises more instances for a slow origin whose work has grown only as its traffic has.
 fn overload(verdict: &ServiceVerdict, facts: &Facts<'_>) -> Option<Evidence> {
-    let origin = &verdict.origin;
-    let time = TimeSplit::of(origin, facts.activity, facts.graph)?;
-    if !verdict.is_slow || !time.is_bottleneck || time.is_busy {
+    if !verdict.is_slow || facts.sink(verdict) != Some(Sink::Cpu) || facts.is_busy(verdict) {
         return None;
     }
 
-    more_instances(origin, facts)
+    more_instances(&verdict.origin, facts)
 }
 
 /// Advises twice as many instances, if the service can be scaled.
@@ -139,6 +144,7 @@ mod tests {
             jobs: &[("shop-web".to_owned(), job)].into(),
             activity: &activity,
             deviations: &Default::default(),
+            periods: &Default::default(),
             now_ms: 0,
         };
         let verdict = ServiceVerdict {

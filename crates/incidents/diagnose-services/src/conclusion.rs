@@ -30,6 +30,8 @@ const AFFECTED_MAX: usize = 6;
 /// The earlier kinds say more about the cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum HarmKind {
+    /// A program that runs elsewhere answers no scrape.
+    Down,
     Kills,
     Errors,
     Restarts,
@@ -55,6 +57,7 @@ impl Harm {
     fn verdict(&self, facts: &Facts<'_>) -> ServiceVerdict {
         let service = &self.service;
         let headline = match self.kind {
+            HarmKind::Down => format!("The service {service} does not answer"),
             HarmKind::Kills => format!("Processes of {service} keep running out of memory"),
             HarmKind::Errors => format!("The service {service} keeps logging a new error"),
             HarmKind::Restarts => format!("The service {service} keeps exiting"),
@@ -165,7 +168,11 @@ fn add_harms(verdicts: &mut Vec<ServiceVerdict>, harms: &mut [Harm], facts: &Fac
                 verdict.affected.contains(service)
             }
             HarmKind::Inquiry if !verdict.is_inquiry => continue,
-            HarmKind::Kills | HarmKind::Restarts | HarmKind::Backlog | HarmKind::Inquiry => false,
+            HarmKind::Down
+            | HarmKind::Kills
+            | HarmKind::Restarts
+            | HarmKind::Backlog
+            | HarmKind::Inquiry => false,
         };
         if !is_told && verdict.affected.len() < AFFECTED_MAX {
             harm.add_to(verdict);
@@ -284,6 +291,7 @@ mod tests {
             jobs: &jobs,
             activity: &activity,
             deviations: &deviations,
+            periods: &Default::default(),
             now_ms: now_s * 1_000,
         })
     }

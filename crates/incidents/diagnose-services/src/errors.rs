@@ -199,8 +199,12 @@ pub(crate) fn new_lines(
     rows.sort_by_key(|row| Reverse(*row));
     let describe = |(is_warning, count, text): (bool, u64, &String)| {
         let times = if count == 1 { "once".into() } else { format!("{count} times") };
-        let kind = if is_warning { EvidenceKind::Change } else { EvidenceKind::Context };
-        let fact = Evidence::new(kind, origin, format!("a new log line of {origin} ("));
+        let (kind, label) = match is_warning {
+            true => (EvidenceKind::Behaviour, "a new warning"),
+            false => (EvidenceKind::Context, ""),
+        };
+        let fact =
+            Evidence::new(kind, origin, format!("a new log line of {origin} (")).with_label(label);
         templates[text]
             .rate(fact.with_quote(text, format!(") has appeared {times}")), now_ms - onset_ms)
     };

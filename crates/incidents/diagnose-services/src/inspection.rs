@@ -10,14 +10,13 @@ use crate::placement::{Facts, has_own_error};
 use crate::ranking::Reader;
 use crate::service_signals::{CALLER, LOGGED_ERRORS, SERVICE};
 use crate::statements::{STATEMENT_CALLS, STATEMENT_SECONDS};
-use crate::time_split::TimeSplit;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{
     Evidence, EvidenceKind, Facet, MonitorFindings, ServiceVerdict, TRAFFIC_WINDOW_MS, Tally,
     TrafficDigest,
 };
 use synod_diagnose_databases::DatabaseDigest;
-use synod_diagnose_ranker::{CallGraph, HOLD_MS_MAX, ROUND_MS};
+use synod_diagnose_ranker::{HOLD_MS_MAX, ROUND_MS};
 use synod_formats::format_age;
 use synod_jobs::DEFAULT_APPLICATION;
 use synod_jobs::digest::NodeDigest;
@@ -143,12 +142,13 @@ impl Inspector {
             }
         }
         let regressed = std::mem::take(&mut self.regressed);
-        let no_calls = CallGraph::new([]);
         self.demand.retain(|service, demand| {
             let hold = activity.held.contains(service).then_some(HOLD_MS_MAX / ROUND_MS);
             let hold = hold.or(regressed.contains(service).then_some(MEMORY_ROUNDS));
             let mut now = groups.remove(service).unwrap_or_default();
-            if TimeSplit::of(service, activity, &no_calls).is_some_and(|time| time.is_busy) {
+            if crate::comparison::usage(activity, service, &[])
+                .is_some_and(|usage| usage.is_costlier())
+            {
                 count_large_pages(&mut now);
             }
             demand.observe(now, hold)
@@ -414,8 +414,7 @@ fn doubt(
         found.iter().filter(|fact| fact.kind.is_cause() || fact.kind == EvidenceKind::Change);
     let suspected = BTreeSet::from_iter(leads.map(|fact| fact.subject.as_str()));
     let points_away = !suspected.is_empty() && !suspected.contains(origin.as_str());
-    let has_evidence = has_own_error(verdict)
-        || TimeSplit::of(&origin, facts.activity, facts.graph).is_some_and(|time| time.is_busy);
+    let has_evidence = has_own_error(verdict) || facts.is_busy(verdict);
     // With advice, it names a change or a second candidate already.
     let has_advice = verdict.facts.iter().any(|fact| !fact.remedy.is_empty());
     let needs_rival = verdict.is_slow && points_away && !has_evidence && !has_advice;
@@ -430,6 +429,7 @@ mod tests {
     use super::*;
     use crate::causes::{JobFacts, Onset};
     use synod_diagnose::QuotedError;
+    use synod_diagnose_ranker::CallGraph;
     use synod_jobs::digest::{CommandRun, ProgramUsage, TaskDigest};
     use synod_promql::{Matcher, Series, SeriesSource};
 
@@ -460,6 +460,7 @@ mod tests {
             jobs: &jobs,
             activity: &activity,
             deviations: &deviations,
+            periods: &Default::default(),
             now_ms: 930_000,
         };
         let mut found = MonitorFindings { verdicts, ..MonitorFindings::default() };

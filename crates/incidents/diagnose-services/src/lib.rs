@@ -9,15 +9,15 @@
 //! **Where to look**
 //! - `ranking.rs`: feeds the ranker with the signals of services (`service_signals.rs`), and with
 //!   those that programs export (`program_signals.rs`).
-//! - `bursts.rs`, `sparse.rs`, `activity.rs`, `backlogs.rs`: add harm that no ranking shows.
-//!   `noise.rs` leaves out what scanners cause.
+//! - `bursts.rs`, `sparse.rs`, `quiet.rs`, `activity.rs`, `backlogs.rs`, `targets.rs`: add harm that
+//!   no ranking shows. `noise.rs` leaves out what scanners cause.
 //! - `conclusion.rs`: completes a verdict with its origin (`placement.rs`), its errors
 //!   (`errors.rs`) and its cause (`causes.rs`). `overlap.rs` separates a second fault from a release.
 //! - `inspection.rs`: gathers the evidence that no log has (`docs/reference/evidence.md`), about
 //!   clients and pages (`demand.rs`), processes and commands (`interior.rs`), and files and limits
 //!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks, and `databases.rs` what
 //!   databases know.
-//! - `spans/`: adds what the harmed spans have in common.
+//! - `periods.rs`, `comparison.rs`: give events and series to `synod-diagnose-comparison`.
 //! - `trace.rs`: writes the inputs of the rounds to a file, which the tests of `recorded.rs` replay.
 //! - `usage.rs`: finds slow instances.
 //! - `release_verdicts.rs`: the leader's loop that judges releases
@@ -29,6 +29,7 @@ mod bursts;
 mod calm;
 mod capacity;
 mod causes;
+mod comparison;
 mod conclusion;
 mod conditions;
 mod databases;
@@ -43,8 +44,10 @@ mod manual_changes;
 mod noise;
 mod overlap;
 pub mod peers;
+mod periods;
 mod placement;
 mod program_signals;
+mod quiet;
 pub mod ranking;
 mod recent;
 #[cfg(test)]
@@ -55,12 +58,11 @@ mod release_traffic;
 pub mod release_verdicts;
 mod resumption;
 mod service_signals;
-mod spans;
 mod sparse;
 pub mod statement_series;
 mod statements;
+mod targets;
 mod ties;
-mod time_split;
 mod trace;
 pub mod usage;
 mod wire;

@@ -67,7 +67,7 @@ pub(crate) fn is_scan(
     let page = part.filter(|_| signal.thresholds.is_by_part);
     may_be_scan
         && page.is_none_or(|page| page.ends_with('*'))
-        && !activity.has_fallen(service, Measure::Successes(page.unwrap_or_default().into()))
+        && !activity.has_fallen(service, Measure::Successes(part.unwrap_or_default().into()))
 }
 
 #[cfg(test)]

@@ -47,6 +47,11 @@ impl Addresses {
         }
     }
 
+    /// Returns the services that have a registered instance.
+    pub fn registered(&self) -> BTreeSet<&str> {
+        self.services.values().map(String::as_str).collect()
+    }
+
     fn resolve<'a>(&'a self, peer: &'a str) -> Option<&'a str> {
         let is_member =
             peer.contains(':') && host_of(peer).is_some_and(|host| self.members.contains(&host));

@@ -5,9 +5,10 @@
 
 use crate::activity::{Activity, Measure};
 use crate::causes::{Jobs, Onset, PROMPT_MS};
-use crate::time_split::TimeSplit;
+use crate::periods::Periods;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{Evidence, EvidenceKind, QuotedError, ServiceVerdict, is_outside};
+use synod_diagnose_comparison::{Explanation, LeadingError};
 use synod_diagnose_ranker::CallGraph;
 
 /// Rarer errors do not move the origin.
@@ -55,6 +56,7 @@ pub(crate) struct Facts<'a> {
     pub activity: &'a Activity,
     /// The strongest deviations of each service.
     pub deviations: &'a BTreeMap<String, Vec<Evidence>>,
+    pub periods: &'a Periods,
     pub now_ms: u64,
 }
 
@@ -82,6 +84,34 @@ pub(crate) fn is_about_peer(message: &str) -> bool {
 /// Returns whether the origin logs an error that is not about the other end of a call.
 pub(crate) fn has_own_error(verdict: &ServiceVerdict) -> bool {
     errors_of(verdict, &verdict.origin).into_iter().any(|error| !says(error, &CALL_FAILURES))
+}
+
+/// Puts the errors that account for the present failures before the others of their services, whose
+/// fault may have been repaired.
+fn prefer_errors(verdict: &mut ServiceVerdict, leading: &[LeadingError]) {
+    for LeadingError { service, id, share } in leading {
+        let is_leading = |error: &QuotedError| error.service == *service && error.id == *id;
+        let Some(index) = verdict.errors.iter().position(is_leading) else { continue };
+        let message = verdict.errors[index].message.clone();
+        if crate::errors::repeats_status(&message) {
+            continue;
+        }
+
+        let first = verdict.errors.iter().position(|error| error.service == *service);
+        verdict.errors.swap(index, first.unwrap_or(index));
+
+        let is_own =
+            |fact: &&mut Evidence| fact.kind == EvidenceKind::Error && fact.is_owned_by(service);
+        for fact in verdict.facts.iter_mut().filter(is_own) {
+            if fact.quote == message {
+                // The harm that it causes may have begun after the incident.
+                fact.since_ms = fact.since_ms.min(Some(verdict.since_ms));
+                fact.surprise = fact.surprise.max(Evidence::NEW * share);
+            } else {
+                fact.surprise /= 2.0;
+            }
+        }
+    }
 }
 
 impl Facts<'_> {
@@ -141,56 +171,6 @@ impl Facts<'_> {
             Evidence::new(EvidenceKind::Outage, name, format!("{name} was stopped"))
                 .with_label("a stopped service"),
         )
-    }
-
-    /// Finds the peer for which unusually many of a service's connections wait.
-    fn awaited(&self, service: &str) -> Option<Evidence> {
-        let time = TimeSplit::of(service, self.activity, self.graph)?;
-        let is_working = time.is_busy || time.is_bottleneck;
-        // A service that has multiplied its calls waits for the peer that it overloads.
-        let peer = time
-            .awaited
-            .filter(|_| !is_working && !self.deviates(service, EvidenceKind::Demand))?;
-        Some(trace(service, peer, format!("{service} waits for responses of {peer}")))
-    }
-
-    /// Returns the affected service whose time bears on a suspect: itself, or else one of its callers.
-    fn witness<'s>(
-        &'s self,
-        verdict: &ServiceVerdict,
-        suspect: &'s str,
-    ) -> Option<(&'s str, TimeSplit<'s>)> {
-        let names = [suspect].into_iter().chain(self.graph.callers(suspect));
-        names
-            .filter(|name| verdict.is_slow && verdict.affected.iter().any(|one| one == name))
-            .filter_map(|name| Some((name, TimeSplit::of(name, self.activity, self.graph)?)))
-            .min_by_key(|(name, time)| {
-                (*name != suspect, time.awaited != Some(suspect), !time.is_busy)
-            })
-    }
-
-    /// Tests the suspect of slow requests against where their time goes. Returns the origin, and a
-    /// second candidate if the evidence does not decide between them.
-    fn weigh(&self, verdict: &ServiceVerdict, suspect: &str) -> Option<(String, Option<String>)> {
-        let (witness, time) = self.witness(verdict, suspect)?;
-        let deviations = self.deviations_of(suspect);
-        // A caller can cause these two by itself.
-        let is_own =
-            |fact: &Evidence| !matches!(fact.kind, EvidenceKind::Waiting | EvidenceKind::Traffic);
-        let is_affected = verdict.affected.iter().any(|name| name == suspect);
-        let has_evidence =
-            deviations.iter().any(is_own) || is_affected || !errors_of(verdict, suspect).is_empty();
-        let (origin, rival) = match time.awaited {
-            // However unusual a dependency looks, it has not caused time that was not spent on it.
-            _ if time.is_bottleneck && !is_affected => (witness, None),
-            _ if witness != suspect && has_evidence => return None,
-            awaited if time.is_busy => (witness, awaited),
-            _ if witness == suspect => return None,
-            Some(peer) => (peer, None),
-            None if self.deviates(suspect, EvidenceKind::Waiting) => (suspect, Some(witness)),
-            None => (witness, Some(suspect)),
-        };
-        Some((origin.into(), rival.map(String::from)))
     }
 
     /// Names a second candidate, and the command that tells it from the origin.
@@ -369,16 +349,13 @@ impl Facts<'_> {
         (!is_released(&origin)).then(|| Evidence::new(EvidenceKind::Release, name, ""))
     }
 
-    /// Follows the harm from the ranker's origin down the calls, and returns the last step.
+    /// Follows the errors from the ranker's origin down the calls, and returns the last step.
     fn follow(&self, verdict: &ServiceVerdict) -> Option<Evidence> {
         let mut seen = BTreeSet::from([verdict.origin.clone()]);
         let mut last: Option<Evidence> = None;
         loop {
             let service = last.as_ref().map_or(&verdict.origin, |step| &step.subject);
-            let step = self
-                .failing(verdict, service)
-                .or_else(|| self.awaited(service))
-                .or_else(|| self.blamed(verdict, service));
+            let step = self.failing(verdict, service).or_else(|| self.blamed(verdict, service));
 
             match step {
                 Some(step) if seen.insert(step.subject.clone()) => last = Some(step),
@@ -396,18 +373,16 @@ impl Facts<'_> {
         accused: Option<String>,
         frozen: Option<Evidence>,
     ) {
-        let trail = self.follow(verdict);
+        let Explanation { origin: compared, facts: explanation, errors } = self.explain(verdict);
+        let trail = match &compared {
+            Some(origin) => Some(trace(origin, origin, "")),
+            None => self.follow(verdict),
+        };
         let end = trail.as_ref().map_or(&verdict.origin, |step| &step.subject).clone();
 
         // A service that is accused may itself be a victim of one that it calls.
         let accused = accused.filter(|name| !self.graph.downstream(name).contains(end.as_str()));
         let suspect = accused.as_ref().unwrap_or(&end);
-
-        // The use of time decides only where nothing else gives a reason.
-        let has_reason =
-            accused.is_some() || trail.as_ref().is_some_and(|step| !step.words.is_empty());
-        let (weighed, rival) = self.weigh(verdict, &end).filter(|_| !has_reason).unzip();
-        let suspect = weighed.as_ref().unwrap_or(suspect);
 
         let leads = [
             self.stopped(verdict, onset),
@@ -416,30 +391,20 @@ impl Facts<'_> {
             self.rejected(verdict, suspect),
             self.hoarder(verdict, suspect),
             accused.as_ref().map(|name| Evidence::new(EvidenceKind::Obstacle, name, "")),
-            weighed.as_ref().map(|name| trace(name, name, "")),
             trail,
         ];
         let mut leads = Vec::from_iter(leads.into_iter().flatten());
         Evidence::rank(&mut leads, None, verdict.since_ms);
 
-        let strongest = leads.first().map(|lead| (lead.kind, lead.subject.clone()));
-        if let Some((_, origin)) = &strongest {
-            self.move_origin(verdict, origin);
+        if let Some(strongest) = leads.first() {
+            self.move_origin(verdict, &strongest.subject);
         }
         verdict.add(leads.into_iter().filter(|lead| !lead.words.is_empty()));
+        verdict.add(explanation);
 
+        prefer_errors(verdict, &errors);
         self.pass_on_errors(verdict);
 
-        let witness = self.witness(verdict, &verdict.origin);
-        let times = witness.and_then(|(name, time)| {
-            let fact = Evidence::new(EvidenceKind::Context, name, time.describe(name)?);
-            Some(fact.pointing_to(&verdict.origin))
-        });
-        verdict.add(times);
-
-        if let (Some(rival), Some((EvidenceKind::Trace, _))) = (rival.flatten(), strongest) {
-            self.add_rival(verdict, &rival);
-        }
         if is_outside(&verdict.origin) {
             let words = format!("anything inside {}", verdict.origin);
             verdict.facts.retain(|fact| fact.kind != EvidenceKind::BlindSpot);
@@ -536,12 +501,19 @@ mod tests {
                 headline: summary.into(),
                 since_ms: NOW_MS,
                 is_slow: !summary.is_empty(),
-                affected: [vec!["nginx".into()], self.affected.clone()].concat(),
+                affected: [self.affected.clone(), vec!["nginx".into()]].concat(),
                 errors: errors.iter().map(error).collect(),
                 ..ServiceVerdict::default()
             };
             let Shop { jobs, activity, deviations, .. } = self;
-            let facts = Facts { graph: &graph, jobs, activity, deviations, now_ms: NOW_MS };
+            let facts = Facts {
+                graph: &graph,
+                jobs,
+                activity,
+                deviations,
+                periods: &Periods::new(),
+                now_ms: NOW_MS,
+            };
             facts.place(&mut verdict, Onset { noticed_ms: NOW_MS, began_ms: NOW_MS }, None, None);
             verdict
         }
@@ -615,32 +587,17 @@ mod tests {
     }
 
     #[test]
-    fn service_that_waits_is_a_victim_unless_it_is_busy_or_always_waits() {
-        let origin = |usual, cores| {
-            Shop::default().measured(20, 0.05, usual).measured(2, cores, 4.0).origin("web", &[])
-        };
-        assert_eq!([origin(0.1, 0.01), origin(0.1, 0.9), origin(4.0, 0.01)], ["db", "web", "web"]);
-    }
-
-    #[test]
-    fn dependency_is_blamed_alone_only_if_its_caller_waits_for_it() {
-        for (cores, waiting, origin, has_rival) in [
-            (0.9, 0.3, "web", false),
-            (0.05, 4.0, "db", false),
-            (0.9, 4.0, "web", true),
-            (0.05, 0.1, "web", true),
-        ] {
-            let mut shop = Shop::default().measured(20, 0.05, 0.1).measured(2, cores, waiting);
+    fn slowness_begins_where_most_of_the_extra_time_goes() {
+        let origin = |ranked, usually_waiting, cores, waiting| {
+            let mut shop =
+                Shop::default().measured(20, 0.05, usually_waiting).measured(2, cores, waiting);
             shop.affected.push("web".into());
-            let verdict = shop.verdict("Requests to nginx are slow", "db", &[]);
-            assert_eq!(verdict.origin, origin, "{verdict:?}");
-            assert_eq!(
-                verdict.sentences().summary.ends_with("at web or at db"),
-                has_rival,
-                "{verdict:?}"
-            );
-            assert_eq!(verdict.sentences().undo.contains("top web"), has_rival, "{verdict:?}");
-        }
+            shop.verdict("Requests to web are slow", ranked, &[]).origin
+        };
+
+        assert_eq!(origin("web", 0.1, 0.01, 4.0), "db");
+        assert_eq!(origin("db", 0.1, 0.9, 0.3), "web");
+        assert_eq!(origin("web", 4.0, 0.01, 4.0), "web", "it always waits");
     }
 
     #[test]
@@ -649,17 +606,5 @@ mod tests {
         assert_eq!(shop.origin("nginx", &[]), "nginx");
         shop.jobs.values_mut().for_each(|job| job.is_stopped = true);
         assert_eq!(shop.origin("nginx", &[]), "web");
-    }
-
-    #[test]
-    fn unusual_dependency_is_not_blamed_for_the_own_time_of_its_caller() {
-        let origin = |cores, waiting| {
-            let mut shop = Shop::default().measured(20, 0.05, 0.0).measured(2, cores, waiting);
-            shop.affected.push("web".into());
-            shop.deviations
-                .insert("db".into(), vec![Evidence::new(EvidenceKind::Measurement, "db", "")]);
-            shop.verdict("Requests to nginx are slow", "db", &[]).origin
-        };
-        assert_eq!([origin(4.0, 0.2), origin(4.0, 3.0)], ["web", "db"]);
     }
 }

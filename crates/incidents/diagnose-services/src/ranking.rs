@@ -4,6 +4,7 @@ use crate::activity::{self, Activity};
 use crate::causes::Jobs;
 use crate::inspection::Inspector;
 use crate::peers::{self, Addresses, PeerUsage};
+use crate::periods::{PeriodReader, Periods};
 use crate::placement::Facts;
 use crate::recent::RecentSeries;
 use crate::refusals::Refusals;
@@ -73,6 +74,7 @@ pub(crate) struct Inputs {
     criteria: Vec<Criterion>,
     traffic_digests: Vec<String>,
     task_digests: Vec<String>,
+    periods: Periods,
 }
 
 /// The registered instances, which a round reads only if services have signals.
@@ -129,7 +131,7 @@ pub fn watch(
     synod_task::spawn(async move {
         let mut state: Option<(State, IncidentMemory)> = None;
         let trace = Trace::open(&monitor).map(Arc::new);
-        let mut spans = crate::spans::SpanEvidence::new(events);
+        let mut reader = PeriodReader::new(events);
         let mut pause = START_POLL_INTERVAL;
         loop {
             tokio::time::sleep(pause).await;
@@ -138,20 +140,25 @@ pub fn watch(
                 continue;
             }
             pause = Duration::from_millis(ROUND_MS);
+
+            let last = latest.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let verdicts = last.verdicts.iter().chain(&last.inquiries);
+            let periods = reader.read(verdicts, synod_jobs::now_ms()).await;
+
             let monitor = monitor.clone();
             let handle = handle.clone();
             let mut kept = state.take();
             let trace = trace.clone();
             let round = synod_task::spawn_blocking(move || {
-                let found = observe(&mut kept, &monitor, &handle, trace.as_deref(), read_jobs);
+                let found =
+                    observe(&mut kept, &monitor, &handle, periods, trace.as_deref(), read_jobs);
                 (kept, found)
             });
             let found;
             (state, found) = round.await.unwrap_or_else(|e| (None, Err(e.to_string())));
             // Findings with a problem resolve no incident.
-            let mut found = found
+            let found = found
                 .unwrap_or_else(|e| MonitorFindings { problem: Some(e), ..Default::default() });
-            spans.add_to(&mut found.verdicts, synod_jobs::now_ms()).await;
             *latest.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(found);
         }
     });
@@ -163,6 +170,7 @@ fn observe(
     kept: &mut Option<(State, IncidentMemory)>,
     monitor: &Monitor,
     handle: &MemberHandle,
+    periods: Periods,
     trace: Option<&Trace>,
     read_jobs: fn(&MemberHandle) -> Jobs,
 ) -> Result<MonitorFindings, String> {
@@ -175,6 +183,7 @@ fn observe(
         criteria: stored_criteria(handle)?,
         traffic_digests: monitor.digests(ReportKind::Requests),
         task_digests: monitor.digests(ReportKind::Tasks),
+        periods,
     };
 
     let recent = RecentSeries::new(monitor, now_ms);
@@ -222,7 +231,9 @@ impl State {
 
         let mut found = run_round(self, source, now_ms, Some(registry));
         measure(&mut found, self, Reader::new(source, now_ms), inputs.criteria.clone());
-        complete(&mut found, self, Reader::new(source, now_ms), &inputs.examples, read_jobs);
+        complete(&mut found, self, Reader::new(source, now_ms), inputs, || {
+            (read_jobs(), registry.addresses())
+        });
         found
     }
 }
@@ -311,14 +322,13 @@ fn error_examples(monitor: &Monitor) -> Vec<ErrorExample> {
     monitor.error_examples().iter().filter_map(|text| serde_json::from_str(text).ok()).collect()
 }
 
-/// Adds what the ranker does not know to the findings of the last round. Each of the `examples` comes
-/// with whether a user ignores it.
+/// Adds what the ranker does not know to the findings of the last round.
 fn complete(
     found: &mut MonitorFindings,
     state: &mut State,
     mut reader: Reader<'_>,
-    examples: &[(bool, ErrorExample)],
-    read_jobs: impl FnOnce() -> Jobs,
+    Inputs { examples, periods, .. }: &Inputs,
+    read_services: impl FnOnce() -> (Jobs, Addresses),
 ) {
     let State { tracker, activity, bursts, connections, resumed, inspector, .. } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
@@ -333,6 +343,8 @@ fn complete(
         Vec::from_iter(examples.iter().filter(is_heeded).map(|(_, error)| error.clone()));
     let mut harms = bursts::find(&mut reader, &graph, (&examples, &muted), resumed, bursts);
     harms.extend(crate::wire::harms(&mut reader));
+    harms.extend(crate::quiet::harms(&mut reader));
+    harms.extend(crate::targets::harms(&mut reader, activity));
     resumed.retain(|_, _| now_ms < state.started_ms + RESUMPTION_MS);
     let (silences, mut idle) = activity.silences(&graph, now_ms);
     harms.extend(silences);
@@ -349,14 +361,14 @@ fn complete(
         || !found.verdicts.is_empty()
         || inspector.has_notices()
     {
-        let jobs = read_jobs();
-        let ties = ties::read(&mut reader, &jobs, &graph, tracker);
+        let (jobs, addresses) = read_services();
+        let ties = ties::read(&mut reader, &jobs, &addresses.registered(), &graph, tracker);
         if let Some(verdicts) = tracker.regroup(&ties, now_ms) {
             found.verdicts = verdicts;
         }
         let deviations = tracker.deviations();
-        idle.retain(|name, _| jobs.get(name).is_some_and(|job| job.is_service && !job.is_stopped));
-        let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
+        idle.retain(|name, _| jobs.get(name).is_none_or(|job| job.is_service && !job.is_stopped));
+        let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, periods, now_ms };
         let implicated = conclusion::conclude(
             found,
             harms,

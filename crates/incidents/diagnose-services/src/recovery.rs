@@ -34,7 +34,7 @@ const FACTORS: (f64, f64) = (2.0, 5.0);
 const DERIVED_MAX: usize = 100;
 
 /// The requests by the time of their sample.
-type Timeline = BTreeMap<i64, Tally>;
+pub(crate) type Timeline = BTreeMap<i64, Tally>;
 
 /// Returns the criteria in an incident's record. Those that this release cannot read are never met.
 pub(crate) fn decode(record: &[u8]) -> Vec<Criterion> {
@@ -49,7 +49,11 @@ fn add(sum: Tally, more: &Tally) -> Tally {
 }
 
 /// Returns a service's requests to each page, and under an empty name all of them.
-fn read(reader: &mut Reader<'_>, service: &str, to_ms: i64) -> BTreeMap<String, Timeline> {
+pub(crate) fn read(
+    reader: &mut Reader<'_>,
+    service: &str,
+    to_ms: i64,
+) -> BTreeMap<String, Timeline> {
     let mut found = BTreeMap::<String, Timeline>::new();
     let none = Tally::default();
     let count = Tally { requests: 1.0, ..none };
@@ -209,7 +213,12 @@ pub(crate) fn judge(
 
 fn runs(reader: &mut Reader<'_>, service: &str) -> bool {
     let threads = format!("synod_task_threads{{{SERVICE}={}}}", quoted(service));
-    !reader.query(&format!("last_over_time({threads}[{}s])", LATEST_MS / 1_000)).is_empty()
+    let task = format!("last_over_time({threads}[{}s])", LATEST_MS / 1_000);
+
+    // The scrape job of a program that runs elsewhere may lack the name of its application.
+    let starts = service.match_indices('-').map(|(index, _)| index + 1).chain([0]);
+    let targets = starts.map(|start| format!("up{{job={}}} == 1", quoted(&service[start..])));
+    !reader.query(&Vec::from_iter(targets.chain([task])).join(" or ")).is_empty()
 }
 
 /// Returns the harm of a criterion that still fails. After a day, anything but a 5xx status may be
@@ -254,7 +263,9 @@ pub(crate) fn outline(
     for Harm { kind, service, since_ms, .. } in harms {
         let burst = bursts.keys().find(|key| key.0 == *kind && key.1 == *service);
         let (aspect, part) = match kind {
-            HarmKind::Kills | HarmKind::Restarts | HarmKind::Backlog => (Aspect::Uptime, None),
+            HarmKind::Down | HarmKind::Kills | HarmKind::Restarts | HarmKind::Backlog => {
+                (Aspect::Uptime, None)
+            }
             HarmKind::Errors | HarmKind::Silence => (Aspect::Work, burst.map(|key| &key.2)),
             HarmKind::Failures | HarmKind::Inquiry => (Aspect::Failures, None),
             HarmKind::LostPages => (Aspect::Content, inspector.lost_page(service)),

@@ -6,6 +6,7 @@ use crate::service_signals::SERVICE;
 use std::collections::BTreeSet;
 use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
 use synod_diagnose_ranker::{CallGraph, Ties, Tracker};
+use synod_jobs::DEFAULT_APPLICATION;
 
 const LOST: &str = "lost ";
 
@@ -15,18 +16,24 @@ const LOST: &str = "lost ";
 pub(crate) fn read(
     reader: &mut Reader<'_>,
     jobs: &Jobs,
+    registered: &BTreeSet<&str>,
     graph: &CallGraph<'_>,
     tracker: &Tracker,
 ) -> Ties {
     let mut ties = Ties::new();
-    for (name, job) in jobs.iter().filter(|(_, job)| job.is_service) {
+    let deployed = jobs.iter().filter(|(_, job)| job.is_service).map(|(name, _)| name);
+    for name in deployed.chain(tracker.harmed()) {
         let mut below = graph.downstream(name);
         below.retain(|peer| {
             tracker.deviations().contains_key(*peer)
                 || jobs.get(*peer).is_some_and(|one| one.is_stopped)
         });
         let mut own: BTreeSet<String> = below.into_iter().map(String::from).collect();
-        own.insert(format!("application {}", job.application));
+
+        // The calls of a registered program may be unknown, whereas a traced one shows them all.
+        let unnamed = registered.contains(name.as_str()).then_some(DEFAULT_APPLICATION);
+        let application = jobs.get(name).map(|job| job.application.as_str()).or(unnamed);
+        own.extend(application.map(|name| format!("application {name}")));
         ties.insert(name.clone(), own);
     }
 

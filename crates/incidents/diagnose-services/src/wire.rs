@@ -260,7 +260,10 @@ fn main_caller(
     let is_notable = has_risen || usual.is_none() || verdict.affected.contains(origin);
     let describe = |who: &str| {
         let words = format!("{who} holds {open:.0} of the {total:.0} connections to {origin}");
-        Evidence::new(EvidenceKind::Behaviour, origin, words).with_label("one caller's connections")
+        let fact = Evidence::new(EvidenceKind::Behaviour, origin, words);
+
+        // Connections also pile up behind a cause, so what the origin says itself comes first.
+        fact.with_label("one caller's connections").with_surprise(Evidence::NEW - 1.0)
     };
     (is_notable && facts.jobs.get(caller)?.is_service).then(|| Clue {
         service: origin.clone(),

@@ -21,6 +21,8 @@ pub enum EvidenceKind {
     /// Something that requests need does not run: a machine, a service or a process.
     Outage,
     Release,
+    /// The work or the wait that takes most of the extra time.
+    Explanation,
     /// Something that requests run into: a lock, a hard limit, a refusal, or a host that fails.
     Obstacle,
     /// A logged error.
@@ -29,6 +31,8 @@ pub enum EvidenceKind {
     Behaviour,
     /// A service that takes requests, answers none, and waits for no dependency.
     Hang,
+    /// The statement that nothing which is measured accounts for the harm.
+    Unexplained,
     /// A job, a command, a file or a setting that came just before the harm, which proves nothing.
     Change,
     /// A sign that the harm comes from another service.
@@ -80,7 +84,9 @@ impl EvidenceKind {
             Release => 0.9,
             // What runs into an obstacle fails or waits, and is seen sooner than the obstacle is.
             Obstacle => 0.85,
+            Explanation => 0.82,
             Error | Behaviour | Hang => 0.8,
+            Unexplained => 0.6,
             Change | Trace => 0.55,
             Measurement | Memory | Demand | LogRate => 0.5,
             ErrorRate | Waiting | Traffic | Symptom | Page | Context => 0.25,
@@ -106,7 +112,7 @@ impl EvidenceKind {
 
     /// Returns whether it can explain the harm by itself.
     pub fn is_cause(self) -> bool {
-        self.relevance() > EvidenceKind::Change.relevance()
+        self.relevance() > EvidenceKind::Unexplained.relevance()
     }
 }
 

@@ -330,7 +330,14 @@ pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindin
             let Some(index) = index else { continue };
             let place = (origin != service).then(|| format!("the problem may begin at {origin}"));
             let incident = &mut incidents[index];
-            incident.evidence.extend(place.into_iter().chain(evidence.iter().cloned()));
+            let symptoms = incident.evidence.len();
+            incident.evidence.extend(evidence.iter().cloned().chain(place));
+
+            // The probe's answer only repeats the title.
+            let cause = inquiry.cause().map(|cause| cause.to_string());
+            if cause.is_some() && cause.as_ref() == evidence.first() {
+                incident.evidence[..=symptoms].rotate_right(1);
+            }
 
             incident.context.errors.clone_from(errors);
             incident.context.facts.clone_from(facts);

@@ -203,6 +203,19 @@ impl ServiceVerdict {
                 && !self.quotes_errors_behind(fact)
                 && seen.insert(fact.to_string())
         });
+
+        // Doubt is no news beside a cause.
+        if facts.first().is_some_and(|first| first.kind.is_cause()) {
+            facts.retain(|fact| fact.kind != EvidenceKind::Unexplained);
+        }
+
+        // A release says what has changed, and the explanation how that harms.
+        if let [release, how, ..] = &facts[..]
+            && (release.kind, how.kind) == (EvidenceKind::Release, EvidenceKind::Explanation)
+        {
+            let both = release.clone().followed_by(how.clone());
+            facts.splice(..2, [both]);
+        }
         facts
     }
 

@@ -28,11 +28,17 @@ pub(super) fn format_full(incident: &Incident<ReportedCause>) -> String {
     // A line begins with its time, so the set also sorts them.
     let changes = BTreeSet::from_iter(changes);
 
+    // The likeliest cause comes first, whether it is an error or not.
+    let mut facts = [block("error", &errors), block("why", &incident.evidence)];
+    if incident.context.has_cause && incident.context.top_facts.first() == incident.evidence.first()
+    {
+        facts.reverse();
+    }
+
     [
         title(incident) + "\n",
         block("harm", [&incident.impact]),
-        block("error", &errors),
-        block("why", &incident.evidence),
+        facts.concat(),
         labelled("after", 5, changes.into_iter()),
         action(incident),
     ]

@@ -28,7 +28,13 @@ fn findings(counters: Vec<(Labels, f64)>) -> MonitorFindings {
     let source = Counters(counters);
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
-    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    complete(
+        &mut found,
+        &mut state,
+        Reader::new(&source, NOW_MS),
+        &Inputs::default(),
+        Default::default,
+    );
     found
 }
 
@@ -94,7 +100,13 @@ fn summaries(always: Vec<(Labels, f64)>, recent: Vec<(Labels, f64)>) -> Vec<Stri
     let source = Recent(Counters(always), Counters(recent));
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
-    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    complete(
+        &mut found,
+        &mut state,
+        Reader::new(&source, NOW_MS),
+        &Inputs::default(),
+        Default::default,
+    );
     assert_eq!(found.problem, None);
     found
         .verdicts
@@ -137,7 +149,13 @@ fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
     let source = Frozen(source, good.0);
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
-    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    complete(
+        &mut found,
+        &mut state,
+        Reader::new(&source, NOW_MS),
+        &Inputs::default(),
+        Default::default,
+    );
     assert!(found.verdicts[0].sentences().impact.starts_with("the 4xx share of web"), "{found:?}");
 }
 
@@ -268,7 +286,13 @@ fn one_failing_order_in_70_s_is_an_incident_only_at_night() {
         let source = Orders(Counters(vec![requests("", "web", "2xx", pages_per_s)]));
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+        complete(
+            &mut found,
+            &mut state,
+            Reader::new(&source, NOW_MS),
+            &Inputs::default(),
+            Default::default,
+        );
         Vec::from_iter(found.verdicts.into_iter().map(|one| one.sentences().summary))
     };
     assert!(verdicts(0.05)[0].starts_with("Some requests to web fail"));
@@ -325,7 +349,9 @@ fn applications_share_no_verdict_even_on_a_saturated_machine() {
         let source = Counters(counters);
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs);
+        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &Inputs::default(), || {
+            (jobs, Addresses::default())
+        });
         found.verdicts
     };
     assert_eq!(verdicts(["shop", "shop"], ["n1", "n2"]).len(), 1);
@@ -357,7 +383,9 @@ fn applications_on_a_lost_machine_share_a_verdict() {
     });
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
-    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs.into());
+    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &Inputs::default(), || {
+        (jobs.into(), Addresses::default())
+    });
     assert_eq!(found.verdicts.len(), 1, "{found:?}");
     assert!(
         found.verdicts[0].sentences().summary.ends_with("may begin at the machine n1"),
@@ -374,7 +402,13 @@ fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     let example = ErrorExample { service: "web".into(), id: "1".into(), ..Default::default() };
     let reader = Reader::new(&source, NOW_MS);
-    complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
+    complete(
+        &mut found,
+        &mut state,
+        reader,
+        &Inputs { examples: vec![(false, example)], ..Inputs::default() },
+        Default::default,
+    );
     assert!(found.verdicts.is_empty() && found.inquiries[0].errors.len() == 1, "{found:?}");
 }
 
@@ -394,7 +428,13 @@ fn health_check_without_a_user_is_no_failing_work() {
         let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         let reader = Reader::new(&source, NOW_MS);
-        complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
+        complete(
+            &mut found,
+            &mut state,
+            reader,
+            &Inputs { examples: vec![(false, example)], ..Inputs::default() },
+            Default::default,
+        );
         found.verdicts.len()
     };
 
@@ -412,7 +452,13 @@ fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
     let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     measure(&mut found, &mut state, Reader::new(&source, NOW_MS), vec![stored.clone()]);
-    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    complete(
+        &mut found,
+        &mut state,
+        Reader::new(&source, NOW_MS),
+        &Inputs::default(),
+        Default::default,
+    );
     assert_eq!(found.verdicts[0].sentences().impact, "the latest requests to web are still slow");
     assert_eq!(found.criteria, [(stored, Recovery::Failing)]);
 }
