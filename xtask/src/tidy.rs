@@ -22,6 +22,8 @@ const LAYERS: &[(&str, &[&str])] = &[
         "call-parser", "consensus", "diagnose", "diagnose-comparison", "diagnose-databases", "diagnose-ranker",
         "events", "forecast",
         "jobs-logs", "jobs-network", "jobs-placement", "kv-coordination", "kv-state", "kv-twophase",
+        "call-parser", "consensus", "diagnose", "diagnose-databases", "diagnose-ranker", "events", "forecast",
+        "jobs-logs", "jobs-network", "jobs-placement", "jobs-samples", "kv-coordination", "kv-state", "kv-twophase",
         "logql", "mapreduce", "monitor-rules", "notify", "oci", "promql", "proxy-balance",
         "public-dns", "s3-md5", "s3-placement",
     ]),
@@ -49,8 +51,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ]),
     // Parts: stores and work that services use.
     ("4d", &[
-        "backup", "changes", "diagnose-collector", "event-service", "jobs-containers", "jobs-output", "jobs-secrets",
-        "migrations", "monitor", "s3", "supervisor",
+        "backup", "changes", "diagnose-collector", "event-service", "jobs-containers", "jobs-output", "jobs-sampler",
+        "jobs-secrets", "migrations", "monitor", "s3", "supervisor",
     ]),
     // Services: APIs, loops and operations. Only programs use them.
     ("4e", &[
@@ -78,6 +80,7 @@ const WITHIN_LAYERS: &[(&str, &[&str])] = &[
     ("diagnose-databases", &["call-parser"]),
     ("diagnose-ranker", &["diagnose"]),
     ("events", &["logql"]),
+    ("jobs-samples", &["events"]),
     ("kv-coordination", &["kv-state"]),
     ("kv-twophase", &["kv-state"]),
     ("logql", &["promql"]),
@@ -95,6 +98,7 @@ const WITHIN_LAYERS: &[(&str, &[&str])] = &[
     ("remedies", &["jobs"]),
     ("backup", &["s3"]),
     ("event-service", &["jobs-secrets"]),
+    ("jobs-sampler", &["jobs-containers"]),
     ("cli", &["cli-operations"]),
     ("cli-backup", &["cli", "cli-tools", "server", "setup"]),
     ("cli-tools", &["cli", "server"]),
@@ -123,6 +127,7 @@ pub const PURE: &[&str] = &[
     "jobs-placement",
     "jobs-records",
     "jobs-rules",
+    "jobs-samples",
     "s3-placement",
     "s3-md5",
     "oci",

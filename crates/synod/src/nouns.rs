@@ -20,8 +20,8 @@ const NOUNS: [(&str, &str, &str); 4] = [
     ),
     (
         "monitor",
-        "Query metrics; manage alerts, silences, rules and dashboards",
-        "query alerts silence rules dashboard targets series",
+        "Query metrics and profiles; manage alerts, silences, rules and dashboards",
+        "query profile alerts silence rules dashboard targets series",
     ),
     (
         "tool",

@@ -4,7 +4,7 @@ use clap::{FromArgMatches, Subcommand};
 use std::ffi::OsString;
 use synod_cli::job::InternalCommand;
 use synod_cli_base::{CliResult, note};
-use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, run_checker, shim};
+use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, run_checker, run_sampler, shim};
 
 /// Parses these commands alone. The definitions of all commands take megabytes, which each task's
 /// keeper would hold for as long as it runs.
@@ -25,7 +25,7 @@ fn not_from_agent(_: std::io::Error) -> String {
 pub fn run(command: &InternalCommand) -> CliResult {
     // A task must not inherit this binary's preference for small pages.
     #[cfg(target_os = "linux")]
-    if !matches!(command, InternalCommand::Keep | InternalCommand::KeepNetwork { .. }) {
+    if !matches!(command, InternalCommand::Keep | InternalCommand::Sample | InternalCommand::KeepNetwork { .. }) {
         let _ = rustix::thread::disable_transparent_huge_pages(false);
     }
     let runtime = || {
@@ -43,6 +43,7 @@ pub fn run(command: &InternalCommand) -> CliResult {
         }
         // SAFETY: no thread has been started, and no file opened.
         InternalCommand::Check => return unsafe { run_checker() }.map_err(not_from_agent),
+        InternalCommand::Sample => return run_sampler().map_err(not_from_agent),
         InternalCommand::KeepNetwork { dir } => {
             return runtime()?.block_on(keep_network(dir)).map_err(|e| e.to_string());
         }

@@ -29,7 +29,7 @@
 //!   `standby.rs` keeps copies of other nodes' volumes.
 //! - `task_runner/fence.rs`: renews the leases of tasks that can fail over.
 //! - `task_usage/`: observes the tasks' files, locks and limits for the diagnosis, and surveys their
-//!   databases (`surveys.rs`).
+//!   databases (`surveys.rs`). `sampling.rs` runs the sampler of their threads.
 //! - `network/`: the shell around `synod-jobs-network`.
 //!
 //! **Must not know**: consensus, how the keyspace is stored.
@@ -95,5 +95,6 @@ pub use output_shipping::OutputShipping;
 pub use shutdown::stop_unsupervised;
 pub use synod_jobs_containers::{exec_in_rootfs, run_checker};
 pub use synod_jobs_router::run_holder as keep_network;
-pub use task_usage::{QueueSample, TaskResources, TaskSample, TaskStatements, TaskUsage};
+pub use synod_jobs_sampler::run_sampler;
+pub use task_usage::{QueueSample, SamplerStats, TaskResources, TaskSample, TaskStatements, TaskUsage};
 pub use telemetry::CONTAINER_PREFIX;

@@ -6,11 +6,13 @@ mod file_watch;
 mod holders;
 mod limits;
 mod queues;
+mod sampling;
 mod surveys;
 mod volume_locks;
 mod wire;
 
 pub use queues::QueueSample;
+pub use sampling::SamplerStats;
 pub(crate) use wire::is_recorded;
 
 use crate::cgroups::Enforcement;
@@ -147,6 +149,7 @@ struct Run {
     watch: Option<Mutex<wire::Watch>>,
     database: Option<Arc<surveys::Subject>>,
     broker: Option<Arc<queues::Broker>>,
+    sampled: Option<Arc<sampling::SampledRun>>,
 }
 
 #[derive(Default, Debug)]
@@ -181,6 +184,7 @@ pub struct TaskUsage {
     /// The queues by which services scale.
     wanted_queues: Mutex<Vec<synod_jobs::RedisQueue>>,
     survey_request: tokio::sync::Notify,
+    sampler: Mutex<SamplerStats>,
 }
 
 /// Keeps a run registered until dropped.
@@ -364,6 +368,7 @@ impl TaskRunner {
         }
         let run = Run {
             shim_pid,
+            sampled: self.sampled_run(job, &name, shim_pid).map(Arc::new),
             cgroup: (!dirs.is_empty()).then(|| (cgroups.enforcement(), dirs)),
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
             bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
@@ -418,6 +423,7 @@ mod tests {
             watch: None,
             database: None,
             broker: None,
+            sampled: None,
             totals: Mutex::default(),
         };
         let reported = |at_ms| -> Vec<String> {

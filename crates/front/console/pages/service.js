@@ -13,6 +13,7 @@ import { timeline_tab } from "./incidents.js";
 import { about_job, earlier_runs, fetch_job, one_job, pending_section, tasks_section } from "./job.js";
 import { latest_output } from "./log_lines.js";
 import { fetch_application } from "./parts.js";
+import { profile_tab } from "./profile.js";
 import { is_service, part_health } from "./service_health.js";
 import { all_instances, calls_section, instances_of, one_instance, registry_sections, state } from "./service_registry.js";
 import { statements_section } from "./statements.js";
@@ -119,6 +120,7 @@ export async function one_service(given) {
     ["Settings", settings_tab],
     ["Data", data_tab],
     ["Metrics", metrics_tab],
+    ["Profile", profile_tab],
     ["Instances", instances_tab],
   ]);
 }

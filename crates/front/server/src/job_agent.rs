@@ -252,6 +252,9 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
         settings.endpoints.clone(),
         settings.access.clone(),
     ));
+    let sampling = synod_task::spawn(
+        settings.usage.clone().sample_threads(settings.endpoints.clone(), settings.access.clone()),
+    );
     let (stop, stopped) = oneshot::channel();
     let task = synod_task::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
@@ -260,6 +263,7 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
         }
         reporting.abort();
         shipping.abort();
+        sampling.abort();
     });
     Ok(AgentHandle { stop, task, _lock: lock })
 }

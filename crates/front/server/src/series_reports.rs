@@ -20,7 +20,7 @@ use synod_jobs::digest::NodeDigest;
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::logs::ErrorCount;
 use synod_jobs::now_ms;
-use synod_jobs_agent::{TaskResources, TaskSample, TaskUsage};
+use synod_jobs_agent::{SamplerStats, TaskResources, TaskSample, TaskUsage};
 use synod_jobs_output::{LineCount, LogCounts};
 use synod_kv_coordination::{RequiredAccess, worker_user};
 use synod_metrics::{Family, Format, MetricsPage, counter, gauge, requests};
@@ -68,6 +68,17 @@ const MACHINE_METRICS: &[Family] = &[
     gauge(
         "synod_worker_volume_disk_free_bytes",
         "Free space on a worker's separate disk of volumes.",
+    ),
+];
+/// The families of [`render_sampler`], in the same order.
+const SAMPLER_METRICS: &[Family] = &[
+    counter("synod_worker_sampler_looks_total", "Looks of the sampler at all threads of a task."),
+    counter("synod_worker_sampler_cpu_seconds_total", "CPU time of the sampler."),
+    counter("synod_worker_sampler_failures_total", "Times that the sampler has crashed or hung."),
+    gauge("synod_worker_sampler_hurried_tasks", "Tasks that are sampled at the higher rate."),
+    gauge(
+        "synod_worker_sampler_skipped_processes",
+        "Processes of Python, the JVM or PHP whose functions cannot be read safely.",
     ),
 ];
 /// Maximum number of (task, peer) pairs in a node's report.
@@ -281,6 +292,7 @@ impl Reporter {
             render_machine(&dir)
                 + &render_tasks(&usage.sample(now_ms()))
                 + &render_queues(&usage)
+                + &render_sampler(usage.sampler_stats())
                 + &render_digests(&usage)
         };
         let lines = move || render_logs(counted.count_lines(now_ms()));
@@ -390,6 +402,23 @@ fn render_machine(dir: &Path) -> String {
     page.describe(MACHINE_METRICS);
     for (family, value) in MACHINE_METRICS.iter().zip(machine_values(dir)) {
         page.samples(family.name, value.map(|value| ("", value)));
+    }
+    page.into_text()
+}
+
+fn render_sampler(SamplerStats { totals, failures }: SamplerStats) -> String {
+    let values = [
+        totals.looks as f64,
+        totals.cpu_us as f64 / 1e6,
+        failures as f64,
+        totals.hurried as f64,
+        totals.skipped as f64,
+    ];
+
+    let mut page = MetricsPage::new(Format::Text);
+    page.describe(SAMPLER_METRICS);
+    for (family, value) in SAMPLER_METRICS.iter().zip(values) {
+        page.samples(family.name, [("", value)]);
     }
     page.into_text()
 }

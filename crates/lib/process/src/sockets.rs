@@ -198,35 +198,62 @@ fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Vec<TcpSocket> {
 
 /// Returns the socket at the end `local` of a connection.
 pub(crate) fn find(local: SocketAddr, remote: SocketAddr) -> Option<TcpSocket> {
-    let family = if local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    let socket = open().ok()?;
-    send_request(&socket, family, Some([local, remote])).ok()?;
-    receive(&socket, &mut [0; 2_048]).pop()
+    SocketTable::open().ok()?.find(local, remote)
+}
+
+/// The TCP sockets of one network namespace, which it keeps alive.
+#[derive(Debug)]
+pub struct SocketTable(OwnedFd);
+
+impl SocketTable {
+    /// Opens the table of this process's network namespace.
+    pub fn open() -> io::Result<SocketTable> {
+        open().map(SocketTable)
+    }
+
+    pub fn open_in(namespace: &Path) -> io::Result<SocketTable> {
+        let namespace = File::open(namespace)?;
+        // The thread ends in that namespace, so that nothing else can run there by mistake.
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, || {
+                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+                SocketTable::open()
+            });
+            thread?.join().map_err(|_| io::Error::other("entering a namespace has panicked"))?
+        })
+    }
+
+    /// Lists the listening and the connected sockets. For that, the kernel walks through those of the
+    /// whole machine.
+    pub fn list(&self) -> io::Result<Vec<TcpSocket>> {
+        let mut sockets = Vec::new();
+        let mut buffer = vec![0; BUFFER_BYTES];
+        for family in [libc::AF_INET, libc::AF_INET6] {
+            send_request(&self.0, family, None)?;
+            sockets.extend(receive(&self.0, &mut buffer));
+
+            // The rest of a long dump must not pass for the next response.
+            while rustix::net::recv(&self.0, &mut *buffer, RecvFlags::DONTWAIT).is_ok() {}
+        }
+        Ok(sockets)
+    }
+
+    /// Returns the socket at the end `local` of a connection, in constant time.
+    pub fn find(&self, local: SocketAddr, remote: SocketAddr) -> Option<TcpSocket> {
+        let family = if local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        send_request(&self.0, family, Some([local, remote])).ok()?;
+        receive(&self.0, &mut [0; 2_048]).pop()
+    }
 }
 
 /// Lists the listening and the connected sockets of this process's network namespace.
 pub fn list() -> io::Result<Vec<TcpSocket>> {
-    let mut sockets = Vec::new();
-    let mut buffer = vec![0; BUFFER_BYTES];
-    for family in [libc::AF_INET, libc::AF_INET6] {
-        let socket = open()?;
-        send_request(&socket, family, None)?;
-        sockets.extend(receive(&socket, &mut buffer));
-    }
-    Ok(sockets)
+    SocketTable::open()?.list()
 }
 
 /// Like [`list`], in another network namespace.
 pub fn list_in(namespace: &Path) -> io::Result<Vec<TcpSocket>> {
-    let namespace = File::open(namespace)?;
-    // The thread ends in that namespace, so that nothing else can run there by mistake.
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            list()
-        });
-        thread?.join().map_err(|_| io::Error::other("the listing of sockets has panicked"))?
-    })
+    SocketTable::open_in(namespace)?.list()
 }
 
 /// Returns the inodes of the sockets among a process's first `files_max` descriptors.

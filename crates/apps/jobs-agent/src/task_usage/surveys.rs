@@ -200,6 +200,13 @@ impl TaskUsage {
         self.survey_request.notify_one();
     }
 
+    /// Returns the applications that the diagnosis has named lately.
+    pub(super) fn troubled_applications(&self, now_ms: u64) -> BTreeSet<String> {
+        let wanted = lock(&self.wanted);
+        let is_fresh = now_ms.saturating_sub(wanted.at_ms) <= FRESH_MS;
+        if is_fresh { wanted.applications.clone() } else { BTreeSet::new() }
+    }
+
     /// Runs the surveys that are due after each request, for as long as the future is polled.
     pub async fn run_surveys(&self) {
         loop {

@@ -21,7 +21,7 @@ const SEALED: &str = "(sealed:";
 pub const PREFIXES: &[&str] = &[JOBS, RELEASES];
 
 /// The variables that are settings of Synod, which it must also read from a backup without the key.
-const SETTINGS: [&str; 14] = [
+const SETTINGS: [&str; 15] = [
     "ARCHIVE_DAYS",
     "PGDATA",
     "POSTGRES_INITDB_WALDIR",
@@ -34,6 +34,7 @@ const SETTINGS: [&str; 14] = [
     "SYNOD_METRICS",
     "SYNOD_POSTGRES_MAJOR",
     "SYNOD_RECORD_CALLS",
+    "SYNOD_SAMPLE_THREADS",
     "SYNOD_SURVEY_DATABASE",
     crate::previous::UPLOAD_VARIABLE,
 ];

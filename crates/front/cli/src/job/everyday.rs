@@ -1,6 +1,6 @@
 //! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `run`,
 //! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `release`, `env`, `secret`,
-//! `promote`, `copy-data`, `port-forward`, `errors`, `events` and `history`.
+//! `promote`, `copy-data`, `port-forward`, `errors`, `events`, `profile` and `history`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
@@ -11,6 +11,7 @@ mod events;
 mod forward;
 mod history;
 mod logs;
+mod profile;
 mod ps;
 mod release;
 mod releases;
@@ -49,6 +50,8 @@ pub enum EverydayCommand {
     Errors(errors::ErrorsArgs),
     /// Filter, count and delete log lines, requests and spans
     Events(Box<events::EventsArgs>),
+    /// Show where a service's threads spend their time, now and earlier
+    Profile(profile::ProfileArgs),
     /// Run a command, or a shell, in an instance of a service
     Exec(ServiceExecArgs),
     /// Run a command once, in a new container of a service
@@ -94,6 +97,7 @@ impl EverydayCommand {
                 EverydayCommand::Logs(args) => args.run().await,
                 EverydayCommand::Errors(args) => args.run().await,
                 EverydayCommand::Events(args) => args.run().await,
+                EverydayCommand::Profile(args) => args.run().await,
                 EverydayCommand::Exec(args) => args.run().await,
                 EverydayCommand::Run(args) => args.run().await,
                 EverydayCommand::Cp(args) => args.run().await,

@@ -210,6 +210,9 @@ pub enum InternalCommand {
     /// Run the health checks of this node's containers
     #[command(hide = true)]
     Check,
+    /// Sample the threads of this node's tasks
+    #[command(hide = true)]
+    Sample,
     /// Keep this node's router for containers alive
     #[command(hide = true)]
     KeepNetwork { dir: PathBuf },

@@ -42,6 +42,7 @@ OWN_READS = {
     "events --by customer": "c3",
     "events --kind request --percentile 99 --by endpoint": "/",
     "events --trace TRACE": "ordered",
+    "monitor profile web": "",
     "deploy --dry-run": "",
     "rollback --dry-run": "",
     "release list": "3",

@@ -29,7 +29,7 @@ pub struct EventsArgs {
     /// of the Compose file in the current directory, or else all]
     #[arg(value_name = "NAME")]
     targets: Vec<String>,
-    /// log, error, request, call, span or all [default: log, or with --trace all]
+    /// log, error, request, call, span, sample, or all but samples [default: log, or with --trace all]
     #[arg(long, short, value_parser = parse_kind)]
     kind: Option<Kinds>,
     /// Require a field or a label to have a value: customer=42, 'status>=500', 'path=~/api/.*'.
@@ -95,7 +95,7 @@ fn parse_kind(text: &str) -> CliResult<Kinds> {
     match Kind::parse(text.strip_suffix('s').unwrap_or(text)) {
         Some(kind) => Ok(Kinds::Only(kind)),
         None if text == "all" => Ok(Kinds::All),
-        None => Err("expected log, error, request, call, span or all".into()),
+        None => Err("expected log, error, request, call, span, sample or all".into()),
     }
 }
 
