@@ -1,10 +1,12 @@
 //! The job API's method that reports applications: their records, owners and usage.
 
 use crate::access::granted_applications;
+use crate::replica::{Replica, unavailable};
 use crate::service::JobApi;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_http::Caller;
 use synod_jobs::api::{ApplicationStatus, ApplicationsRequest, ApplicationsResponse};
+use synod_jobs::model::history::{application_exists, owned_since_ms};
 use synod_jobs::model::state::{keys, records::decode};
 use synod_jobs::permission_keys::jobs_key;
 use synod_jobs::{Application, JobError, JobSnapshot, QuotaKind, Scope, Visibility};
@@ -103,17 +105,50 @@ fn status(
         viewers: roles_of(users, name, true),
         usage,
         environment: view.targets.get(name).and_then(|stored| stored.record.environment.clone()),
+        has_only_events: false,
+    }
+}
+
+/// Returns the time from which a name's events are its team's, unless it has jobs or releases.
+fn vacant_since_ms(keyspace: &Keyspace, name: &str) -> Result<Option<u64>, JobError> {
+    let replica = Replica::from_keyspace(keyspace);
+    match application_exists(replica.reader(), name)? {
+        true => Ok(None),
+        false => owned_since_ms(replica.reader(), name).map(Some),
     }
 }
 
 impl JobApi {
-    /// Reports the applications that the caller may see, and that have a record, a grant, a job or
-    /// a volume.
+    /// Returns whether an application has nothing that runs, but events that its team would see.
+    pub(crate) async fn has_only_events(
+        &self,
+        name: &str,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let keyspace = self.keyspace.clone();
+        let owned = name.to_owned();
+        match self.with_state(caller, move |_, _| vacant_since_ms(&keyspace, &owned)).await? {
+            Some(since_ms) => {
+                self.events.has_events(name, since_ms).await.map_err(|e| unavailable(e.to_string()))
+            }
+            None => Ok(false),
+        }
+    }
+
+    /// Reports the applications that the caller may see, and that have a record, a grant, a job, a
+    /// volume or events.
     pub(super) async fn applications(
         &self,
         ApplicationsRequest { name: wanted }: ApplicationsRequest,
         caller: &Caller,
     ) -> Result<ApplicationsResponse, JobError> {
+        let logs = self.events.usage().await.ok();
+
+        // The latest events of a name are in no file yet, so a name that is asked for may have any.
+        let senders = logs.iter().flatten().map(|(name, usage)| (name.clone(), usage.newest_ms));
+        let mut senders = BTreeMap::from_iter(senders);
+        senders.extend(wanted.clone().map(|name| (name, u64::MAX)));
+
         let keyspace = self.keyspace.clone();
         let report = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
@@ -122,20 +157,47 @@ impl JobApi {
                 if let Some(name) = wanted.as_deref().filter(|name| visibility.includes(name)) {
                     view.check_application_readable(name).map_err(JobError::Invalid)?;
                 }
-                let mut names = known_names(&view, users);
+                let known = known_names(&view, users);
+                let mut names = known.clone();
+                names.extend(senders.keys().map(String::as_str));
                 names.retain(|name| {
                     visibility.includes(name) && wanted.as_deref().is_none_or(|w| w == *name)
                 });
-                let statuses = names.into_iter().map(|name| status(&keyspace, &view, users, name));
-                Ok(statuses.collect::<Vec<_>>())
+
+                let mut found = Vec::new();
+                for name in names {
+                    // Most names with events have jobs, or were removed after their last event.
+                    let since_ms = match senders.get(name) {
+                        Some(_) if view.jobs_of(name).next().is_some() => None,
+                        Some(newest_ms) => {
+                            vacant_since_ms(&keyspace, name)?.filter(|ms| ms <= newest_ms)
+                        }
+                        None => None,
+                    };
+                    let is_known = known.contains(name);
+                    if is_known || since_ms.is_some() {
+                        found.push((status(&keyspace, &view, users, name), is_known, since_ms));
+                    }
+                }
+                Ok(found)
             })
         });
-        let mut applications = report.await?;
-        let logs = self.events.usage().await.ok();
+
+        let mut applications = Vec::new();
+        for (mut status, is_known, since_ms) in report.await? {
+            if let Some(since_ms) = since_ms {
+                let has_events = self.events.has_events(&status.name, since_ms).await;
+                status.has_only_events = has_events.map_err(|e| unavailable(e.to_string()))?;
+            }
+            if is_known || status.has_only_events {
+                applications.push(status);
+            }
+        }
+
         let registry = (self.open_bucket)(IMAGES);
         for ApplicationStatus { name, usage, .. } in &mut applications {
             if let Some(logs) = &logs {
-                usage.insert(QuotaKind::Logs, logs.get(name).copied().unwrap_or(0));
+                usage.insert(QuotaKind::Logs, logs.get(name).map_or(0, |usage| usage.bytes));
             }
             if let Some(registry) = &registry {
                 let bytes = registry.image_bytes(name).await;

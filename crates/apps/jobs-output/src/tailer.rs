@@ -36,14 +36,26 @@ pub fn job_labels(job: &str, application: &str) -> Labels {
 
 /// Records the labels of a run's events. Call it before the run writes any output.
 pub fn write_labels(dir: &Path, labels: &Labels) -> io::Result<()> {
-    fs::write(dir.join(LABELS_FILE), serde_json::to_vec(labels)?)
+    // A container's telemetry may read them at this moment.
+    let draft = dir.join(LABELS_FILE).with_extension("new");
+    fs::write(&draft, serde_json::to_vec(labels)?)?;
+    fs::rename(draft, dir.join(LABELS_FILE))
 }
 
 /// Returns the labels of the run `name` in `dir`. If it has recorded none, the node that gets its
 /// events looks up their owner.
+///
+/// A damaged file is reported and set aside, with the same result. An error would hold back all of
+/// the run's events for good.
 pub fn read_labels(dir: &Path, name: &str, node: &str) -> io::Result<Labels> {
-    let mut labels: Labels = match fs::read(dir.join(LABELS_FILE)) {
-        Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
+    let path = dir.join(LABELS_FILE);
+    let mut labels: Labels = match fs::read(&path).map(|json| serde_json::from_slice(&json)) {
+        Ok(Ok(labels)) => labels,
+        Ok(Err(error)) => {
+            tracing::warn!(run = name, %error, "the labels of a run are damaged, so its events have no release");
+            fs::rename(&path, path.with_extension("damaged"))?;
+            Labels::new()
+        }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Labels::new(),
         Err(e) => return Err(e),
     };
@@ -294,6 +306,16 @@ mod tests {
         fs::write(dir.join(SOCKET), "").unwrap();
         write_labels(&dir, &[(label::APPLICATION.into(), "shop".into())].into()).unwrap();
         OutputWriter::with_file_size(&dir, OutputStream::Stdout, file_bytes)
+    }
+
+    #[test]
+    fn damaged_labels_are_set_aside_and_name_no_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(LABELS_FILE), r#"{"application":"sh"#).unwrap();
+
+        let labels = read_labels(dir.path(), "web.0.5", "w1").unwrap();
+        assert_eq!(Vec::from_iter(labels.values()), ["0@w1", "w1", "web.0.5"]);
+        assert!(dir.path().join("labels.damaged").exists());
     }
 
     /// Ships until nothing is left.

@@ -246,6 +246,9 @@ pub struct ApplicationStatus {
     pub usage: crate::Amounts,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub environment: Option<crate::releases::Environment>,
+    /// Whether it has no jobs and no releases, but events that a team with its name would see.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_only_events: bool,
 }
 
 /// What a change touches. Each name stands for the application that owns it.

@@ -15,7 +15,7 @@ const SELECTORS_MAX: usize = 32;
 const ALL_KINDS: &str = r#"{kind!="gap"}"#;
 
 /// Checks that a text is a log query, so that it can become a part of another query.
-fn log_query(text: &str) -> Result<Query, Refusal> {
+pub(crate) fn log_query(text: &str) -> Result<Query, Refusal> {
     let query = Query::parse(text)?;
     if query.is_metric() {
         return Err(Refusal::invalid("expected a stream selector, and not a metric query"));

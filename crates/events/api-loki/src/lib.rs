@@ -10,6 +10,7 @@
 //! **Where to look**
 //! - `push/`: decodes a push, and makes blocks of it.
 //! - `query.rs`: `query` and `query_range`. `index.rs`: labels, series, statistics and volumes.
+//! - `tail.rs`: new lines over a WebSocket. `detected.rs`: the fields of the latest lines.
 //! - `params.rs` reads the parameters, and `results.rs` writes the responses.
 //!
 //! **Manual**: `docs/use/loki.md`.
@@ -18,11 +19,13 @@
 //!
 //! Written from "Loki HTTP API" in Loki's documentation, without its source.
 
+mod detected;
 mod index;
 mod params;
 mod push;
 mod query;
 mod results;
+mod tail;
 
 use http::{Method, Response, StatusCode};
 use params::Params;
@@ -39,6 +42,7 @@ use tokio::sync::Semaphore;
 const PREFIX: &str = "/loki/api/v1/";
 const READY_PATH: &str = "/ready";
 const PUSH_PATH: &str = "/loki/api/v1/push";
+const TAIL_PATH: &str = "/loki/api/v1/tail";
 /// The prefix of the paths that Loki has deprecated.
 const DEPRECATED_PREFIX: &str = "/api/prom";
 
@@ -152,6 +156,9 @@ impl Call {
             return push::serve(self.events, push::Sender::Caller(self.caller), request, pushes)
                 .await;
         }
+        if request.uri().path() == TAIL_PATH {
+            return tail::serve(self, request).await;
+        }
 
         let (head, body) = request.into_parts();
         let path = head.uri.path();
@@ -181,6 +188,8 @@ impl Call {
             Read::QueryRange => query::range(self, params).await,
             Read::Labels => index::labels(self, params).await,
             Read::LabelValues(name) => index::label_values(self, params, &name).await,
+            Read::Fields => detected::read(self, params, None).await,
+            Read::FieldValues(name) => detected::read(self, params, Some(&name)).await,
             Read::Series => index::series(self, params).await,
             Read::Stats => index::stats(self, params).await,
             Read::Volume => index::volume(self, params, false).await,
@@ -203,6 +212,8 @@ enum Read {
     QueryRange,
     Labels,
     LabelValues(String),
+    Fields,
+    FieldValues(String),
     Series,
     Stats,
     Volume,
@@ -216,15 +227,20 @@ impl Read {
             "query" => Read::Query,
             "query_range" => Read::QueryRange,
             "labels" | "label" => Read::Labels,
+            "detected_fields" => Read::Fields,
             "series" => Read::Series,
             "index/stats" => Read::Stats,
             "index/volume" => Read::Volume,
             "index/volume_range" => Read::VolumeRange,
             "status/buildinfo" => Read::BuildInfo,
             other => {
-                let name = other.strip_prefix("label/")?.strip_suffix("/values")?;
-                let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
-                Read::LabelValues(name.into_owned())
+                let (of, name) = other.strip_suffix("/values")?.split_once('/')?;
+                let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy().into();
+                match of {
+                    "label" => Read::LabelValues(name),
+                    "detected_field" => Read::FieldValues(name),
+                    _ => return None,
+                }
             }
         })
     }

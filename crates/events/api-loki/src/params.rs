@@ -81,9 +81,13 @@ impl Params {
         Ok(self.duration("step")?.unwrap_or((seconds + 1) * SECOND_NS))
     }
 
+    /// Returns a count, of which 0 stands for the default.
+    pub fn count(&self, name: &str) -> Result<Option<usize>, Refusal> {
+        Ok(self.parsed(name, "a count", |text| text.parse().ok())?.filter(|count| *count > 0))
+    }
+
     pub fn limit(&self) -> Result<usize, Refusal> {
-        let limit = self.parsed("limit", "a count", |text| text.parse().ok())?;
-        Ok(limit.filter(|limit| *limit > 0).unwrap_or(LIMIT_DEFAULT))
+        Ok(self.count("limit")?.unwrap_or(LIMIT_DEFAULT))
     }
 
     pub fn direction(&self) -> Result<Direction, Refusal> {

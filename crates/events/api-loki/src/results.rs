@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_events::{Answer, Direction, Event, Labels, NANOS_PER_MS, Series};
 use synod_logql::{Entry, fields_of};
 
-const LEVEL: &str = "detected_level";
+pub(crate) const LEVEL: &str = "detected_level";
 
 /// Returns the descriptions of an answer's gaps.
 pub(crate) fn warnings(answer: &Answer) -> BTreeSet<String> {

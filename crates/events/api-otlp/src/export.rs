@@ -198,7 +198,10 @@ impl Otlp {
             let scope = events.cluster().scope(&caller, Right::Write, Some(application));
             scope.is_ok_and(|scope| scope.includes(application))
         });
-        Ok(Credential { may_write, may_push_series, owners })
+
+        let events = self.events.clone();
+        let has_events = Box::new(move |application: &str| events.knows_application(application));
+        Ok(Credential { may_write, may_push_series, owners, has_events })
     }
 
     /// Counts the spans that another node has stored.

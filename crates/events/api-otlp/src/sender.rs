@@ -26,6 +26,7 @@ pub(crate) struct Credential {
     pub may_push_series: bool,
     /// The application of each job in the cluster.
     pub owners: BTreeMap<String, String>,
+    pub has_events: Box<dyn Fn(&str) -> bool + Send>,
 }
 
 impl Sender {
@@ -49,7 +50,7 @@ impl Sender {
 
         let name = shortened(name, NAME_BYTES_MAX);
         let is_job = credential.owners.get(name).is_some_and(|owner| owner != DEFAULT_APPLICATION);
-        let service = if is_job { name.to_owned() } else { qualified_name(application, name) };
+        let service = if is_job { name.to_owned() } else { credential.service(application, name) };
 
         let owner = credential.owners.get(&service).map_or(application, String::as_str);
         (credential.may_push_series || (credential.may_write)(owner)).then_some(service)
@@ -101,10 +102,26 @@ impl Credential {
 
         let short = [&application, &project].into_iter().filter(|it| *it != DEFAULT_APPLICATION);
         let short = short.into_iter().find_map(|prefix| name.strip_prefix(&format!("{prefix}-")));
-        let service = qualified_name(&application, short.unwrap_or(name));
+        let service = self.service(&application, short.unwrap_or(name));
 
         // `shop` with `staging-web` spells a job of `shop-staging`.
         (self.owners.get(&service).cloned().unwrap_or(application), service)
+    }
+
+    /// Returns the full name of an application's service, under which its series are stored.
+    fn service(&self, application: &str, name: &str) -> String {
+        let full = qualified_name(application, name);
+        if application == DEFAULT_APPLICATION || self.owners.contains_key(&full) {
+            return full;
+        }
+
+        // `b-c` of `a` spells `c` of `a-b`. As with jobs, the longer application has the name.
+        let ends = full.match_indices('-').map(|(end, _)| end);
+        match ends.filter(|end| *end > application.len()).any(|end| (self.has_events)(&full[..end]))
+        {
+            true => format!("{application}/{}", &full[application.len() + 1..]),
+            false => full,
+        }
     }
 
     /// Returns the application that has a job of this name, or the sender's only project that has
@@ -155,6 +172,7 @@ mod tests {
             may_write: Box::new(move |application| writes.contains(&application)),
             may_push_series,
             owners: jobs.map(|(job, owner)| (job.into(), owner.into())).into(),
+            has_events: Box::new(|application| ["a", "a-b"].contains(&application)),
         })
     }
 
@@ -182,6 +200,10 @@ mod tests {
             ("shop-orders,shop,staging", "shop-staging shop-staging-orders"),
             ("shop-staging-orders,,staging", "shop-staging shop-staging-orders"),
             ("orders,bank", "bank bank-orders"),
+            ("c,a-b", "a-b a-b-c"),
+            ("b-c,a", "a a/b-c"),
+            ("a-b-c,a", "a a/b-c"),
+            ("d-c,a", "a a-d-c"),
             ("mail", "default mail"),
             ("mail,,staging", "staging staging-mail"),
         ] {

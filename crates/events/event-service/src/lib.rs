@@ -42,7 +42,9 @@ pub use ingest::container_labels;
 pub use metrics::METRICS;
 pub use quotes::EraseQuotes;
 pub use record_errors::RECORD_STREAM;
+pub use upkeep::Usage;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -87,6 +89,8 @@ struct Inner {
     uploading: tokio::sync::Mutex<()>,
     /// Whether the bucket may have segments of the log archive.
     may_have_segments: AtomicBool,
+    /// The applications that the bucket had files of, at the last look.
+    applications: Mutex<BTreeSet<String>>,
     erase_quotes: OnceLock<EraseQuotes>,
     /// The notices of errors that could not be stored.
     unstored_notices: Mutex<Vec<Block>>,
@@ -96,21 +100,26 @@ struct Inner {
 impl Events {
     /// Opens the member's store. Blocks.
     pub fn open(config: &Config, cluster: Arc<dyn Cluster>) -> std::io::Result<Events> {
-        let store = Arc::new(Store::open(&config.dir)?);
+        let is_retaining = config.days > 0 && config.bytes > 0;
+        let bytes = if is_retaining { config.bytes } else { MINIMAL_BYTES };
+
+        let quotas = cluster.clone();
+        let budget = move |name: &str| quotas.quota(name).unwrap_or(u64::MAX).min(bytes);
+        let store = Arc::new(Store::open(&config.dir, Box::new(budget))?);
         synod_disk::register(&store);
 
-        let is_retaining = config.days > 0 && config.bytes > 0;
         Ok(Events(Arc::new(Inner {
             store,
             cluster,
             is_retaining,
             days: if is_retaining { config.days } else { MINIMAL_DAYS },
-            bytes: if is_retaining { config.bytes } else { MINIMAL_BYTES },
+            bytes,
             errors: errors::ErrorFinders::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             suspects: peers::Suspects::default(),
             uploading: tokio::sync::Mutex::default(),
             may_have_segments: AtomicBool::new(true),
+            applications: Mutex::default(),
             erase_quotes: OnceLock::new(),
             unstored_notices: Mutex::default(),
             metrics: metrics::Metrics::default(),
@@ -124,6 +133,12 @@ impl Events {
     /// Returns whether the settings let the cluster keep events beyond a day.
     pub fn is_retaining(&self) -> bool {
         self.0.is_retaining
+    }
+
+    /// Returns whether an application has events. Another member's first events count within two
+    /// minutes.
+    pub fn knows_application(&self, name: &str) -> bool {
+        self.0.store.has_application(name) || lock(&self.0.applications).contains(name)
     }
 
     fn bucket(&self) -> Option<Arc<dyn Bucket>> {

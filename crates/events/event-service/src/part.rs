@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use synod_event_store::{FileName, Listing, Partition, Scanned, Scanner, nearest_first};
-use synod_events::{Collected, Error, Gap, Kind, LineMask, Page, Plan, Request, Selector, label};
+use synod_events::{
+    Collected, Error, Gap, Kind, Labels, LineMask, Page, Plan, Request, Selector, label,
+};
 
 /// The maximum number of notices of dropped events that a query looks at.
 const NOTICES_MAX: usize = 1_000;
@@ -24,8 +26,9 @@ const TRACE_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Question {
     pub request: Request,
-    /// Replaces the kinds that the request selects.
-    pub kind: Option<Kind>,
+    /// Replaces what the request's selector says about these labels.
+    #[serde(default)]
+    pub pinned: Labels,
     pub scope: Scope,
     pub now_ns: i64,
     pub oldest_ns: i64,
@@ -46,11 +49,8 @@ impl Work {
             Scope::All => BTreeMap::new(),
             Scope::Applications(starts) => starts.clone(),
         };
-        let mut plan =
-            Plan::new(question.request.clone(), now_ns, oldest_ns)?.starting_at(starts.clone());
-        if let Some(kind) = question.kind {
-            plan = plan.for_kind(kind)?;
-        }
+        let plan = Plan::new(question.request.clone(), now_ns, oldest_ns)?;
+        let plan = plan.starting_at(starts.clone()).pinned_to(&question.pinned)?;
 
         let selector = Selector::new(Kind::Gap).optional_label(label::APPLICATION, named(&plan));
         let page = Page { limit: NOTICES_MAX, after: plan.cursor().cloned(), ..Page::default() };

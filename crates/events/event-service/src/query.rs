@@ -7,7 +7,9 @@ use futures_util::future::{join, join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_events::{Answer, Cursor, Error, Gap, Kind, Plan, Request, label, millis, nanos};
+use synod_events::{
+    Answer, Cursor, Error, Gap, Kind, Labels, Page, Plan, Request, label, millis, nanos, quote,
+};
 use synod_kv_coordination::Principal;
 use synod_task::BoxFuture;
 
@@ -38,6 +40,22 @@ impl Events {
         })
     }
 
+    /// Returns whether a team that has an application since a time would find any events.
+    pub async fn has_events(&self, application: &str, since_ms: u64) -> Result<bool, Error> {
+        let since_ns = nanos(since_ms);
+        let query = format!(r#"{{application={}, kind!="gap"}}"#, quote(application));
+        let page = Page { limit: 1, ..Page::default() };
+
+        let work = CancelOnDrop(Work::new(Question {
+            request: Request { since_ns: Some(since_ns), ..Request::events(query, page) },
+            pinned: Labels::new(),
+            scope: Scope::Applications([(application.to_owned(), since_ns)].into()),
+            now_ns: nanos(synod_clock::now_ms() + 1),
+            oldest_ns: nanos(self.expiry_ms()),
+        })?);
+        Ok(!Box::pin(self.answer(&work.0)).await?.page.is_empty())
+    }
+
     /// Checks a request, and the caller's right to make it.
     pub(crate) async fn question(
         &self,
@@ -60,7 +78,7 @@ impl Events {
             }
 
             let scope = events.0.cluster.scope(&caller, right, named(&plan))?;
-            Ok(Question { request, kind: None, scope, now_ns, oldest_ns })
+            Ok(Question { request, pinned: Labels::new(), scope, now_ns, oldest_ns })
         })
         .await
     }
@@ -177,7 +195,7 @@ impl Events {
 }
 
 /// Returns whether a query would miss events of a kind. Errors are missing where lines are.
-fn selects(plan: &Plan, kind: Kind, labels: &synod_events::Labels) -> bool {
+fn selects(plan: &Plan, kind: Kind, labels: &Labels) -> bool {
     let kinds = [kind, if kind == Kind::Log { Kind::Error } else { kind }];
     plan.scans().any(|scan| kinds.iter().any(|kind| plan.could_select(scan, *kind, labels)))
 }

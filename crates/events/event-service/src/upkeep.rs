@@ -1,6 +1,6 @@
 //! The loops that seal events, copy them to the object store, and keep them within their budgets.
 
-use crate::{Bucket, DAY_MS, Events, unavailable};
+use crate::{Bucket, DAY_MS, Events, lock, unavailable};
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -27,8 +27,13 @@ const UPLOADS_AT_ONCE: usize = 4;
 /// size.
 const CACHE_MS: u64 = 2 * DAY_MS;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
-/// A merged file is at most this fraction of its application's budget.
-const MERGED_SHARE: u64 = 16;
+
+/// The sealed events of one application.
+#[derive(Clone, Copy, Default)]
+pub struct Usage {
+    pub bytes: u64,
+    pub newest_ms: u64,
+}
 
 /// Repeats a step for ever, and logs the first failure of a series.
 async fn repeat(
@@ -74,6 +79,14 @@ impl Events {
                 self.clear_suspects().await;
             }
         };
+        let applications = async {
+            loop {
+                if let Ok(usage) = self.usage().await {
+                    *lock(&self.0.applications) = usage.into_keys().collect();
+                }
+                sleep(BUDGET_INTERVAL).await;
+            }
+        };
 
         tokio::join!(
             repeat(TICK, "sealing", blocking(|events| events.seal(SEAL_AGE))),
@@ -81,6 +94,7 @@ impl Events {
             repeat(COMPARE_INTERVAL, "comparing", upload(true)),
             repeat(BUDGET_INTERVAL, "merging", blocking(|events| events.tidy(now_ms()))),
             suspects,
+            applications,
         );
     }
 
@@ -121,9 +135,7 @@ impl Events {
         let cached = synod_event_store::policy::Eviction { horizons: BTreeMap::new(), ..cached };
         store.evict(&cached, expiry_ms).map_err(unavailable)?;
 
-        let bytes_max =
-            |name: &str| quota(name).unwrap_or(u64::MAX).min(self.0.bytes) / MERGED_SHARE;
-        store.merge(now_ms, bytes_max).map_err(unavailable)
+        store.merge(now_ms).map_err(unavailable)
     }
 
     /// Copies new files to the object store, and deletes those that they replace there.
@@ -221,9 +233,9 @@ impl Events {
         Ok(())
     }
 
-    /// Returns the bytes that count towards each application's quota: those in the object store, or
+    /// Returns the files that count towards each application's quota: those in the object store, or
     /// else those on this member.
-    pub async fn usage(&self) -> io::Result<BTreeMap<String, u64>> {
+    pub async fn usage(&self) -> io::Result<BTreeMap<String, Usage>> {
         let files = match self.bucket() {
             Some(bucket) => Listing::new(bucket.list(String::new()).await?).files,
             None => {
@@ -232,9 +244,11 @@ impl Events {
             }
         };
 
-        let mut usage = BTreeMap::<String, u64>::new();
+        let mut usage = BTreeMap::<String, Usage>::new();
         for (name, bytes) in files {
-            *usage.entry(name.partition.application).or_default() += charged_bytes(bytes);
+            let own = usage.entry(name.partition.application).or_default();
+            own.bytes += charged_bytes(bytes);
+            own.newest_ms = own.newest_ms.max(name.newest_ms);
         }
         Ok(usage)
     }

@@ -31,4 +31,4 @@ pub use self::parquet::{decode, encode};
 pub use local_file::LocalFile;
 pub use name::{FileName, Listing, Partition};
 pub use scan::{Scanned, Scanner, nearest_first, without_matches};
-pub use store::{Snapshot, Store, Usage};
+pub use store::{BudgetOf, Snapshot, Store, Usage};

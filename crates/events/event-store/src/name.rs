@@ -56,7 +56,7 @@ pub struct FileName {
     pub last: u64,
     /// Rises when events are deleted from it.
     pub revision: u32,
-    /// The inclusive range of their times, ms.
+    /// The inclusive range of their times, and of the arrivals of those that are dated ahead, ms.
     pub oldest_ms: u64,
     pub newest_ms: u64,
     pub sealed_ms: u64,
@@ -77,9 +77,9 @@ impl FileName {
             partition,
             writer,
             first: blocks.clone().map(|block| block.row(0).sequence).min()?,
-            last: blocks.map(|block| block.row(block.len() - 1).sequence).max()?,
+            last: blocks.clone().map(|block| block.row(block.len() - 1).sequence).max()?,
             revision: 0,
-            oldest_ms: millis(times.clone().map(|(oldest, _)| oldest).min()?),
+            oldest_ms: millis(blocks.clone().filter_map(Block::earliest_ns).min()?),
             newest_ms: millis(times.map(|(_, newest)| newest).max()?),
             sealed_ms,
         })

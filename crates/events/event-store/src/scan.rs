@@ -189,18 +189,19 @@ pub fn nearest_first(plan: &Plan, (from, to): (i64, i64)) -> i64 {
     if plan.is_forward() { from } else { !to }
 }
 
-/// Removes the events that a log query selects, and adds their number to `removed`. Returns `None` if
-/// there are none.
+/// Removes the events that a log query selects, and adds their weights to `removed`. Returns `None`
+/// if there are none.
 pub fn without_matches(
     plan: &Plan,
     blocks: Vec<Block>,
     removed: &mut u64,
 ) -> Result<Option<Vec<Block>>, Error> {
-    let before = *removed;
+    let mut has_matches = false;
     let mut remaining = Vec::new();
     for block in blocks {
         let matching = Collector::new(plan, 0, None).matching_rows(&block)?;
-        *removed += matching.len() as u64;
+        *removed += matching.iter().map(|row| u64::from(block.row(*row).weight)).sum::<u64>();
+        has_matches |= !matching.is_empty();
 
         let mut rows = 0..;
         remaining
@@ -208,5 +209,5 @@ pub fn without_matches(
                 rows.next().is_some_and(|row| matching.binary_search(&row).is_err())
             }));
     }
-    Ok((*removed > before).then_some(remaining))
+    Ok(has_matches.then_some(remaining))
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use synod_disk::WriteClass;
-use synod_events::{Block, Error};
+use synod_events::{Block, Error, Kind};
 
 /// Holds the store's ID, and the number of times that it was opened.
 const IDENTITY_FILE: &str = "identity";
@@ -107,10 +107,14 @@ pub struct Usage {
     pub not_uploaded: u64,
 }
 
+/// Returns the bytes that an application's files may take.
+pub type BudgetOf = Box<dyn Fn(&str) -> u64 + Send + Sync>;
+
 /// A node's events. Its methods block.
 pub struct Store {
     pub(crate) dir: PathBuf,
     pub(crate) writer: u64,
+    pub(crate) budget: BudgetOf,
     state: Mutex<State>,
     /// Held while files are written, so that each step of the upkeep sees the result of the last.
     pub(crate) upkeep: Mutex<()>,
@@ -153,7 +157,7 @@ fn list(dir: &Path) -> io::Result<Vec<(String, u64)>> {
 
 impl Store {
     /// Opens the store in a directory, and finishes what a crash has interrupted.
-    pub fn open(dir: &Path) -> io::Result<Store> {
+    pub fn open(dir: &Path, budget: BudgetOf) -> io::Result<Store> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let Listing { files, horizons, obsolete, foreign } = Listing::new(list(dir)?);
 
@@ -189,6 +193,7 @@ impl Store {
         Ok(Store {
             dir: dir.to_owned(),
             writer,
+            budget,
             state: Mutex::new(state),
             upkeep: Mutex::default(),
         })
@@ -222,7 +227,8 @@ impl Store {
         }
 
         let mut repeated = Vec::new();
-        for (block, partition) in blocks.into_iter().zip(&partitions) {
+        for (mut block, partition) in blocks.into_iter().zip(&partitions) {
+            block.note_arrival(now_ms);
             let appended = self.append_block(&mut state, partition, block);
             let in_doubt = |e| Error::InDoubt(format!("cannot store events: {e}"));
             repeated.push(appended.map_err(in_doubt)?);
@@ -312,6 +318,12 @@ impl Store {
         sealed.map(|(key, partition)| (key.clone(), partition.files.clone())).collect()
     }
 
+    pub fn has_application(&self, name: &str) -> bool {
+        let state = self.state();
+        let partition = |kind| Partition { application: name.to_owned(), kind };
+        Kind::ALL.into_iter().any(|kind| state.partitions.contains_key(&partition(kind)))
+    }
+
     pub fn usage(&self) -> Usage {
         let state = self.state();
         let mut usage = Usage { heads: state.heads_bytes() as u64, ..Usage::default() };
@@ -332,14 +344,20 @@ fn read_footer(path: &Path) -> Footer {
     })
 }
 
-/// Adds a journal's events to their head, unless they were sealed just before a crash.
+/// Adds a journal's events to their head, except for those that were sealed just before a crash.
 fn replay(state: &mut State, path: PathBuf) -> io::Result<()> {
-    let blocks = journal::read(&path)?;
+    let mut blocks = journal::read(&path)?;
     let Some(first) = blocks.first() else { return fs::remove_file(path) };
 
     let key = Partition::of(&first.labels).map_err(io::Error::other)?;
     let partition = state.partitions.entry(key.clone()).or_default();
-    if partition.files.last().is_some_and(|file| file.name.last >= first.row(0).sequence) {
+    if let Some(sealed) = partition.files.last().map(|file| file.name.last) {
+        for block in blocks.iter_mut().filter(|block| block.row(0).sequence <= sealed) {
+            *block = block.filtered(|row| row.sequence > sealed);
+        }
+        blocks.retain(|block| !block.is_empty());
+    }
+    if blocks.is_empty() {
         return fs::remove_file(path);
     }
 

@@ -13,6 +13,18 @@ use std::time::{Duration, UNIX_EPOCH};
 use synod_disk::{CacheEntry, EvictableCache};
 use synod_events::{Block, Error};
 
+/// A budget deletes only whole files. So the newest events are sealed into a file of at most the
+/// first of these fractions of it, and a merged file has at most the second.
+const SEALED_SHARE: u64 = 2;
+const MERGED_SHARE: u64 = 16;
+
+/// A file that is encoded, but not yet written.
+struct Draft {
+    name: FileName,
+    bytes: Vec<u8>,
+    footer: Footer,
+}
+
 impl Store {
     fn begin_upkeep(&self) -> MutexGuard<'_, ()> {
         self.upkeep.lock().unwrap_or_else(PoisonError::into_inner)
@@ -40,14 +52,24 @@ impl Store {
         };
 
         let blocks = Vec::from_iter(blocks.iter().map(|block| &**block));
-        let name = FileName::of(key.clone(), self.writer, blocks.iter().copied(), now_ms);
-        let Some(name) = name else { return Ok(()) };
-        let file = self.create(name, blocks.clone(), Footer::default())?;
+        if blocks.is_empty() {
+            return Ok(());
+        }
+
+        let mut files = Vec::new();
+        for Draft { name, bytes, footer } in self.draft(key, &blocks, now_ms)? {
+            let created = LocalFile::create(&self.dir, name, &bytes, &footer).map(Arc::new);
+            if created.is_err() {
+                // The next attempt may divide the events at another place.
+                files.iter().rev().try_for_each(|file: &Arc<LocalFile>| file.retire())?;
+            }
+            files.push(created?);
+        }
 
         {
             let mut state = self.state();
             let partition = state.partitions.entry(key.clone()).or_default();
-            partition.files.push(file);
+            partition.files.extend(files);
             partition.journals.drain(..journals.len());
             partition.head.drain(..blocks.len());
             partition.head_bytes = partition.head.iter().map(|block| block.bytes()).sum();
@@ -56,14 +78,37 @@ impl Store {
         journals.iter().try_for_each(fs::remove_file)
     }
 
-    fn create(
-        &self,
-        name: FileName,
-        blocks: Vec<&Block>,
-        mut footer: Footer,
-    ) -> io::Result<Arc<LocalFile>> {
-        let bytes = encode_with_footer(blocks, &mut footer)?;
-        LocalFile::create(&self.dir, name, &bytes, &footer).map(Arc::new)
+    fn encode(&self, key: &Partition, blocks: &[&Block], now_ms: u64) -> io::Result<Draft> {
+        let name = FileName::of(key.clone(), self.writer, blocks.iter().copied(), now_ms);
+        let name = name.ok_or_else(|| io::Error::other("there are no events to seal"))?;
+
+        let mut footer = Footer::default();
+        let bytes = encode_with_footer(blocks.to_vec(), &mut footer)?;
+        Ok(Draft { name, bytes, footer })
+    }
+
+    /// Returns the files for a head, oldest first. The last is small enough for the budget to keep.
+    fn draft(&self, key: &Partition, blocks: &[&Block], now_ms: u64) -> io::Result<Vec<Draft>> {
+        let bytes_max = policy::charged_bytes((self.budget)(&key.application) / SEALED_SHARE);
+        let whole = self.encode(key, blocks, now_ms)?;
+        let rows: usize = blocks.iter().map(|block| block.len()).sum();
+        if whole.bytes.len() as u64 <= bytes_max || rows == 1 {
+            return Ok(vec![whole]);
+        }
+
+        // Fewer events compress less well, so this aims below the limit.
+        let newest = (rows as u64 * bytes_max * 3 / 4 / whole.bytes.len() as u64).max(1);
+        let sequences = blocks.iter().flat_map(|block| block.rows()).map(|row| row.sequence);
+        let cut = sequences.rev().nth(newest as usize - 1).expect("there are more rows");
+        let part = |is_newer: bool| {
+            let parts =
+                blocks.iter().map(|it| it.filtered(|row| (row.sequence >= cut) == is_newer));
+            Vec::from_iter(parts.filter(|block| !block.is_empty()))
+        };
+
+        let mut drafts = vec![self.encode(key, &Vec::from_iter(&part(false)), now_ms)?];
+        drafts.extend(self.draft(key, &Vec::from_iter(&part(true)), now_ms)?);
+        Ok(drafts)
     }
 
     /// Replaces consecutive files with one that has the `blocks`.
@@ -72,9 +117,10 @@ impl Store {
         old: &[Arc<LocalFile>],
         name: FileName,
         blocks: &[Block],
-        footer: Footer,
+        mut footer: Footer,
     ) -> io::Result<()> {
-        let new = self.create(name, blocks.iter().collect(), footer)?;
+        let bytes = encode_with_footer(blocks.iter().collect(), &mut footer)?;
+        let new = Arc::new(LocalFile::create(&self.dir, name, &bytes, &footer)?);
 
         let mut state = self.state();
         let files = &mut state.partitions.entry(new.name.partition.clone()).or_default().files;
@@ -85,15 +131,14 @@ impl Store {
         old.iter().try_for_each(|file| file.retire())
     }
 
-    /// Merges small files. `bytes_max` limits an application's merged files, because its budget can
-    /// delete only whole files.
-    pub fn merge(&self, now_ms: u64, bytes_max: impl Fn(&str) -> u64) -> io::Result<()> {
+    /// Merges small files.
+    pub fn merge(&self, now_ms: u64) -> io::Result<()> {
         let mut result = Ok(());
         for key in self.files().into_keys() {
             let _upkeep = self.begin_upkeep();
             let files = self.files_of(&key);
 
-            let bytes_max = bytes_max(&key.application) as f64;
+            let bytes_max = ((self.budget)(&key.application) / MERGED_SHARE) as f64;
             let sizes = files.iter().map(|file| {
                 let of_memory = file.decoded_bytes as f64 / HEAD_BYTES as f64;
                 (file.name.sealed_ms, of_memory.max(file.bytes as f64 / bytes_max))

@@ -3,7 +3,7 @@
 //! **Invariant**: all columns of a [`Block`] have the same length, and each text ends at a
 //! character's boundary. Decoding checks both, so reading a row cannot fail.
 
-use crate::{Error, Kind, Labels, label, text};
+use crate::{Error, Kind, Labels, label, millis, nanos, text};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -91,6 +91,8 @@ pub struct Row<'a> {
     pub trace_id: &'a str,
     /// The bytes that the program wrote, if they differ from `line`.
     pub original: Option<&'a [u8]>,
+    /// The time of its arrival, if it is dated later than that. The store sets it.
+    pub arrival_ns: Option<i64>,
 }
 
 impl Default for Row<'_> {
@@ -104,6 +106,7 @@ impl Default for Row<'_> {
             fields: "",
             trace_id: "",
             original: None,
+            arrival_ns: None,
         }
     }
 }
@@ -118,6 +121,12 @@ pub trait Rows {
     fn fields(&self) -> Result<&Texts, Error>;
     fn trace_ids(&self) -> Result<&Texts, Error>;
     fn originals(&self) -> Result<&BTreeMap<u32, Vec<u8>>, Error>;
+    fn arrivals(&self) -> Result<&BTreeMap<u32, i64>, Error>;
+
+    /// Returns each row's value of a field, if that was extracted in advance.
+    fn extracted(&self, _name: &str) -> Result<Option<&Texts>, Error> {
+        Ok(None)
+    }
 
     /// Returns one event, for which it needs all columns.
     fn read_row(&self, row: usize) -> Result<Row<'_>, Error> {
@@ -130,6 +139,7 @@ pub trait Rows {
             fields: self.fields()?.get(row),
             trace_id: self.trace_ids()?.get(row),
             original: self.originals()?.get(&(row as u32)).map(Vec::as_slice),
+            arrival_ns: self.arrivals()?.get(&(row as u32)).copied(),
         })
     }
 }
@@ -159,6 +169,8 @@ pub struct Block {
     trace_ids: Texts,
     #[prost(btree_map = "uint32, bytes", tag = "10")]
     originals: BTreeMap<u32, Vec<u8>>,
+    #[prost(btree_map = "uint32, sfixed64", tag = "11")]
+    arrivals: BTreeMap<u32, i64>,
 }
 
 /// The memory of a row, without its texts.
@@ -188,13 +200,17 @@ impl Block {
         let texts = [&self.lines, &self.fields, &self.trace_ids].map(|texts| texts.text.len());
         let labels = self.labels.iter().map(|(name, value)| name.len() + value.len() + ROW_BYTES);
         let originals = self.originals.values().map(Vec::len);
-        self.len() * ROW_BYTES + texts.into_iter().chain(labels).chain(originals).sum::<usize>()
+        let entries = self.len() + self.arrivals.len();
+        entries * ROW_BYTES + texts.into_iter().chain(labels).chain(originals).sum::<usize>()
     }
 
     /// Adds an event as it is.
     pub fn push(&mut self, row: Row<'_>) {
         if let Some(original) = row.original {
             self.originals.insert(self.len() as u32, original.to_vec());
+        }
+        if let Some(arrival_ns) = row.arrival_ns {
+            self.arrivals.insert(self.len() as u32, arrival_ns);
         }
         self.times.push(row.time_ns);
         self.positions.push(row.position);
@@ -229,6 +245,7 @@ impl Block {
             fields: self.fields.get(row),
             trace_id: self.trace_ids.get(row),
             original: self.originals.get(&(row as u32)).map(Vec::as_slice),
+            arrival_ns: self.arrivals.get(&(row as u32)).copied(),
         }
     }
 
@@ -249,6 +266,18 @@ impl Block {
         if self.source.is_empty() {
             self.positions.clone_from(&self.sequences);
         }
+    }
+
+    /// Notes the arrival of the events that are dated ahead. They belong to the team that has their
+    /// application now, whoever has it by their date.
+    pub fn note_arrival(&mut self, now_ms: u64) {
+        let ahead = (0..).zip(&self.times).filter(|(_, time_ns)| millis(**time_ns) > now_ms);
+        self.arrivals = ahead.map(|(row, _)| (row, nanos(now_ms))).collect();
+    }
+
+    /// Returns the earliest time that an event has, or at which it has arrived.
+    pub fn earliest_ns(&self) -> Option<i64> {
+        self.times.iter().chain(self.arrivals.values()).copied().min()
     }
 
     /// Returns the times of the oldest and the newest event.
@@ -311,6 +340,10 @@ impl Rows for Block {
 
     fn originals(&self) -> Result<&BTreeMap<u32, Vec<u8>>, Error> {
         Ok(&self.originals)
+    }
+
+    fn arrivals(&self) -> Result<&BTreeMap<u32, i64>, Error> {
+        Ok(&self.arrivals)
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// The notation of a label's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unit {
+pub enum Unit {
     Number,
     /// Go's notation, read as seconds.
     Duration,

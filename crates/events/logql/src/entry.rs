@@ -42,6 +42,24 @@ impl<'a> Entry<'a> {
         find(self.line, name).map(Text::decode)
     }
 
+    /// Visits the stored fields, and then those of the line. `scratch` is a buffer for names.
+    fn visit(
+        &self,
+        scratch: &mut String,
+        visit: &mut impl FnMut(&str, Text<'a>),
+    ) -> Result<(), json::Malformed> {
+        let stored = match self.fields {
+            "" => Ok(()),
+            fields => json::flatten(fields, scratch, visit),
+        };
+
+        if json::is_object(self.line) {
+            return stored.and(json::flatten(self.line, scratch, visit));
+        }
+        logfmt::fields(self.line).for_each(|(key, value)| visit(&label_name(key), value));
+        stored
+    }
+
     /// Derives `detected_level` from the usual names of a level.
     pub(crate) fn level(&self, stream: &'a Labels) -> Option<Cow<'a, str>> {
         let level = LEVELS.iter().find_map(|name| match stream.get(&*name.text) {
@@ -62,6 +80,11 @@ impl<'a> Entry<'a> {
     }
 }
 
+/// Returns whether a stream's labels take part in `detected_level`.
+pub(crate) fn has_level(stream: &Labels) -> bool {
+    LEVELS.iter().any(|name| stream.contains_key(&*name.text))
+}
+
 static NO_LABELS: Labels = Labels::new();
 
 /// Returns an event's trace ID, stored fields and automatic fields, under their label names.
@@ -78,13 +101,7 @@ pub fn fields_of(entry: &Entry) -> Labels {
     }
 
     // The members before a fault count, as they do in a query.
-    let mut name = String::new();
-    let _ = json::flatten(entry.fields, &mut name, &mut add);
-    if json::is_object(entry.line) {
-        let _ = json::flatten(entry.line, &mut name, &mut add);
-    } else {
-        logfmt::fields(entry.line).for_each(|(key, value)| add(&label_name(key), value));
-    }
+    let _ = entry.visit(&mut String::new(), &mut add);
 
     if let Some(level) = entry.level(&NO_LABELS) {
         add(DETECTED_LEVEL, Text::plain(&level));
@@ -109,6 +126,38 @@ impl Field {
     /// Returns the same as [`field_of`].
     pub fn of<'a>(&self, entry: &Entry<'a>) -> Option<Cow<'a, str>> {
         look_up(entry, &self.0)
+    }
+}
+
+/// Looks up several fields in one pass over each event.
+pub struct FieldSet {
+    fields: Vec<Field>,
+    scratch: String,
+}
+
+impl FieldSet {
+    pub fn new(fields: Vec<Field>) -> FieldSet {
+        FieldSet { fields, scratch: String::new() }
+    }
+
+    /// Sets `values` to what [`Field::of`] returns for each field.
+    pub fn read<'a>(&mut self, entry: &Entry<'a>, values: &mut Vec<Option<Cow<'a, str>>>) {
+        let FieldSet { fields, scratch } = self;
+        values.clear();
+        values.resize(fields.len(), None);
+
+        let visited = entry.visit(scratch, &mut |name, text| {
+            if let Some(index) = fields.iter().position(|field| field.0.text == name) {
+                values[index].get_or_insert_with(|| text.decode());
+            }
+        });
+
+        // A lookup can also find a field beyond a fault, and derives these two.
+        for (field, value) in fields.iter().zip(values) {
+            if visited.is_err() || matches!(&*field.0.text, TRACE_ID | DETECTED_LEVEL) {
+                *value = field.of(entry);
+            }
+        }
     }
 }
 

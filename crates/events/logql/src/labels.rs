@@ -3,7 +3,7 @@
 //! Only what stages write is stored, in buffers that serve event after event. Everything else is
 //! looked up when a stage asks for it.
 
-use crate::entry::{DETECTED_LEVEL, TRACE_ID};
+use crate::entry::{DETECTED_LEVEL, TRACE_ID, has_level};
 use crate::limits::{LABELS_MAX, WRITTEN_BYTES_MAX};
 use crate::name::Name;
 use crate::{Entry, Labels};
@@ -53,9 +53,9 @@ impl Failure {
     }
 }
 
-/// The position of a name in [`Names`].
+/// The position of a name among those that a scan reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NameId(usize);
+pub struct NameId(usize);
 
 /// The names whose values a scan reads.
 #[derive(Clone, Debug, Default)]
@@ -87,7 +87,8 @@ impl Names {
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Nowhere,
-    Stream(&'a str),
+    /// A stream's label, or a field whose value the caller has supplied.
+    Known(&'a str),
     TraceId,
     Level,
     Field,
@@ -97,7 +98,7 @@ impl<'a> Source<'a> {
     fn of(name: &Name, stream: &'a Labels) -> Source<'a> {
         match (&*name.text, stream.get(&*name.text)) {
             (ERROR | ERROR_DETAILS, _) => Source::Nowhere,
-            (_, Some(value)) => Source::Stream(value),
+            (_, Some(value)) => Source::Known(value),
             (TRACE_ID, None) => Source::TraceId,
             (DETECTED_LEVEL, None) => Source::Level,
             _ => Source::Field,
@@ -157,6 +158,24 @@ impl<'a> EventLabels<'a> {
         self.names.text(id)
     }
 
+    /// Returns the names that are looked up in the event, unless a lookup also depends on the stream.
+    pub fn event_fields(&self) -> Option<Vec<(NameId, &'a str)>> {
+        let mut fields = Vec::new();
+        for (index, name) in self.names.0.iter().enumerate() {
+            match Source::of(name, self.stream) {
+                Source::Level if has_level(self.stream) => return None,
+                Source::Level | Source::Field => fields.push((NameId(index), &*name.text)),
+                _ => {}
+            }
+        }
+        Some(fields)
+    }
+
+    #[inline]
+    pub fn supply(&mut self, id: NameId, value: &'a str) {
+        self.sources[id.0] = Source::Known(value);
+    }
+
     /// Returns a label's value, which is empty if the label is absent.
     #[inline]
     pub fn get<'x>(&'x self, id: NameId, entry: &Entry<'x>) -> Cow<'x, str> {
@@ -170,7 +189,7 @@ impl<'a> EventLabels<'a> {
 
         match self.sources[id.0] {
             Source::Nowhere => Cow::Borrowed(""),
-            Source::Stream(value) => Cow::Borrowed(value),
+            Source::Known(value) => Cow::Borrowed(value),
             Source::TraceId => Cow::Borrowed(entry.trace_id),
             Source::Field => entry.field(name).unwrap_or_default(),
             Source::Level => {

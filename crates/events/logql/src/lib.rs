@@ -44,9 +44,11 @@ mod scan;
 mod template;
 mod text;
 
-pub use entry::{Entry, Field, field_of, fields_of};
+pub use amounts::Unit;
+pub use entry::{Entry, Field, FieldSet, field_of, fields_of};
 pub use error::Error;
 pub use filter::Matcher;
+pub use labels::NameId;
 pub use literal::quote;
 pub use metric::{Partial, Series, Steps};
 pub use name::label_name;

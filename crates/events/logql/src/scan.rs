@@ -1,7 +1,7 @@
 //! A scan is a leaf of a query: the streams to read, and what to do with each of their events.
 
 use crate::entry::TRACE_ID;
-use crate::labels::{ERROR, ERROR_DETAILS, EventLabels, Names};
+use crate::labels::{ERROR, ERROR_DETAILS, EventLabels, NameId, Names};
 use crate::metric::{Aggregation, Function, KeyBuffer, Partial, Steps};
 use crate::pipeline::{Run, Stage};
 use crate::{Entry, Error, Labels, Matcher, fields_of};
@@ -56,19 +56,26 @@ impl Scan {
     }
 
     fn needs_line_of(&self, stream: &Labels) -> bool {
+        self.needs_whole_line() || self.names.need_fields(stream)
+    }
+
+    fn needs_fields_of(&self, stream: &Labels) -> bool {
+        self.needs_all_fields() || self.names.need_fields(stream)
+    }
+
+    fn needs_whole_line(&self) -> bool {
         let by_result = match &self.aggregation {
             Some(aggregation) => aggregation.function.counts_bytes(),
             None => self.has_keep(),
         };
-        by_result || self.stages.iter().any(Stage::reads_line) || self.names.need_fields(stream)
+        by_result || self.stages.iter().any(Stage::reads_line)
     }
 
-    fn needs_fields_of(&self, stream: &Labels) -> bool {
-        let by_result = match &self.aggregation {
+    fn needs_all_fields(&self) -> bool {
+        match &self.aggregation {
             Some(aggregation) => aggregation.identity.has_all_labels(),
             None => self.has_keep(),
-        };
-        by_result || self.names.need_fields(stream)
+        }
     }
 
     /// After `keep`, the output lists every other field as dropped.
@@ -123,7 +130,20 @@ pub struct StreamScan<'a> {
     key: KeyBuffer,
 }
 
-impl StreamScan<'_> {
+impl<'a> StreamScan<'a> {
+    /// Returns the fields whose values are all that evaluation reads of [`Entry::line`] and
+    /// [`Entry::fields`]. A caller that [supplies](Self::supply) them can leave those two empty.
+    pub fn sufficient_fields(&self) -> Option<Vec<(NameId, &'a str)>> {
+        let needs_more = self.scan.needs_whole_line() || self.scan.needs_all_fields();
+        self.run.labels.event_fields().filter(|_| !needs_more)
+    }
+
+    /// Sets a field's value for the next events, as [`Field::of`](crate::Field::of) would return it.
+    #[inline]
+    pub fn supply(&mut self, field: NameId, value: &'a str) {
+        self.run.labels.supply(field, value);
+    }
+
     /// Like [`Scan::needs_line`], but knows which names the stream's labels answer.
     pub fn needs_line(&self) -> bool {
         self.scan.needs_line_of(self.run.labels.stream)

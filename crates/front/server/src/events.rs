@@ -52,7 +52,7 @@ pub(crate) fn member_caller(settings: &Settings) -> CliResult<CallMember> {
     }))
 }
 
-/// Makes a deletion of events reach the incidents that quote them.
+/// Makes a deletion of events reach the incidents and the tasks that quote them.
 pub(crate) fn erase_quotes(events: &Events, keyspace: &Keyspace, recording: &Recording) {
     let keyspace = keyspace.clone();
     let recording = recording.clone();
@@ -60,6 +60,10 @@ pub(crate) fn erase_quotes(events: &Events, keyspace: &Keyspace, recording: &Rec
         let keyspace = keyspace.clone();
         let recording = recording.clone();
         synod_task::boxed(run_as(Principal::Member, async move {
+            // An incident would quote the tasks' records again, so these go first.
+            let erased = synod_api_jobs::erase_crash_output(&keyspace, &erasure).await;
+            erased.map_err(|e| e.to_string())?;
+
             // From here on, the leader writes no such quote.
             recording.erase(erasure.clone()).await.map_err(|e| e.to_string())?;
             synod_notify_service::erase_quotes(&keyspace, &erasure).await.map_err(|e| e.to_string())

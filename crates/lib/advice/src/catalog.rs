@@ -26,6 +26,7 @@ commands! {
     alarm_disarm() = "keyspace alarm disarm";
     alarm_list() = "keyspace alarm list";
     application_forget(application) = "application forget {application}";
+    application_remove(application) = "application remove {application}";
     application_remove_with_volumes(application) = "application remove {application} --volumes";
     application_set(application) = "application set {application}";
     application_show(application) = "application show {application}";

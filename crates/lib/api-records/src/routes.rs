@@ -127,6 +127,9 @@ impl RouteTarget {
     }
 }
 
+/// Stands for the route's revision in the access log, if the request's path has named the service.
+pub const NO_ROUTE_REVISION: i64 = 0;
+
 /// Returns the key of a route of any [`RouteKind`], or an error message.
 pub fn route_key(pattern: &str) -> Result<String, String> {
     let key = match RouteKind::of(pattern) {

@@ -36,6 +36,7 @@ mod rebinding;
 mod router;
 mod slow;
 mod stats;
+mod upgrade;
 mod usage;
 
 pub use body::{Body, BodyError, BodyProgress, BoxError, drain_body, read_body, respond};
@@ -57,4 +58,5 @@ pub use stats::{
     BadCredentials, ClientError, EventFuture, IdleTime, RequestTotals, ServerStats, WRITE_TIMEOUT,
 };
 pub use synod_kv_coordination::{Principal, RequiredAccess};
+pub use upgrade::Upgrade;
 pub use usage::{Resource, Usage, record_use, timed_use};

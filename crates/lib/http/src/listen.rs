@@ -423,7 +423,12 @@ async fn serve_connection(
     let revocation = certificate.as_ref().and_then(|cert| router.guard.revocation(cert));
     let caller =
         Caller { address, certificate, encrypted: tls.is_some(), tls_version, identity, job: None };
-    let service = service_fn(move |request: crate::Request| {
+    let upgrades = tokio::sync::watch::Sender::new(());
+    let permits = upgrades.clone();
+    let service = service_fn(move |mut request: crate::Request| {
+        if !http2 && request.headers().contains_key(http::header::UPGRADE) {
+            request.extensions_mut().insert(crate::upgrade::Permit(permits.subscribe()));
+        }
         let router = router.clone();
         let mut caller = caller.clone();
         // The owner's balancer forwards anybody's requests.
@@ -461,10 +466,19 @@ async fn serve_connection(
         }
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        let mut connection = pin!(http.serve_connection(TokioIo::new(metered), service));
+        let connection = http.serve_connection(TokioIo::new(metered), service).with_upgrades();
+        let mut connection = pin!(connection);
+        let until_closed = async {
+            connection.as_mut().await.map_err(io::Error::other)?;
+            // Another protocol may have taken the connection. It ends when this future does.
+            tokio::select! {
+                () = upgrades.closed() => Ok(()),
+                () = stats.on_drain() => Ok(()),
+            }
+        };
         tokio::select! {
             biased;
-            served = connection.as_mut() => return served.map_err(io::Error::other),
+            served = until_closed => return served,
             () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
         }
         connection.await.map_err(io::Error::other)

@@ -302,7 +302,10 @@ impl Router {
         let is_plain_http = !is_grpc && !self.passes_preflights;
         let route = route.filter(|_| serves.includes(path));
         let is_preflight = *request.method() == Method::OPTIONS;
-        let is_mutating = is_plain_http && !is_preflight && !is_read_only(request.method());
+        // A browser lets any page read from a WebSocket, so that is guarded like a write.
+        let is_upgrade = || request.headers().contains_key(http::header::UPGRADE);
+        let is_mutating =
+            is_plain_http && !is_preflight && (!is_read_only(request.method()) || is_upgrade());
         // On a restricted listener, other paths get 404 rather than 403.
         let is_served = route.is_some() || serves == ServedPaths::All;
         if is_mutating && is_served && cors::is_cross_origin(&self.cors, request.headers()) {

@@ -50,6 +50,18 @@ impl Erasure {
         has_changed
     }
 
+    /// Applies it to the end of a program's output, whose first line may have lost its start.
+    pub fn apply_to_tail(&self, subjects: &[&str], tail: &mut String) -> bool {
+        let first = tail.lines().next().unwrap_or_default();
+        let mut quotes = subjects.iter().filter_map(|subject| self.0.get(*subject)).flatten();
+
+        let is_cut = !first.trim().is_empty() && quotes.any(|quote| quote.ends_with(first));
+        if is_cut {
+            tail.replace_range(..first.len(), DELETED);
+        }
+        is_cut | self.apply(subjects, tail)
+    }
+
     /// Applies it to several texts of one record.
     pub fn apply_all<'t>(
         &self,
@@ -144,6 +156,15 @@ mod tests {
         let long = "order of 余 ".repeat(20);
         let cut = format!("web: {}…", &long[..long.floor_char_boundary(150)]);
         assert_eq!(erased(&[&long], "", &cut), "web: (deleted)…");
+    }
+
+    #[test]
+    fn a_tail_loses_the_rest_of_a_cut_line() {
+        let pairs = ["order 7 of ann", "no card"].map(|text| ("web".to_owned(), text.to_owned()));
+        let mut tail = "of ann\nstopping\nno card\n".to_owned();
+
+        assert!(Erasure::from_iter(&pairs).apply_to_tail(&["web"], &mut tail));
+        assert_eq!(tail, "(deleted)\nstopping\n(deleted)\n");
     }
 
     #[test]

@@ -24,6 +24,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
+use synod_api_records::routes::NO_ROUTE_REVISION;
 use synod_api_records::routes::{FrontProxy, HostGrants};
 use synod_client::{Client, Error, Instance};
 use synod_kv_coordination::{SERVICES, ServiceMode};
@@ -59,7 +60,7 @@ pub(crate) struct Resolved {
     /// The pattern of the route that selected it, or an empty string.
     pub route: String,
     pub gate: Option<Arc<Gate>>,
-    /// The revision of that route, if it has an access log.
+    /// The revision of that route or [`NO_ROUTE_REVISION`], if the request is logged.
     pub logged: Option<i64>,
 }
 
@@ -587,12 +588,13 @@ impl Catalog {
         let service_name = match found {
             Ok(RouteMatch { service, prefix }) => match services.get(&service).cloned() {
                 Some(service) => {
+                    let is_logged = prefix > 0 && !self.rules().is_unlogged(&service.name);
                     return Ok(Resolved {
                         service,
                         prefix,
                         route: String::new(),
                         gate: None,
-                        logged: None,
+                        logged: is_logged.then_some(NO_ROUTE_REVISION),
                     });
                 }
                 None => Some(service),

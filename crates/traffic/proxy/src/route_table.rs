@@ -54,6 +54,8 @@ pub(crate) struct RouteTable {
     /// The names that are not in their normal form, by that form.
     spellings: BTreeMap<String, String>,
     has_wildcards: bool,
+    /// The services that have a route without an access log.
+    unlogged: BTreeSet<String>,
     pub grants: HostGrants,
     pub console_host: Option<String>,
     pub has_tls_routes: bool,
@@ -94,10 +96,15 @@ impl RouteTable {
             table.add_path(pattern);
             // An invalid route leads to no service, so that a broader one does not get its visitors.
             let target = parsed.unwrap_or_default();
+            table.unlogged.extend(target.options.no_access_log.then(|| target.service.clone()));
             let gate = Gate::new(&target.options).map(Arc::new);
             table.rules.insert(pattern.to_owned(), Rule { target, revision, gate });
         }
         (table, bad)
+    }
+
+    pub fn is_unlogged(&self, service: &str) -> bool {
+        self.unlogged.contains(service)
     }
 
     fn add_path(&mut self, route: &str) {

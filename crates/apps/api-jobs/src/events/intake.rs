@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use synod_api_records::routes::RouteTarget;
+use synod_api_records::routes::{NO_ROUTE_REVISION, RouteTarget};
 use synod_event_service::{archive, requests};
 use synod_events::{
     Batch, Block, Dropped, Error, INGEST_PATH, Kind, Labels, REQUESTS_PATH, Row, label, millis,
@@ -110,12 +110,20 @@ impl Records {
         let mut notices = Vec::new();
 
         for record in requests::parse(&self.bytes)? {
-            if record.route_revision < job.created && record.route_revision < oldest.clone()? {
+            let time_ms = millis(record.time_ns);
+            let field = |wanted| requests::pairs(record.text).find(|(name, _)| *name == wanted);
+            let release = field(label::INSTANCE)
+                .and_then(|(_, instance)| release_at(&view, service, instance, time_ms));
+
+            let is_own = match record.route_revision {
+                NO_ROUTE_REVISION => release.is_some() || time_ms >= job.record.submitted_ms,
+                revision => revision >= job.created || revision >= oldest.clone()?,
+            };
+            if !is_own {
                 continue;
             }
 
             let position = self.offset.saturating_add(record.offset);
-            let time_ms = millis(record.time_ns);
             if let Some(amount) = requests::dropped(record.text) {
                 let dropped =
                     Dropped { missing: Kind::Request, from_ms: 0, until_ms: time_ms, amount };
@@ -123,9 +131,6 @@ impl Records {
                 continue;
             }
 
-            let field = |wanted| requests::pairs(record.text).find(|(name, _)| *name == wanted);
-            let release = field(label::INSTANCE)
-                .and_then(|(_, instance)| release_at(&view, service, instance, time_ms));
             let block = by_release.entry(release).or_insert_with(|| {
                 let mut block = Block::new(Kind::Request, labels.clone());
                 block

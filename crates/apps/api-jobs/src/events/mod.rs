@@ -1,12 +1,14 @@
 //! The HTTP API of events, and what the event service needs to know of jobs.
 
 mod cluster;
+mod crashes;
 mod files;
 mod intake;
 mod job_logs;
 mod log_filter;
 
 pub use cluster::CallMember;
+pub use crashes::erase_crash_output;
 pub use files::readable_event_files;
 
 use crate::Config;

@@ -151,6 +151,10 @@ impl JobApi {
             self.complete_update(update, request.dry_run, caller).await?;
         }
 
+        if let Intent::Remove { has_events, .. } = &mut request.intent {
+            *has_events = self.has_only_events(&application, caller).await?;
+        }
+
         let mut source = None;
         let mut notices = Vec::<String>::new();
         let mut own_certificates = Vec::<certificates::CertificateChange>::new();

@@ -64,6 +64,9 @@ pub enum Intent {
     /// Deletes the application. If it has volumes, its data stays unless `volumes` is set.
     Remove {
         volumes: bool,
+        /// Whether it has events, which may be all that it has. The node sets this.
+        #[serde(skip)]
+        has_events: bool,
     },
 }
 

@@ -4,7 +4,7 @@ use crate::cluster::{Members, TEAM, lines, stream};
 use flate2::{Compression, write::GzEncoder};
 use std::io::Write;
 use std::sync::Arc;
-use synod_events::{Answer, Dropped, Error, Gap, Kind, Labels, Page, Request, label, nanos};
+use synod_events::{Answer, Dropped, Error, Gap, Kind, Labels, Page, Request, Row, label, nanos};
 use synod_kv_coordination::Principal;
 
 fn all(query: &str) -> Request {
@@ -26,7 +26,7 @@ async fn a_follower_gets_each_event_once_however_late() {
     let mut cursor = members.query(all("{}")).await.cursor;
 
     let mut late = stream("shop", "db");
-    late.push(synod_events::Row {
+    late.push(Row {
         time_ns: nanos(synod_clock::now_ms() - 600_000),
         line: "late",
         ..Default::default()
@@ -109,12 +109,143 @@ async fn a_team_reads_and_deletes_only_its_own() {
 async fn a_new_team_has_nothing_of_its_predecessor() {
     let members = Members::start();
     members.member(1).ingest(lines("shop", "web", 0, &["private"])).await.unwrap();
-    members.shared().team_since_ns = nanos(synod_clock::now_ms() + 1);
+    let mut ahead = stream("shop", "db");
+    let time_ns = nanos(synod_clock::now_ms() + 300_000);
+    ahead.push(Row { time_ns, line: "dated ahead", ..Row::default() });
+    members.member(2).ingest(vec![ahead]).await.unwrap();
 
+    let since_ms = synod_clock::now_ms() + 1;
+    members.shared().team_since_ns = nanos(since_ms);
+
+    // The events are first in a journal, and after the deletion in files.
+    members.restart(2);
     let member = members.member(0);
-    assert!(member.query(&TEAM, all("{}")).await.unwrap().page.is_empty());
-    assert_eq!(member.delete(&TEAM, all("{}")).await.unwrap().deleted, 0);
-    assert_eq!(texts(&members.query(all("{}")).await), ["private"]);
+    for _ in 0..2 {
+        assert!(member.query(&TEAM, all("{}")).await.unwrap().page.is_empty());
+        assert!(member.has_events("shop", 0).await.unwrap());
+        assert!(!member.has_events("shop", since_ms).await.unwrap());
+        assert_eq!(member.delete(&TEAM, all("{}")).await.unwrap().deleted, 0);
+    }
+    assert_eq!(texts(&members.query(all("{}")).await), ["private", "dated ahead"]);
+
+    let keys = Vec::from_iter(members.shared().objects.keys().cloned());
+    assert_eq!(keys.len(), 2);
+    assert!(keys.iter().all(|key| synod_event_service::oldest_in_file(key).unwrap() < since_ms));
+}
+
+#[tokio::test]
+async fn a_deletion_counts_what_its_events_stand_for() {
+    let members = Members::start();
+    let mut block = stream("shop", "web");
+    let time_ns = nanos(synod_clock::now_ms());
+    block.push(Row { time_ns, line: "sampled", weight: 10, ..Row::default() });
+    members.member(1).ingest(vec![block]).await.unwrap();
+
+    assert_eq!(members.member(0).delete(&TEAM, all("{}")).await.unwrap().deleted, 10);
+}
+
+fn flood() -> Vec<String> {
+    let noise = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (0..20_000).map(|number| format!("{number} {:x}", noise(number))).collect()
+}
+
+#[tokio::test]
+async fn a_quota_below_one_file_keeps_the_end_of_a_flood() {
+    const QUOTA: usize = 40 << 10;
+    let members = Members::start();
+    members.shared().quotas.insert("shop".into(), QUOTA as u64);
+
+    let flood = flood();
+    let flood = Vec::from_iter(flood.iter().map(String::as_str));
+    members.member(0).ingest(lines("shop", "web", 0, &flood)).await.unwrap();
+    members.member(0).flush().await.unwrap();
+    members.member(1).enforce_budget().await.unwrap();
+    members.member(0).upload(true).await.unwrap();
+
+    let answer =
+        members.query(Request::events("{}", Page { limit: 20_000, ..Page::default() })).await;
+    assert!(answer.page.len() > 500 && flood.ends_with(&texts(&answer)), "{}", answer.page.len());
+    assert!(matches!(gaps(answer)[..], [Gap::Budget { .. }]));
+    assert!(members.shared().objects.values().map(|file| file.len()).sum::<usize>() <= QUOTA);
+}
+
+#[tokio::test]
+async fn a_crash_between_the_files_of_one_head_loses_nothing() {
+    let members = Members::start();
+    members.shared().quotas.insert("shop".into(), 40 << 10);
+    let flood = flood();
+    let flood = Vec::from_iter(flood.iter().map(String::as_str));
+    members.member(0).ingest(lines("shop", "web", 0, &flood)).await.unwrap();
+
+    let dir = members.dir(0).join("shop/log");
+    let paths = || Vec::from_iter(std::fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()));
+    let journal = paths().pop().unwrap();
+    let journalled = std::fs::read(&journal).unwrap();
+    members.member(0).seal(std::time::Duration::ZERO).unwrap();
+
+    assert_eq!(paths().len(), 2);
+    let newest = paths().into_iter().min_by_key(|path| path.metadata().unwrap().len());
+    std::fs::remove_file(newest.unwrap()).unwrap();
+    std::fs::write(journal, journalled).unwrap();
+    members.restart(0);
+
+    let answer =
+        members.query(Request::events("{}", Page { limit: 50_000, ..Page::default() })).await;
+    assert!(texts(&answer) == flood);
+}
+
+#[tokio::test]
+async fn sealing_changes_no_count_by_a_field() {
+    let members = Members::start();
+    let forms = [
+        r#"{"level":"INFO","customer":"c@","ms":@,"http":{"status":20@}}"#,
+        r#"{"severity":"warn","customer":"\"余\n@","ms":"@.5"}"#,
+        r#"{"broken":x y,"customer":"late@","ms":@"#,
+        "lvl=ERROR paid customer=c@ ms=@ customer=second",
+        r#"{"customer":"","detected_level":"own","ms":null}"#,
+        "no fields",
+    ];
+    let text = |number: usize| forms[number % 6].replace('@', &(number % 7).to_string());
+    let written = Vec::from_iter((0..3_000).map(text));
+    let written = Vec::from_iter(written.iter().map(String::as_str));
+
+    let mut blocks = [lines("shop", "web", 0, &written), lines("shop", "db", 0, &written)].concat();
+    blocks[1].labels.extend([("level".into(), "debug".into()), ("ms".into(), "3".into())]);
+
+    let mut requests = synod_events::Block::new(Kind::Request, blocks[0].labels.clone());
+    for number in 0..1_000 {
+        let fields = [r#"{"customer":null,"ms":1}"#, r#"{"customer":"a","ms":2}"#][number % 3 / 2];
+        requests.push(Row { time_ns: blocks[0].row(0).time_ns, fields, ..Row::default() });
+    }
+    blocks.push(requests);
+    members.member(0).ingest(blocks).await.unwrap();
+
+    let queries = [
+        "sum by (customer) (count_over_time(ALL [1h]))",
+        "sum by (service, detected_level, http_status) (count_over_time(ALL [1h]))",
+        r#"sum by (ms, absent) (count_over_time(ALL | customer="c3" [1h]))"#,
+        r#"sum by (ms) (count_over_time(ALL | customer="c3" [1h]))"#,
+        r#"sum by (c) (count_over_time(ALL | label_format c="{{.customer}}" | drop customer [1h]))"#,
+        "max_over_time(ALL | unwrap ms [1h]) by (customer)",
+    ];
+    let until_ns = Some(nanos(synod_clock::now_ms() + 1));
+    let mut answers = Vec::new();
+    for query in queries.iter().chain(&queries) {
+        if answers.len() == queries.len() {
+            members.member(0).flush().await.unwrap();
+        }
+        let query = query.replace("ALL", r#"{kind=~"log|request"}"#);
+        let answer = members.query(Request { query, until_ns, ..Request::default() }).await;
+        assert!(answer.gaps.is_empty());
+        answers.push(answer.series.unwrap());
+    }
+
+    let (parsed, extracted) = answers.split_at(queries.len());
+    assert!(parsed.iter().all(|series| series.len() > 1));
+    assert_eq!(parsed, extracted);
+
+    let has_extract = |file: &bytes::Bytes| file.windows(9).any(|bytes| bytes == b"customer\xff");
+    assert_eq!(members.shared().objects.values().filter(|file| has_extract(file)).count(), 2);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! The format of sealed files, which `docs/internals/events.md` describes.
 
+mod extracts;
 mod grams;
 mod read;
 mod write;
@@ -23,6 +24,8 @@ const SCHEMA: &str = "message event {
     required int64 sequence;
     optional binary original;
     optional binary grams;
+    optional int64 arrival (TIMESTAMP(NANOS, true));
+    optional binary extracts;
 }";
 
 /// The columns of [`SCHEMA`].
@@ -37,9 +40,13 @@ enum Column {
     Position,
     Sequence,
     Original,
-    /// A file need not have it.
+    /// A file need not have this column, or the later ones.
     Grams,
+    Arrival,
+    Extracts,
 }
+
+const ZSTD_LEVEL: i32 = 1;
 
 /// The key of the [`Footer`] among a file's metadata.
 const FOOTER_KEY: &str = "synod";

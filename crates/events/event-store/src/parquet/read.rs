@@ -1,8 +1,9 @@
 //! Reads a Parquet file, and decodes only the columns that are asked for.
 
-use super::{Column, FOOTER_KEY, Footer, SCHEMA, grams};
+use super::{Column, FOOTER_KEY, Footer, SCHEMA, extracts, grams};
 use bytes::Bytes;
 use parquet::bloom_filter::Sbbf;
+use parquet::column::page::{Page, PageReader};
 use parquet::column::reader::ColumnReaderImpl;
 use parquet::data_type::{ByteArray, ByteArrayType, DataType, Int32Type, Int64Type};
 use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData};
@@ -89,6 +90,8 @@ struct Decoded {
     fields: OnceCell<Texts>,
     trace_ids: OnceCell<Texts>,
     originals: OnceCell<BTreeMap<u32, Vec<u8>>>,
+    arrivals: OnceCell<BTreeMap<u32, i64>>,
+    extracts: OnceCell<Vec<(ByteArray, OnceCell<Texts>)>>,
 }
 
 fn cached<T>(cell: &OnceCell<T>, decode: impl FnOnce() -> Result<T, Error>) -> Result<&T, Error> {
@@ -125,7 +128,7 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
 
     /// Returns false if no line contains this text.
     pub fn may_contain(&self, text: &str) -> Result<bool, Error> {
-        if self.metadata.num_columns() <= Column::Grams as usize {
+        if !self.has(Column::Grams) {
             return Ok(true);
         }
 
@@ -133,9 +136,22 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
         Ok(sets.first().is_none_or(|set| grams::may_contain(set.data(), text)))
     }
 
+    fn has(&self, column: Column) -> bool {
+        self.metadata.num_columns() > column as usize
+    }
+
+    fn len(&self) -> Result<usize, Error> {
+        usize::try_from(self.metadata.num_rows()).map_err(unreadable)
+    }
+
+    fn pages(&self, column: Column) -> Result<SerializedPageReader<R>, Error> {
+        let chunk = self.metadata.column(column as usize);
+        SerializedPageReader::new(self.source.clone(), chunk, self.len()?, None).map_err(unreadable)
+    }
+
     /// Returns the values of a column and, if it is optional, a 1 for each row that has a value.
     fn read<T: DataType>(&self, column: Column) -> Result<(Vec<T::T>, Vec<i16>), Error> {
-        self.read_first::<T>(column, usize::try_from(self.metadata.num_rows()).map_err(unreadable)?)
+        self.read_first::<T>(column, self.len()?)
     }
 
     fn read_first<T: DataType>(
@@ -144,8 +160,7 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
         rows: usize,
     ) -> Result<(Vec<T::T>, Vec<i16>), Error> {
         let chunk = self.metadata.column(column as usize);
-        let pages = SerializedPageReader::new(self.source.clone(), chunk, rows, None);
-        let pages = Box::new(pages.map_err(unreadable)?);
+        let pages = Box::new(self.pages(column)?);
 
         let mut values = Vec::new();
         let mut levels = Vec::new();
@@ -177,7 +192,13 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
 
     /// Returns the streams, each with its rows.
     pub fn streams(&self) -> Result<Vec<(Labels, Range<usize>)>, Error> {
-        let (values, _) = self.read::<ByteArrayType>(Column::Labels)?;
+        // Most groups have one stream, and then its first row stands for all.
+        let rows = self.len()?;
+        let first_page = self.pages(Column::Labels)?.get_next_page().map_err(unreadable)?;
+        let is_single = matches!(first_page, Some(Page::DictionaryPage { num_values: 1, .. }));
+
+        let count = if is_single { rows.min(1) } else { rows };
+        let (values, _) = self.read_first::<ByteArrayType>(Column::Labels, count)?;
         // The values of a dictionary share their bytes.
         let is_same = |a: &ByteArray, b: &ByteArray| std::ptr::eq(a.data(), b.data()) || a == b;
 
@@ -185,8 +206,9 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
         let mut start = 0;
         for run in values.chunk_by(is_same) {
             let labels = serde_json::from_slice(run[0].data()).map_err(unreadable)?;
-            streams.push((labels, start..start + run.len()));
-            start += run.len();
+            let end = if is_single { rows } else { start + run.len() };
+            streams.push((labels, start..end));
+            start = end;
         }
         Ok(streams)
     }
@@ -231,5 +253,36 @@ impl<R: ChunkReader + 'static> Rows for RowGroup<'_, R> {
             let rows = (0..).zip(levels).filter(|(_, level)| *level == 1);
             Ok(rows.zip(values).map(|((row, _), value)| (row, value.data().to_vec())).collect())
         })
+    }
+
+    fn arrivals(&self) -> Result<&BTreeMap<u32, i64>, Error> {
+        cached(&self.columns.arrivals, || {
+            if !self.has(Column::Arrival) {
+                return Ok(BTreeMap::new());
+            }
+
+            let (values, levels) = self.read::<Int64Type>(Column::Arrival)?;
+            let rows = (0..).zip(levels).filter(|(_, level)| *level == 1);
+            Ok(rows.map(|(row, _)| row).zip(values).collect())
+        })
+    }
+
+    fn extracted(&self, name: &str) -> Result<Option<&Texts>, Error> {
+        if !self.has(Column::Extracts) {
+            return Ok(None);
+        }
+
+        let rows = self.len()?;
+        let all = cached(&self.columns.extracts, || {
+            let count = rows.min(extracts::FIELDS_MAX);
+            let (all, _) = self.read_first::<ByteArrayType>(Column::Extracts, count)?;
+            Ok(all.into_iter().map(|extract| (extract, OnceCell::new())).collect())
+        })?;
+
+        let decoded = all.iter().find_map(|(extract, values)| {
+            let frame = extracts::frame_of(extract.data(), name)?;
+            Some(cached(values, || extracts::decode(frame, rows)))
+        });
+        decoded.transpose()
     }
 }

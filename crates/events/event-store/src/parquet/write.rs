@@ -1,6 +1,6 @@
 //! Writes blocks as a Parquet file.
 
-use super::{FOOTER_KEY, Footer, SCHEMA, grams};
+use super::{FOOTER_KEY, Footer, SCHEMA, ZSTD_LEVEL, extracts, grams};
 use bytes::Bytes;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::data_type::{ByteArray, ByteArrayType, DataType, Int32Type, Int64Type};
@@ -11,14 +11,14 @@ use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::parser::parse_message_type;
 use std::io;
 use std::sync::Arc;
-use synod_events::{Block, Row};
+use synod_events::{Block, Kind, Row};
+use synod_logql::Entry;
 
 /// A row group is what a query skips or decodes as a whole.
 const GROUP_ROWS_MAX: usize = 16 << 10;
 const GROUP_BYTES_MAX: usize = 2 << 20;
 /// A group of this size ends with its stream, so that a query for another stream can skip it.
 const GROUP_BYTES_MIN: usize = 256 << 10;
-const ZSTD_LEVEL: i32 = 1;
 const TRACE_ID_FALSE_POSITIVES: f64 = 0.005;
 
 fn properties(footer: &Footer) -> Result<WriterProperties> {
@@ -32,11 +32,12 @@ fn properties(footer: &Footer) -> Result<WriterProperties> {
         .set_statistics_enabled(EnabledStatistics::None)
         .set_column_statistics_enabled("time".into(), EnabledStatistics::Chunk)
         .set_column_dictionary_enabled("labels".into(), true)
+        .set_column_compression("extracts".into(), Compression::UNCOMPRESSED)
         .set_column_bloom_filter_enabled("trace_id".into(), true)
         .set_column_bloom_filter_fpp("trace_id".into(), TRACE_ID_FALSE_POSITIVES)
         .set_column_bloom_filter_max_ndv("trace_id".into(), GROUP_ROWS_MAX as u64);
 
-    for column in ["time", "weight", "position", "sequence"] {
+    for column in ["time", "weight", "position", "sequence", "arrival"] {
         builder = builder.set_column_encoding(column.into(), Encoding::DELTA_BINARY_PACKED);
     }
     Ok(builder.build())
@@ -84,7 +85,9 @@ fn write_column<T: DataType>(
 }
 
 #[derive(Default)]
-struct RowGroup {
+struct RowGroup<'a> {
+    kind: Option<Kind>,
+    entries: Vec<Entry<'a>>,
     times: Vec<i64>,
     labels: Vec<ByteArray>,
     lines: Blobs,
@@ -94,10 +97,15 @@ struct RowGroup {
     positions: Vec<i64>,
     sequences: Vec<i64>,
     originals: Blobs,
+    arrivals: Vec<Option<i64>>,
 }
 
-impl RowGroup {
-    fn push(&mut self, labels: &ByteArray, row: Row<'_>) {
+impl<'a> RowGroup<'a> {
+    fn push(&mut self, labels: &ByteArray, row: Row<'a>) {
+        let Row { time_ns, line, fields, weight, .. } = row;
+        // A trace's ID has a column of its own.
+        self.entries.push(Entry { time_ns, line, fields, trace_id: "", weight });
+
         self.times.push(row.time_ns);
         self.labels.push(labels.clone());
         self.lines.push_text(row.line);
@@ -107,6 +115,7 @@ impl RowGroup {
         self.positions.push(row.position.cast_signed());
         self.sequences.push(row.sequence.cast_signed());
         self.originals.push(row.original);
+        self.arrivals.push(row.arrival_ns);
     }
 
     fn bytes(&self) -> usize {
@@ -114,7 +123,7 @@ impl RowGroup {
     }
 
     fn flush(&mut self, file: &mut SerializedFileWriter<Vec<u8>>) -> Result<()> {
-        let rows = std::mem::take(self);
+        let rows = std::mem::replace(self, RowGroup { kind: self.kind, ..RowGroup::default() });
         if rows.times.is_empty() {
             return Ok(());
         }
@@ -123,6 +132,13 @@ impl RowGroup {
         let mut grams = Blobs::default();
         grams.push(grams::of(&rows.lines.bytes).as_deref());
         grams.levels.resize(rows.times.len(), 0);
+
+        let mut extracts = Blobs::default();
+        extracts::of(&rows.entries, rows.kind)?.iter().for_each(|it| extracts.push(Some(it)));
+        extracts.levels.resize(rows.times.len(), 0);
+
+        let arrivals = Vec::from_iter(rows.arrivals.iter().flatten().copied());
+        let has_arrival = Vec::from_iter(rows.arrivals.iter().map(|it| i16::from(it.is_some())));
 
         let mut group = file.next_row_group()?;
         write_column::<Int64Type>(&mut group, &rows.times, None)?;
@@ -135,6 +151,8 @@ impl RowGroup {
         write_column::<Int64Type>(&mut group, &rows.sequences, None)?;
         rows.originals.write(&mut group)?;
         grams.write(&mut group)?;
+        write_column::<Int64Type>(&mut group, &arrivals, Some(&has_arrival))?;
+        extracts.write(&mut group)?;
         group.close().map(drop)
     }
 }
@@ -146,7 +164,8 @@ fn write(mut blocks: Vec<&Block>, footer: &Footer) -> Result<Vec<u8>> {
     // The lines of one stream compress best together.
     blocks.sort_by(|a, b| a.labels.cmp(&b.labels));
 
-    let mut group = RowGroup::default();
+    let kind = blocks.first().and_then(|block| Kind::of(&block.labels));
+    let mut group = RowGroup { kind, ..RowGroup::default() };
     for stream in blocks.chunk_by(|a, b| a.labels == b.labels) {
         let labels = serde_json::to_vec(&stream[0].labels);
         let labels = ByteArray::from(labels.map_err(|e| ParquetError::External(e.into()))?);

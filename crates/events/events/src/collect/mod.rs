@@ -19,7 +19,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use synod_logql::{Entry, Output, Partial, Scan, StreamScan};
+use synod_logql::{Entry, NameId, Output, Partial, Scan, StreamScan};
 
 /// The maximum number of streams in an answer.
 const STREAMS_MAX: usize = 50_000;
@@ -142,12 +142,23 @@ impl<'a> Collector<'a> {
         let mut scan = self.scan.stream(labels);
         let is_grouped = matches!(self.plan.request().want, Want::Groups(_));
         let source = Source { labels: Arc::new(labels.clone()), rows, mask: self.mask };
-        let columns =
-            source.columns(&wanted, if is_grouped { Needs::ALL } else { Needs::of(&scan) })?;
+        let extracted = match self.collected.0 {
+            State::Series(_) => source.extracted(&scan)?,
+            _ => None,
+        };
+        let needs = match extracted {
+            Some(_) => Needs { line: false, fields: false, ..Needs::of(&scan) },
+            None if is_grouped => Needs::ALL,
+            None => Needs::of(&scan),
+        };
+        let columns = source.columns(&wanted, needs)?;
 
         match &mut self.collected.0 {
             State::Series(partial) => {
                 for row in wanted {
+                    for (field, values) in extracted.iter().flatten() {
+                        scan.supply(*field, values.get(row));
+                    }
                     scan.accumulate(&columns.entry(row), partial)?;
                 }
                 Ok(())
@@ -192,11 +203,17 @@ impl<'a> Collector<'a> {
         }
 
         let times = rows.times()?;
-        let window = self.window.start.max(self.plan.start_of(labels))..self.window.end;
+        let owned_since_ns = self.plan.start_of(labels);
+        let window = self.window.start.max(owned_since_ns)..self.window.end;
         wanted.retain(|row| {
             let time_ns = times[*row];
             window.contains(&time_ns) && self.collected.has_room_for(time_ns, time_ns)
         });
+        if owned_since_ns > 0 {
+            let arrivals = rows.arrivals()?;
+            wanted
+                .retain(|row| arrivals.get(&(*row as u32)).is_none_or(|at| *at >= owned_since_ns));
+        }
         if self.first_sequence > 0 {
             let sequences = rows.sequences()?;
             wanted.retain(|row| sequences[*row] >= self.first_sequence);
@@ -272,6 +289,16 @@ impl<'a> Source<'a> {
             true => Ok(fields_as_line(&self.masked(self.rows.fields()?.get(row))?).into()),
             false => self.masked(self.rows.lines()?.get(row)),
         }
+    }
+
+    /// Returns the values of a scan's fields, if they spare it the lines.
+    fn extracted(&self, scan: &StreamScan<'_>) -> Result<Option<Vec<(NameId, &'a Texts)>>, Error> {
+        let Some(fields) = scan.sufficient_fields().filter(|_| self.mask.is_none()) else {
+            return Ok(None);
+        };
+
+        let values = |(id, name)| Ok(self.rows.extracted(name)?.map(|values| (id, values)));
+        fields.into_iter().map(values).collect()
     }
 
     fn columns(&self, wanted: &[usize], needs: Needs) -> Result<Columns<'a>, Error> {

@@ -49,9 +49,9 @@ impl Plan {
         Plan { starts, ..self }
     }
 
-    /// Reads the events of a kind, instead of those that the query names.
-    pub fn for_kind(mut self, kind: Kind) -> Result<Plan, Error> {
-        self.query.pin_label(label::KIND, kind.name())?;
+    /// Reads the streams with these labels, whatever the query says about them.
+    pub fn pinned_to(mut self, labels: &Labels) -> Result<Plan, Error> {
+        labels.iter().try_for_each(|(name, value)| self.query.pin_label(name, value))?;
         Ok(self)
     }
 

@@ -167,6 +167,15 @@ impl GrantApplicationArgs {
                 synod_advice::application_forget(name)
             ));
         }
+
+        let statuses = c.in_time(jobs.applications(Some(name))).await?;
+        if statuses.iter().any(|status| status.has_only_events && status.owners.is_empty()) {
+            return Err(format!(
+                "application {name} has no owner, but it has events, which the role would see: \
+                 hide them with {}, or pass --inherit",
+                synod_advice::application_remove(name)
+            ));
+        }
         Ok(())
     }
 

@@ -236,7 +236,14 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 return existing(&name).await.map(|status| show(&connect, &status));
             }
             ApplicationCommand::Forget { name } => {
-                let name = existing(&name).await?.name;
+                let ApplicationStatus { name, has_only_events, .. } = existing(&name).await?;
+                if has_only_events {
+                    return Err(format!(
+                        "application {name} has no jobs or releases, but events: to hide them from its next team, run {}",
+                        synod_advice::application_remove(&name)
+                    ));
+                }
+
                 let mut view = with_timeout(&connect, jobs.view()).await?;
                 if view.targets.remove(&name).is_some() {
                     forget_releases(&connect, &jobs, &name).await?;
@@ -252,7 +259,8 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 let application =
                     follow::Application { connect: &connect, jobs: &jobs, name: &name };
                 check_is_environment(application, given, environment.selected().as_deref()).await?;
-                return remove(application, Intent::Remove { volumes }, (dry_run, yes)).await;
+                let intent = Intent::Remove { volumes, has_events: false };
+                return remove(application, intent, (dry_run, yes)).await;
             }
             ApplicationCommand::Forecasts { name } => {
                 return super::remedies::print_forecasts(&connect, &jobs, name.as_deref()).await;

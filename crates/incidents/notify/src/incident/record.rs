@@ -58,7 +58,8 @@ impl Finding {
     /// Removes the quotes of deleted events, and returns whether it had any.
     pub fn erase(&mut self, erasure: &Erasure) -> bool {
         let Finding { service, origin, title, details, output, .. } = self;
-        erasure.apply_all(&[service, origin], details.iter_mut().chain([title, output]))
+        erasure.apply_all(&[service, origin], details.iter_mut().chain([title]))
+            | erasure.apply_to_tail(&[service, origin], output)
     }
 
     /// Returns the finding within the limits of a record.

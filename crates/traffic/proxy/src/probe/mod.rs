@@ -5,6 +5,7 @@
 //! write only with a result from after it. Releases rely on this.
 
 mod excerpt;
+mod grpc;
 mod redirects;
 
 use crate::access_log::now_us;
@@ -12,7 +13,7 @@ use crate::catalog::Catalog;
 use crate::listen::Audience;
 use crate::route_table::{ANY_HOST, RouteKind, Rule};
 use http::response::Parts;
-use http::{Request, header};
+use http::{Request, Version, header};
 use http_body_util::BodyExt;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use redirects::{Page, Site, Step};
@@ -20,7 +21,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_diagnose::{PROBES_MAX, ProbeAnswer, ProbeReport};
 use synod_http_client::{Body, Stream, Verify, send_once};
@@ -61,7 +62,11 @@ pub struct Prober {
     /// The listeners without and with TLS.
     listeners: [Option<SocketAddr>; 2],
     audience: Audience,
-    tls: TlsConnector,
+    /// For HTTP/1.1 and for HTTP/2.
+    tls: [TlsConnector; 2],
+    /// The routes that have last answered only gRPC, and whether that was over TLS. Each `GET` would
+    /// count as a failure of an instance.
+    grpc_routes: Mutex<BTreeMap<String, bool>>,
 }
 
 /// How a probe has ended.
@@ -180,7 +185,16 @@ impl Prober {
             None => [Some(public), https],
         };
         let listeners = listeners.map(|listener| listener.map(reachable));
-        Ok(Prober { catalog, listeners, audience: Audience::Public, tls: Arc::new(config).into() })
+
+        let mut for_http2 = config.clone();
+        for_http2.alpn_protocols = vec![b"h2".to_vec()];
+        let tls = [config, for_http2].map(|config| Arc::new(config).into());
+        let grpc_routes = Mutex::default();
+        Ok(Prober { catalog, listeners, audience: Audience::Public, tls, grpc_routes })
+    }
+
+    fn grpc_routes(&self) -> MutexGuard<'_, BTreeMap<String, bool>> {
+        self.grpc_routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the address of the internal listener, for a balancer that has no other.
@@ -208,6 +222,7 @@ impl Prober {
             });
             let paths: BTreeMap<&String, (&str, i64)> = paths.take(PROBES_MAX).collect();
             schedules.retain(|route, _| paths.contains_key(route));
+            prober.grpc_routes().retain(|route, _| paths.contains_key(route));
             for (route, (path, revision)) in paths {
                 let one = schedules.entry(route.clone()).or_default();
                 if (&*one.path, one.revision) != (path, revision) {
@@ -342,6 +357,19 @@ impl Prober {
         }
         let site = Site { host, ports };
         let deadline = Instant::now() + TIMEOUT;
+        let passes_as_grpc = async |is_https| {
+            let passes = self.answers_grpc(route, host, is_https, deadline).await;
+            self.grpc_routes().extend(passes.then(|| (route.to_owned(), is_https)));
+            passes.then_some(Outcome { status: None, failure: None, answer: None })
+        };
+
+        let last_grpc = self.grpc_routes().remove(route);
+        if let Some(is_https) = last_grpc
+            && let Some(passed) = passes_as_grpc(is_https).await
+        {
+            return Ok(passed);
+        }
+
         let mut page = Page { is_https: ports[0].is_none(), target };
         let mut cookies = BTreeMap::new();
         let describe = |page: &Page, outcome: &str| {
@@ -354,8 +382,15 @@ impl Prober {
             let response = self.get(host, &page, &cookies, deadline);
             let response = tokio::time::timeout_at(deadline, response).await;
             let too_slow = |_| Err(format!("gets no response within {} s", TIMEOUT.as_secs()));
-            let (Parts { status, headers, .. }, text) =
+            let (head, text) =
                 response.unwrap_or_else(too_slow).map_err(|reason| describe(&page, &reason))?;
+            if grpc::may_be_needed(&head)
+                && let Some(passed) = passes_as_grpc(page.is_https).await
+            {
+                return Ok(passed);
+            }
+
+            let Parts { status, headers, .. } = head;
             // Some sites redirect to the same page once they have set a cookie.
             let set = headers.get_all(header::SET_COOKIE).iter();
             let pairs =
@@ -391,6 +426,15 @@ impl Prober {
         Ok(Outcome { status: None, failure, answer })
     }
 
+    /// Begins a request that the balancer knows as its own probe.
+    fn request(&self, host: &str) -> http::request::Builder {
+        Request::builder()
+            .header(header::HOST, host)
+            .header(header::USER_AGENT, "synod-probe")
+            .header(header::PROXY_AUTHORIZATION, self.catalog.probe_token(host))
+            .header("x-request-id", &self.catalog.probe_id)
+    }
+
     async fn get(
         &self,
         host: &str,
@@ -398,13 +442,8 @@ impl Prober {
         cookies: &BTreeMap<String, String>,
         deadline: Instant,
     ) -> Result<(Parts, String), String> {
-        let mut request =
-            Request::get(utf8_percent_encode(&page.target, NOT_IN_TARGETS).to_string())
-                .header(header::HOST, host)
-                .header(header::USER_AGENT, "synod-probe")
-                .header(header::ACCEPT, "*/*")
-                .header(header::PROXY_AUTHORIZATION, self.catalog.probe_token(host))
-                .header("x-request-id", &self.catalog.probe_id);
+        let target = utf8_percent_encode(&page.target, NOT_IN_TARGETS).to_string();
+        let mut request = self.request(host).uri(target).header(header::ACCEPT, "*/*");
         if !cookies.is_empty() {
             let pairs =
                 Vec::from_iter(cookies.iter().map(|(name, value)| format!("{name}={value}")));
@@ -412,24 +451,35 @@ impl Prober {
         }
         let request =
             request.body(Body::empty()).map_err(|e| format!("is no valid request: {e}"))?;
-        let listener = self.listeners[usize::from(page.is_https)].ok_or("has no listener")?;
+        let stream = self.connect(host, page.is_https, Version::HTTP_11).await?;
+        exchange(stream, request, deadline).await
+    }
+
+    async fn connect(
+        &self,
+        host: &str,
+        is_https: bool,
+        version: Version,
+    ) -> Result<Stream, String> {
+        let listener = self.listeners[usize::from(is_https)].ok_or("has no listener")?;
         let failed = |e: std::io::Error| format!("gets no connection: {e}");
         let mut stream = TcpStream::connect(listener).await.map_err(failed)?;
         if self.catalog.settings.expects_proxy_header(stream.local_addr().map_err(failed)?.ip()) {
             stream.write_all(b"PROXY UNKNOWN\r\n").await.map_err(failed)?;
         }
-        if !page.is_https {
-            return exchange(Stream::new(stream), request, deadline).await;
+        if !is_https {
+            return Ok(Stream::new(stream));
         }
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|e| format!("is no valid request: {e}"))?;
-        let stream = self.tls.connect(name.clone(), stream).await;
+        let stream =
+            self.tls[usize::from(version == Version::HTTP_2)].connect(name.clone(), stream).await;
         let stream = stream.map_err(|e| format!("gets no certificate: {e}"))?;
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         if host != UNROUTED_HOST {
             check_certificate(leaf.ok_or("gets no certificate")?, &name)?;
         }
-        exchange(Stream::new(stream), request, deadline).await
+        Ok(Stream::new(stream))
     }
 }
 

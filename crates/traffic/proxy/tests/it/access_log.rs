@@ -69,3 +69,15 @@ async fn only_a_redirect_to_the_very_page_counts_as_a_loop() {
         );
     }
 }
+
+#[tokio::test]
+async fn request_that_names_its_service_is_logged_unless_a_route_opts_out() {
+    let web = Web::start_ok("a").await;
+    let (proxy, catalog) = proxy(Settings::default(), vec![web.instance("web")]).await;
+    get(proxy.address(), "localhost", "/web/kept").await;
+    set_routes(&catalog, &[("shop", "web", json!({"no_access_log": true}))]);
+    get(proxy.address(), "localhost", "/web/private").await;
+
+    let log = String::from_utf8(catalog.access_log.records("web").1).unwrap();
+    assert!(log.lines().count() == 1 && log.contains(" path=/web/kept status=200 "), "{log}");
+}

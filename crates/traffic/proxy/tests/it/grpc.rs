@@ -1,6 +1,6 @@
 //! HTTP/2, and gRPC over it.
 
-use crate::backends::{LONG, Web, proxy};
+use crate::backends::{LONG, Web, proxy, set_routes};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::body::{Body, Bytes, Frame, Incoming};
@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::task::{Context, Poll};
-use synod_proxy::Settings;
+use synod_proxy::{Prober, Proxy, Settings};
 use synod_testkit::scaled;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -127,6 +127,29 @@ async fn calls_count_by_their_grpc_status_and_method() {
     ] {
         assert!(series.lines().any(|line| line.ends_with(ending)), "{ending}: {series}");
     }
+}
+
+#[tokio::test]
+async fn probe_passes_a_service_that_speaks_only_grpc_but_no_broken_one() {
+    let (web, calls) = calls().await;
+    let mut broken = Web::start_ok("broken").await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    broken.address = listener.local_addr().unwrap();
+    tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+
+    let instances = vec![web.instance("echo"), broken.instance("web")];
+    let (_, catalog) = proxy(Settings::default(), instances).await;
+    let plain = || serde_json::json!({});
+    set_routes(&catalog, &[("echo", "echo", plain()), ("web", "web", plain())]);
+    let public = Proxy::start_public("127.0.0.1:0", catalog.clone()).await.unwrap();
+
+    let (report, mut reports) = tokio::sync::watch::channel(synod_diagnose::ProbeReport::default());
+    let prober = Prober::new(catalog, public.address(), None).unwrap();
+    tokio::spawn(async move { prober.run(&report).await });
+
+    let ready = tokio::time::timeout(scaled(LONG), reports.wait_for(|report| report.is_ready));
+    assert_eq!(Vec::from_iter(ready.await.unwrap().unwrap().failures.keys()), ["web"]);
+    assert!(calls.load(SeqCst) > 0);
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ pub fn expiry(
     let idle_ms = environment.idle_ms.saturating_add(watched_ms);
     if idle_ms >= lifetime_ms {
         let application = application.to_owned();
-        let intent = Intent::Remove { volumes: true };
+        let intent = Intent::Remove { volumes: true, has_events: false };
         return Some(Expiry::Remove(ReleaseRequest {
             application,
             id,

@@ -105,7 +105,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    pub fn remove(&mut self, deletes_volumes: bool) -> Result<(), JobError> {
+    pub fn remove(&mut self, deletes_volumes: bool, has_events: bool) -> Result<(), JobError> {
         let view = self.cluster.jobs;
         let application = self.archive.application;
         if crate::owner_of_releases(application) == crate::DEFAULT_APPLICATION {
@@ -131,7 +131,7 @@ impl Draft<'_> {
         let directory = secret_file(application, "");
         let has_secrets =
             || matches!((self.versions.read)(directory.trim_end_matches('/')), Ok(Some(_)));
-        if !(is_known || deletes_volumes && has_secrets()) {
+        if !(is_known || has_events || deletes_volumes && has_secrets()) {
             return Err(JobError::Invalid(format!(
                 "application {application:?} not found; see `synod application list`"
             )));
@@ -161,6 +161,7 @@ impl Draft<'_> {
         deletions.extend(volumes.iter().map(|(key, _)| format!("volume {}", volume_label(key))));
         deletions
             .extend(deletes_data.then(|| "its secrets, and its containers' etcd keys".to_owned()));
+        deletions.extend(has_events.then(|| "its team's access to its events".to_owned()));
         deletions.push("its releases, and the certificates of its hosts".into());
         self.cancel_release("because the application was removed");
         self.operate(RunKind::Removal { deletes_data, volumes }, steps.all);

@@ -176,7 +176,7 @@ impl<'a> Draft<'a> {
             Intent::Start(jobs) => return self.start(RunKind::Start, jobs),
             Intent::Restart(jobs) => return self.start(RunKind::Restart, jobs),
             Intent::Stop(jobs) => return self.stop(jobs.as_deref()),
-            Intent::Remove { volumes } => return self.remove(*volumes),
+            Intent::Remove { volumes, has_events } => return self.remove(*volumes, *has_events),
         };
         wanted.map_or(Ok(()), |wanted| self.release(wanted))
     }

@@ -252,7 +252,9 @@ fn neither_another_team_nor_the_next_owner_sees_a_history() {
     assert!(!seen(&world, Visibility::Applications(&is_shop)).is_empty());
     assert!(seen(&world, Visibility::Applications(&|name: &str| name == "sho")).is_empty());
 
-    run(&mut world, "bob", |world| world.submit(Intent::Remove { volumes: true }));
+    run(&mut world, "bob", |world| {
+        world.submit(Intent::Remove { volumes: true, has_events: false })
+    });
     assert!(seen(&world, Visibility::Applications(&is_shop)).is_empty());
 
     let left = seen(&world, Visibility::All);

@@ -10,7 +10,7 @@ use synod_client::Change;
 use synod_kv_coordination::ROUTES;
 use synod_oci::{Mount, MountSource};
 
-const REMOVE: Intent = Intent::Remove { volumes: false };
+const REMOVE: Intent = Intent::Remove { volumes: false, has_events: false };
 
 fn damage_route(world: &mut World, route: &str) {
     world.write(&[], vec![Change::Put(format!("{ROUTES}{route}"), "{".into(), 0)]);

@@ -53,7 +53,8 @@ impl Adoption<'_> {
         }
 
         let application = Application { name, ..self.application };
-        let removal = application.submit(Intent::Remove { volumes: false }, false);
+        let removal =
+            application.submit(Intent::Remove { volumes: false, has_events: false }, false);
         if let Err(reason) = self.runtime.block_on(removal) {
             note(&format!("warning: cannot remove the jobs of {name}: {reason}"));
         }

@@ -97,7 +97,9 @@ impl Senders {
 
         let may_be_short = is_inside || intent == Intent::Read;
         let services = self.0.iter().filter(|(application, service)| {
-            service == name || may_be_short && *service == qualified_name(application, name)
+            // The second form is for a name that would spell another application's service.
+            let full_names = [qualified_name(application, name), format!("{application}/{name}")];
+            service == name || may_be_short && full_names.contains(service)
         });
         let services = services.map(|(application, service)| Source {
             application: application.clone(),
