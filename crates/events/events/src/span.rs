@@ -38,6 +38,12 @@ pub struct Span {
     pub attributes: Vec<String>,
 }
 
+/// Returns the first line of a message. If that only announces the reason, the next two follow.
+fn gist(message: &str) -> Option<String> {
+    let count = if message.lines().next()?.ends_with(':') { 3 } else { 1 };
+    Some(Vec::from_iter(message.lines().take(count).map(str::trim)).join(" "))
+}
+
 impl Event {
     /// Reads the fields of a [`Kind::Span`](crate::Kind::Span).
     pub fn span(&self) -> Span {
@@ -47,7 +53,7 @@ impl Event {
 
         let parts = ["exception.type", "exception.message"].into_iter().filter_map(text);
         let exception = Vec::from_iter(parts).join(": ");
-        let exception = exception.lines().next().or_else(|| text("status_message")?.lines().next());
+        let exception = gist(&exception).or_else(|| gist(text("status_message")?));
 
         let is_attribute = |(name, _): &(&String, &Value)| {
             *name != "ms"
@@ -65,7 +71,7 @@ impl Event {
             kind: owned("span_kind"),
             ms: fields.get("ms").and_then(Value::as_f64).unwrap_or(0.0),
             has_failed: text("status") == Some("error"),
-            exception: exception.map(str::to_owned),
+            exception,
             statement: STATEMENT_FIELDS.into_iter().find_map(text).map(str::to_owned),
             attributes: fields.iter().filter(is_attribute).map(attribute).collect(),
         }

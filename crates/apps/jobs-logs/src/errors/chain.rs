@@ -11,12 +11,15 @@ const RUST_CAUSES: &str = "Caused by:";
 /// How Monolog, which Laravel uses, begins a trace and a cause.
 const MONOLOG_TRACE: &str = "[stacktrace]";
 const MONOLOG_CAUSE: &str = "[previous exception] [object] (";
+/// gRPC prints a status, its details, and then what only its developers need.
+const REASON_LINES_MAX: usize = 2;
 
 /// The causes of one error.
 #[derive(Default, Debug)]
 pub(super) struct Chain {
-    /// It is not masked.
-    pub deepest: Option<String>,
+    deepest: Option<String>,
+    /// The lines after an exception that ends in a colon.
+    reason: Vec<String>,
     /// Whether the error is Ruby's, which prints each cause like an error of its own.
     pub is_ruby: bool,
     /// Whether the error is Monolog's, whose first line alone decides its location, and so its ID.
@@ -25,6 +28,19 @@ pub(super) struct Chain {
 }
 
 impl Chain {
+    /// Returns the deepest cause. It is not masked.
+    pub fn cause(&self) -> Option<String> {
+        self.deepest.clone().or_else(|| (!self.reason.is_empty()).then(|| self.reason.join(", ")))
+    }
+
+    /// Takes a further line of an exception. Its quotes would keep the reason out of the error's ID.
+    pub fn add_reason(&mut self, line: &str) {
+        if self.reason.len() < REASON_LINES_MAX {
+            let value = line.split_once(" = ").map_or(line, |(_, value)| value);
+            self.reason.push(value.trim().trim_matches('"').to_owned());
+        }
+    }
+
     /// Takes the next line of the error with `message`. Returns whether it continues the chain.
     pub fn extend(&mut self, line: &str, message: &str) -> bool {
         let text = line.trim_start();
@@ -36,7 +52,7 @@ impl Chain {
             // Python prints the deepest cause first. A handled `KeyError` is usually a miss in a cache,
             // whose key may be a token.
             if !(line.starts_with("During") && message.starts_with("KeyError")) {
-                self.deepest.get_or_insert_with(|| message.to_owned());
+                self.deepest = self.cause().or_else(|| Some(message.to_owned()));
             }
             return true;
         } else if line == MONOLOG_TRACE || line.starts_with(MONOLOG_CAUSE) {

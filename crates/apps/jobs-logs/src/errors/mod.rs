@@ -207,6 +207,8 @@ enum Expects {
     Exception,
     /// The next line that is not indented is the exception of a Python traceback.
     PythonException,
+    /// A Python exception has ended in a colon, so the indented lines say why.
+    Reason,
     /// The next line is the message of a Rust panic.
     PanicMessage,
     /// The names of Go functions, which are not indented.
@@ -291,14 +293,16 @@ impl OpenError {
         };
         match expects {
             _ if line.is_empty() => {}
-            Expects::Frames if line.starts_with(PYTHON_GROUP) => return false,
+            Expects::Frames | Expects::Reason if line.starts_with(PYTHON_GROUP) => return false,
             Expects::PanicMessage => set(&format!("panic: {line}"), Expects::Frames),
+            Expects::Reason if line.starts_with([' ', '\t']) => self.chain.add_reason(line),
             _ if line.starts_with([' ', '\t']) => match line.trim_start().strip_prefix("| ") {
                 Some(member) if line::exception_type(member).is_some() => {
                     set(member, Expects::Frames)
                 }
                 _ => self.note_frame(line),
             },
+            Expects::PythonException if line.ends_with(':') => set(line, Expects::Reason),
             Expects::PythonException => set(line, Expects::Frames),
             Expects::Exception if line == PYTHON_TRACEBACK => {
                 (self.expects, self.is_partial) = (Expects::PythonException, false);
@@ -333,7 +337,8 @@ impl OpenError {
         let outer_id = group_id(self.error.file(), &message, Reading::Latin);
         // A cause may repeat a statement's values without looking like a database's error.
         let has_values = without_values(&self.error.message) != self.error.message;
-        let cause = self.chain.deepest.as_deref().or(chain::inline_cause(&outer)).map(masked);
+        let cause = self.chain.cause().or(chain::inline_cause(&outer).map(str::to_owned));
+        let cause = cause.as_deref().map(masked);
         let is_told =
             |reading: Reading| cause.as_ref().is_some_and(|cause| reading.tells(&message, cause));
         let is_told_in_latin = is_told(Reading::Latin);

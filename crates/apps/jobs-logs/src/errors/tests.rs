@@ -437,3 +437,30 @@ fn hints_miss_no_line_that_begins_an_error() {
         assert!(!hint::may_begin_error(line), "{line}");
     }
 }
+
+#[test]
+fn exception_of_several_lines_says_why() {
+    let error = |status: &str, details: &str| {
+        let log = format!(
+            "Traceback (most recent call last):\n  File \"/app/shop/pay.py\", line 9, in charge\n\
+             grpc._channel._InactiveRpcError: <_InactiveRpcError of RPC that terminated with:\n\
+             \tstatus = StatusCode.{status}\n\tdetails = \"{details}\"\n\
+             \tdebug_error_string = \"UNKNOWN:Error received from peer\"\n>"
+        );
+        parse(&log).remove(0)
+    };
+    let refused = error("UNAVAILABLE", "failed to connect to all addresses");
+    let large =
+        error("RESOURCE_EXHAUSTED", "Received message larger than max (5000000 vs. 4194304)");
+
+    assert!(
+        refused.message.ends_with("StatusCode.UNAVAILABLE, failed to connect to all addresses")
+    );
+    assert_eq!(refused.location, "shop/pay.py:9");
+    assert_ne!(refused.id(), large.id());
+    assert_eq!(refused.outer_id, large.outer_id);
+    assert_eq!(
+        large.id(),
+        error("RESOURCE_EXHAUSTED", "Received message larger than max (7000000 vs. 4194304)").id()
+    );
+}
