@@ -51,6 +51,7 @@ pub use fastcgi::FASTCGI;
 pub use handshakes::Handshakes;
 pub use http2::HTTP2;
 pub use lexer::Dialect;
+pub use redis_commands::is_blocking_command;
 pub use report::{AttemptKind, Attempts, Hold, HoldKind, StatementCalls};
 pub use sampler::{Exclusions, PERIOD_US, Sampler};
 pub use shape::{SHAPE_BYTES_MAX, STATEMENT_BYTES_MAX, shape};

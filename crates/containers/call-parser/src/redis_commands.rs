@@ -80,6 +80,12 @@ static COMMANDS: LazyLock<Vec<Command>> = LazyLock::new(|| {
     commands
 });
 
+/// Returns whether a text begins with one of Redis's commands that may wait by design.
+pub fn is_blocking_command(text: &str) -> bool {
+    let word = text.split(' ').next().unwrap_or_default();
+    Known::find(word.as_bytes()).is_some_and(|command| command.kind == Kind::Blocks)
+}
+
 /// A known command, with its subcommand once that has arrived.
 #[derive(Clone, Copy)]
 pub(crate) struct Known {

@@ -7,6 +7,7 @@ use crate::wire::{self, KINDS, LEVELS, LogRecord, ResourceRecords, STATUS_CODES,
 use http::StatusCode;
 use std::collections::BTreeMap;
 use synod_base::hex;
+use synod_call_parser::is_blocking_command;
 use synod_events::{Block, Kind, Labels, Row, label};
 use synod_monitor::SpanKind;
 use synod_monitor::otlp::{BodyError, PartialSuccess, Value, attribute_json, attribute_text};
@@ -245,7 +246,7 @@ impl Convertible for Span {
             route: shortened(route, ROUTE_BYTES_MAX).into(),
             peer: peer.unwrap_or_default().into(),
             status: request_status(http_status, self.has_failed()),
-            duration_us,
+            duration_us: if self.waits_by_design() { 0 } else { duration_us },
             weight,
         };
 
@@ -271,6 +272,14 @@ impl Span {
 
     fn has_failed(&self) -> bool {
         name_of(&STATUS_CODES, self.status.code) == "error"
+    }
+
+    /// Returns whether it awaits a message, so that its duration says nothing about its peer.
+    fn waits_by_design(&self) -> bool {
+        let operation =
+            text(&self.attributes, &["messaging.operation.type", "messaging.operation"]);
+        let is_client = self.kind_name() == "client";
+        operation == Some("receive") || is_client && is_blocking_command(&self.name)
     }
 
     fn fields(&self, name: &str, duration_us: u64) -> Fields {
@@ -391,6 +400,26 @@ mod tests {
         ] {
             assert_eq!(fields[name], value, "{name}");
         }
+    }
+
+    #[test]
+    fn waiting_for_a_message_is_stored_but_not_counted() {
+        let span = |name: &str, attribute: Json| {
+            json!({
+                "traceId": "ab".repeat(16), "spanId": "cd".repeat(8), "name": name, "kind": 3,
+                "startTimeUnixNano": NOW_NS, "endTimeUnixNano": NOW_NS + 2_000_000, "attributes": [attribute],
+            })
+        };
+        let spans = json!([
+            span("brpop", pair("db.system", "redis")),
+            span("poll orders", pair("messaging.operation.type", "receive")),
+            span("GET", pair("db.system", "redis")),
+        ]);
+        let converted = try_convert::<Span>(json!([]), spans).unwrap();
+
+        let durations = converted.outlines.iter().map(|outline| outline.duration_us);
+        assert_eq!(Vec::from_iter(durations), [0, 0, 2_000]);
+        assert_eq!(fields_of(&converted)["ms"], 2.0);
     }
 
     #[test]

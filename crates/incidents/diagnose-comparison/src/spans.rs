@@ -3,7 +3,7 @@
 use crate::period::{Period, Tally};
 use crate::work::{Amount, Field, Role, Values, values};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_call_parser::{Dialect, shape};
+use synod_call_parser::{Dialect, is_blocking_command, shape};
 use synod_events::{Event, Span, label};
 use synod_jobs_logs::template_of;
 
@@ -11,6 +11,7 @@ use synod_jobs_logs::template_of;
 const DEPTH_MAX: usize = 32;
 /// The attributes that name a peer whose spans are unknown, as the call graph has it.
 const PEER_NAMES: [&str; 4] = ["service.peer.name", "peer.service", "db.system.name", "db.system"];
+const MESSAGING_OPERATIONS: [&str; 2] = ["messaging.operation.type", "messaging.operation"];
 const DEFAULT_APPLICATION: &str = "default";
 
 /// A span with its event.
@@ -50,8 +51,15 @@ impl Traced<'_> {
         text.map(|text| shape(text.as_bytes(), dialect, false).to_string()).unwrap_or_default()
     }
 
+    /// Returns its duration, unless it awaits a message by design.
+    fn seconds(&self) -> f64 {
+        let operation = MESSAGING_OPERATIONS.into_iter().find_map(|name| self.attribute(name));
+        let is_blocking = self.span.kind == "client" && is_blocking_command(&self.event.line);
+        if is_blocking || operation == Some("receive") { 0.0 } else { self.span.ms / 1e3 }
+    }
+
     fn amount(&self) -> Amount {
-        Amount::new(self.event.weight, self.span.ms / 1e3, self.span.has_failed)
+        Amount::new(self.event.weight, self.seconds(), self.span.has_failed)
     }
 }
 
@@ -98,10 +106,10 @@ impl<'a> Traces<'a> {
         // A consumer runs after its producer has ended.
         let children =
             || self.children(traced).iter().filter(|child| child.span.kind != "consumer");
-        let own_ms = traced.span.ms - children().map(|child| child.span.ms).sum::<f64>();
+        let seconds = traced.seconds() - children().map(|child| child.span.ms / 1e3).sum::<f64>();
         let is_first = traced.span.has_failed && !children().any(|child| child.span.has_failed);
 
-        Amount::new(traced.event.weight, own_ms.max(0.0) / 1e3, is_first)
+        Amount::new(traced.event.weight, seconds.max(0.0), is_first)
     }
 }
 
