@@ -96,5 +96,7 @@ pub use shutdown::stop_unsupervised;
 pub use synod_jobs_containers::{exec_in_rootfs, run_checker};
 pub use synod_jobs_router::run_holder as keep_network;
 pub use synod_jobs_sampler::run_sampler;
-pub use task_usage::{QueueSample, SamplerStats, TaskResources, TaskSample, TaskStatements, TaskUsage};
+pub use task_usage::{
+    QueueSample, SamplerStats, TaskResources, TaskSample, TaskStatements, TaskUsage,
+};
 pub use telemetry::CONTAINER_PREFIX;

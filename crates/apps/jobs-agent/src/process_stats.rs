@@ -29,6 +29,9 @@ pub(crate) struct Reading {
     pub most_open_files: (u64, i32),
     /// That process's limit on them.
     pub open_files_limit: Option<u64>,
+    /// Its threads and unreaped processes, and its cgroup's limit on them.
+    pub pids_used: u64,
+    pub pids_limit: Option<u64>,
     pub oom_kills: u64,
     /// Time for which the CPU limit has held the task back.
     pub throttled_us: u64,
@@ -123,8 +126,8 @@ impl Reading {
         reading
     }
 
-    /// Measures a task's cgroup. With v1, `dirs` are in the hierarchies of the memory and the CPU
-    /// controller.
+    /// Measures a task's cgroup. With v1, `dirs` are in the hierarchies of the controllers of memory,
+    /// the CPU and processes.
     pub fn from_cgroup(shim_pid: i32, enforcement: Enforcement, dirs: &[PathBuf]) -> Reading {
         let Some(dir) = dirs.first() else { return Reading::default() };
         let file = |name: &str| read(dir.join(name)).unwrap_or_default();
@@ -136,6 +139,9 @@ impl Reading {
             _ => ("memory.usage_in_bytes", "total_inactive_file", "memory.oom_control"),
         };
         reading.oom_kills = number_after(&file(events), "oom_kill").unwrap_or(0);
+        let number = |name: &str| read(dirs.last()?.join(name))?.trim().parse().ok();
+        reading.pids_used = number("pids.current").unwrap_or(0);
+        reading.pids_limit = number("pids.max");
         let cpu = read(dirs.get(1).unwrap_or(dir).join("cpu.stat")).unwrap_or_default();
         let throttled_ns = number_after(&cpu, "throttled_time").unwrap_or(0);
         reading.throttled_us = number_after(&cpu, "throttled_usec").unwrap_or(throttled_ns / 1_000);

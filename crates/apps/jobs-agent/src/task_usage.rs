@@ -101,6 +101,9 @@ pub struct TaskResources {
     /// The most file descriptors of one process, and that process's limit, or 0 if it is unknown.
     pub process_open_files: u64,
     pub process_open_files_limit: u64,
+    /// Its threads and unreaped processes, and the limit on them, or 0 without a cgroup.
+    pub pids: u64,
+    pub pids_limit: u64,
 }
 
 /// Monotonic counters built from readings. A raw reading can decrease when a thread or process
@@ -133,6 +136,8 @@ impl Totals {
             unreclaimable_bytes: self.last.memory_bytes.saturating_sub(self.last.cache_bytes),
             process_open_files: self.last.most_open_files.0,
             process_open_files_limit: self.last.open_files_limit.unwrap_or(0),
+            pids: self.last.pids_used,
+            pids_limit: self.last.pids_limit.unwrap_or(0),
         }
     }
 }

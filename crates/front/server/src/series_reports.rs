@@ -117,11 +117,13 @@ const TASK_METRICS: &[Family] = &[
         "The most file descriptors of one of a task's processes.",
     ),
     gauge("synod_task_process_open_files_limit", "File descriptors that this process may have."),
+    gauge("synod_task_pids", "Threads and unreaped processes of a task."),
+    gauge("synod_task_pids_limit", "Threads and processes that a task may have."),
     counter(RESTARTS, "Unexpected exits of an instance on this node."),
     gauge(EXIT_CODE, "Exit code of the last unexpected exit, or 128 plus its signal."),
 ];
 
-fn resource_values(used: &TaskResources) -> [f64; 11] {
+fn resource_values(used: &TaskResources) -> [f64; 13] {
     [
         used.cpu_seconds,
         used.cpu_waiting_seconds,
@@ -134,6 +136,8 @@ fn resource_values(used: &TaskResources) -> [f64; 11] {
         used.unreclaimable_bytes as f64,
         used.process_open_files as f64,
         used.process_open_files_limit as f64,
+        used.pids as f64,
+        used.pids_limit as f64,
     ]
 }
 
@@ -593,6 +597,8 @@ mod tests {
             unreclaimable_bytes: 2,
             process_open_files: 4,
             process_open_files_limit: 9,
+            pids: 7,
+            pids_limit: 8,
         };
         let sample = |instance: &str, restarts: u64, resources| TaskSample {
             job: "web".into(),
@@ -618,6 +624,8 @@ mod tests {
             r#"synod_task_memory_unreclaimable_bytes{service="web",task="0@a"} 2"#,
             r#"synod_task_process_open_files{service="web",task="0@a"} 4"#,
             r#"synod_task_process_open_files_limit{service="web",task="0@a"} 9"#,
+            r#"synod_task_pids{service="web",task="0@a"} 7"#,
+            r#"synod_task_pids_limit{service="web",task="0@a"} 8"#,
             r#"synod_task_restarts_total{service="web",task="0@a"} 0"#,
             r#"synod_task_restarts_total{service="web",task="1@\""} 2"#,
             r#"synod_task_last_exit_code{service="web",task="1@\""} 137"#,

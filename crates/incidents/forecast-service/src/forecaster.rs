@@ -159,7 +159,9 @@ impl Forecaster {
             let Some((_, used)) = history.latest() else { continue };
             let Some((limit, is_machine_limit)) = limits.of(subject, used) else { continue };
             let old = earlier.remove(subject);
-            if old.is_none() && self.is_catching_up() {
+            if old.is_none()
+                && (self.is_catching_up() || subject.resource.may_be_warming(used, limit))
+            {
                 continue;
             }
 

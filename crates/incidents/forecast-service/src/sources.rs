@@ -11,7 +11,11 @@ use synod_promql::{Labels, Matcher, NAME, Series, SeriesSource};
 type Samples<'a> = dyn Iterator<Item = (u64, f64)> + 'a;
 
 pub(crate) const MEMORY: &str = "synod_task_memory_unreclaimable_bytes";
-const OPEN_FILES: &str = "synod_task_process_open_files";
+/// The resources of a run, with the metrics of their use. A metric's limit has its name and `_limit`.
+const COUNTED: [(Resource, &str); 2] = [
+    (Resource::OpenFiles, "synod_task_process_open_files"),
+    (Resource::Processes, "synod_task_pids"),
+];
 const CONNECTIONS: &str = "synod_task_connections";
 const VOLUME: &str = "synod_volume_bytes";
 /// The free and the total bytes of a disk, as workers and as members report them.
@@ -73,8 +77,8 @@ pub(crate) fn parse_instance(name: &str) -> Option<(u32, &str)> {
 /// The jobs and the limits at one time.
 pub(crate) struct Limits<'a> {
     jobs: &'a JobSnapshot,
-    /// By service and instance.
-    open_files: BTreeMap<(String, String), f64>,
+    /// By resource, service and instance.
+    counted: BTreeMap<(Resource, String, String), f64>,
     /// By machine.
     available_memory: BTreeMap<String, f64>,
     /// By kind and machine: the metric of its free bytes, and its size.
@@ -98,10 +102,14 @@ impl<'a> Limits<'a> {
             Ok(all.iter().filter_map(last).filter(|(_, value)| *value > 0.0).collect())
         };
 
-        let open_files =
-            latest("synod_task_process_open_files_limit")?.into_iter().map(|(labels, limit)| {
-                ((labels.get("service").to_owned(), labels.get("task").to_owned()), limit)
-            });
+        let mut counted = BTreeMap::new();
+        for (resource, metric) in COUNTED {
+            for (labels, limit) in latest(&format!("{metric}_limit"))? {
+                let [service, task] = ["service", "task"].map(|name| labels.get(name).to_owned());
+                counted.insert((resource, service, task), limit);
+            }
+        }
+
         let available = latest("synod_worker_memory_available_bytes")?.into_iter();
         let available = available.map(|(labels, bytes)| (labels.get("node").to_owned(), bytes));
 
@@ -128,7 +136,7 @@ impl<'a> Limits<'a> {
 
         Ok(Limits {
             jobs,
-            open_files: open_files.collect(),
+            counted,
             available_memory: available.collect(),
             disks,
             volumes: volumes.collect(),
@@ -158,7 +166,7 @@ impl<'a> Limits<'a> {
         match resource {
             Resource::Disk | Resource::VolumeDisk => false,
             _ if self.jobs.is_frozen(service) => false,
-            Resource::Memory | Resource::OpenFiles => {
+            _ if resource.is_of_run() => {
                 self.run(service, name).is_none_or(|(token, _)| token != *run)
             }
             _ => self.service(service).is_none(),
@@ -180,7 +188,9 @@ impl<'a> Limits<'a> {
                 let of_machine = available.map_or(own, |available| used + available);
                 return Some((Some(own.min(of_machine)), of_machine < own));
             }
-            Resource::OpenFiles => *self.open_files.get(&(service.clone(), name.clone()))?,
+            Resource::OpenFiles | Resource::Processes => {
+                *self.counted.get(&(*resource, service.clone(), name.clone()))?
+            }
             // More connections than the assumed limit show that the server has another.
             Resource::Connections => {
                 *self.connections.get(service.as_str()).filter(|limit| used <= 1.1 * **limit)?
@@ -200,7 +210,7 @@ impl<'a> Limits<'a> {
     ) -> Result<(), String> {
         let select = |metric| select(source, metric, from_ms, to_ms);
 
-        for (resource, metric) in [(Resource::Memory, MEMORY), (Resource::OpenFiles, OPEN_FILES)] {
+        for (resource, metric) in [(Resource::Memory, MEMORY)].into_iter().chain(COUNTED) {
             for series in select(metric)? {
                 let [service, task] = ["service", "task"].map(|label| series.labels.get(label));
                 let Some((run, since_ms)) = self.run(service, task) else { continue };

@@ -9,6 +9,9 @@ use synod_formats::{format_age, format_bytes};
 /// The key that holds the list of all forecasts. No client can write there.
 pub const KEY: &str = "synod/keyring/forecast/current";
 
+/// A JVM's young generation takes up to 60 % of a heap, which is usually at most 75 % of the limit.
+const WARM_SHARE: f64 = 2.0 / 3.0;
+
 /// Something that can run out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -18,6 +21,8 @@ pub enum Resource {
     Memory,
     /// The file descriptors of an instance's process.
     OpenFiles,
+    /// The threads and unreaped processes of an instance.
+    Processes,
     /// The connections to a database.
     Connections,
     /// A volume with a size limit, bytes.
@@ -26,7 +31,7 @@ pub enum Resource {
     Disk,
     /// A separate disk that holds a machine's volumes, bytes.
     VolumeDisk,
-    /// The items in a Redis queue, which has no limit.
+    /// The items in a Redis list, or the lag of a stream, which has no limit.
     Queue,
 }
 
@@ -35,6 +40,7 @@ impl Resource {
         match self {
             Resource::Memory => "memory",
             Resource::OpenFiles => "open_files",
+            Resource::Processes => "processes",
             Resource::Connections => "connections",
             Resource::Volume => "volume",
             Resource::Disk => "disk",
@@ -45,7 +51,13 @@ impl Resource {
 
     /// Returns whether each run of an instance starts afresh.
     pub fn is_of_run(self) -> bool {
-        matches!(self, Resource::Memory | Resource::OpenFiles)
+        matches!(self, Resource::Memory | Resource::OpenFiles | Resource::Processes)
+    }
+
+    /// Returns whether its growth may be a runtime's that touches its heap for the first time. That is
+    /// as steady as a leak, but ends well below the limit.
+    pub fn may_be_warming(self, used: f64, limit: Option<f64>) -> bool {
+        self == Resource::Memory && limit.is_some_and(|limit| used < WARM_SHARE * limit)
     }
 
     /// Returns whether it belongs to a machine, and to no service.
@@ -57,7 +69,9 @@ impl Resource {
         const MIB: f64 = (1 << 20) as f64;
 
         match self {
-            Resource::OpenFiles | Resource::Connections | Resource::Queue => format!("{amount:.0}"),
+            Resource::OpenFiles | Resource::Processes | Resource::Connections | Resource::Queue => {
+                format!("{amount:.0}")
+            }
             _ => {
                 // A fraction of a MiB would claim more than a trend knows.
                 let unit = if amount >= MIB { MIB } else { 1024.0 };
@@ -132,6 +146,7 @@ impl Forecast {
             }
             Resource::Memory => (service.clone(), "reach its memory limit"),
             Resource::OpenFiles => (service.clone(), "reach its limit on open files"),
+            Resource::Processes => (service.clone(), "reach its limit on processes and threads"),
             Resource::Connections => (service.clone(), "reach its limit on connections"),
             Resource::Volume => (format!("the volume {name}"), "reach its size limit"),
             Resource::Disk => (format!("the disk of {name}"), "be full"),
@@ -198,6 +213,9 @@ impl Forecast {
             ),
             Resource::OpenFiles => format!(
                 "if it leaks files or sockets, {restart} buys time. Otherwise raise `ulimits.nofile`"
+            ),
+            Resource::Processes => format!(
+                "if it leaves zombies, set `init: true`. If it leaks threads, {restart} buys time. Otherwise raise `pids_limit`"
             ),
             Resource::Connections => {
                 "`synod top` on each caller shows who holds them. Restart that one, or limit its pool".into()

@@ -159,3 +159,10 @@ fn summary_says_when_what_and_since_which_release() {
     leak.used = 399.0 * MIB;
     assert_eq!(leak.title(0), "The disk of n1 is about to be full");
 }
+
+#[test]
+fn slow_growth_near_the_limit_is_announced_after_a_quick_start() {
+    let heap = |ms| (95.0 * share(ms, MINUTE_MS)).min(95.0) + 5.0 * share(ms, 2 * HOUR_MS);
+    let (announced_ms, _) = first(&replay(LIMIT, 4_000, HOUR_MS, heap)).expect("it is announced");
+    assert!(announced_ms < 15 * MINUTE_MS, "{announced_ms}");
+}

@@ -30,6 +30,8 @@ const HORIZON_MS_MAX: u64 = 2 * DAY_MS;
 const DAILY_HORIZON_MS: u64 = 14 * DAY_MS;
 /// The share of its limit from which a resource is full.
 const FULL_SHARE: f64 = 0.95;
+/// The share of the room that is left by which a full resource must rise within a window.
+const FULL_RISE_SHARE: f64 = 0.05;
 /// Without a limit: the least rise, and the shortest period. A burst of work is no backlog.
 const BACKLOG_MIN: f64 = 100.0;
 const BACKLOG_PERIOD_MS_MIN: u64 = MINUTE_MS;
@@ -105,7 +107,8 @@ fn trend_at(history: &History, scale: usize, limit: Option<f64>, now_ms: u64) ->
             };
             // The peaks ride on the minima, and reach the limit first.
             let peak = history.peak(since_ms.max(now_ms.saturating_sub(DAY_MS))..now_ms);
-            peak.unwrap_or(floor).max(floor) + per_second * horizon_ms as f64 / 1e3 >= limit
+            let reach = peak.unwrap_or(floor).max(floor) + per_second * horizon_ms as f64 / 1e3;
+            reach >= limit || is_full(floor, limit) && rise >= FULL_RISE_SHARE * (limit - floor)
         }
         None => period_ms >= BACKLOG_PERIOD_MS_MIN && rise >= BACKLOG_MIN.max(minima[0]),
     };

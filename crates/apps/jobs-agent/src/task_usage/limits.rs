@@ -43,11 +43,8 @@ impl LimitTracker {
         let setting =
             |name: &str| cgroup.iter().rev().find_map(|dir| first_number(&read(dir.join(name))));
         let mut found = Vec::from_iter(open_files(reading));
-        if let Some(limit) = setting("pids.max")
-            && let Some(used) = setting("pids.current")
-            && is_reached(used, limit)
-        {
-            found.push(ReachedLimit::Processes { used, limit });
+        if let Some(limit) = reading.pids_limit.filter(|max| is_reached(reading.pids_used, *max)) {
+            found.push(ReachedLimit::Processes { used: reading.pids_used, limit });
         }
         if is_reached(reading.memory_bytes, memory) {
             found.push(ReachedLimit::Memory { used: reading.memory_bytes, limit: memory });
@@ -94,12 +91,16 @@ mod tests {
     fn limits_of_a_cgroup_are_reported_once_and_for_a_while() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
-        write("pids.max", "20\n");
         write("cpu.max", "50000 100000\n");
         let mut tracker = LimitTracker::default();
         let mut observe = |now_ms: u64, used: u64, throttled_periods: u64| {
-            write("pids.current", &used.to_string());
-            let reading = Reading { throttled_periods, memory_bytes: used, ..Reading::default() };
+            let reading = Reading {
+                throttled_periods,
+                memory_bytes: used,
+                pids_used: used,
+                pids_limit: Some(20),
+                ..Reading::default()
+            };
             tracker.observe(&reading, &[dir.path().into()], 21, now_ms);
             tracker.reached()
         };

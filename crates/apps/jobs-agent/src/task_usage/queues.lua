@@ -1,10 +1,33 @@
--- Takes pairs of a database and a list, and returns the items of each, or -1. It only reads.
+-- Takes pairs of a database and a key, and returns the waiting items of each, or -1. For the key `*CURSOR`,
+-- it returns the next cursor and the streams that one step of a scan has found. It only reads.
+local function lag(key)
+  local most = -1
+  for _, group in ipairs(redis.pcall("XINFO", "GROUPS", key)) do
+    for index = 1, #group, 2 do
+      if group[index] == "lag" and group[index + 1] then most = math.max(most, group[index + 1]) end
+    end
+  end
+  return most
+end
+
+local function streams(cursor)
+  local step, words = redis.pcall("SCAN", cursor, "COUNT", 500, "TYPE", "stream"), {}
+  for _, key in ipairs(step[2] or {}) do
+    if #key <= 100 and #words < 32 and key:find("^[%w_:.-]+$") then words[#words + 1] = key end
+  end
+  return (step[1] or "0") .. " " .. table.concat(words, " ")
+end
+
 local found = {}
 for at = 1, #ARGV, 2 do
   local key, items = ARGV[at + 1], -1
   local selected = ARGV[at] == "0" and at == 1 or redis.pcall("SELECT", ARGV[at]).ok
   local length = selected and redis.pcall("LLEN", key)
-  if type(length) == "number" then
+  if selected and key:sub(1, 1) == "*" then
+    items = streams(key:sub(2))
+  elseif selected and type(length) ~= "number" then
+    items = lag(key)
+  elseif type(length) == "number" then
     items = length
     -- Celery has a further list for each priority.
     for _, priority in ipairs({ 3, 6, 9 }) do

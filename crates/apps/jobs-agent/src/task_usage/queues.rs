@@ -1,4 +1,5 @@
-//! Measures the queues in Redis: those by which a service scales, and the default ones of common libraries.
+//! Measures the queues in Redis: those by which a service scales, the default ones of common libraries,
+//! and the streams that have groups of consumers.
 
 use super::TaskUsage;
 use super::surveys::{CLIENT_BYTES, lock, may_survey, run_script};
@@ -22,11 +23,11 @@ const IDLE_INTERVAL_MS: u64 = 19_000;
 const FAILURE_PAUSE_MS: u64 = 600_000;
 /// An older measurement is not reported, so that it lets no service scale down.
 const FRESH_MS: u64 = 30_000;
-/// Maximum scripts that a node runs at once, and maximum named queues of one Redis.
+/// Maximum scripts that a node runs at once, and maximum named queues and streams of one Redis.
 const CONCURRENT_MAX: usize = 4;
 const NAMED_MAX: usize = 32;
 
-/// The number of a database, and the key of a list.
+/// The number of a database, and the key of a list or a stream.
 type QueueName = (u32, String);
 
 /// The items of a queue, including those that Celery's workers have prefetched.
@@ -53,6 +54,9 @@ struct State {
     has_failed: bool,
     /// The queues that are named, or have had items.
     items: BTreeMap<QueueName, u64>,
+    /// How far the search for streams has come in each database, and those that its last step has found.
+    cursors: [u64; DEFAULT_DATABASES as usize],
+    streams: Vec<QueueName>,
 }
 
 impl Broker {
@@ -78,13 +82,22 @@ impl Broker {
 
     async fn measure(&self, named: Vec<QueueName>) {
         let mut queues = named.clone();
-        for database in (0..DEFAULT_DATABASES).filter(|_| may_survey(&self.job)) {
-            queues.extend(DEFAULT_QUEUES.map(|name| (database, name.to_owned())));
+        let mut scans = Vec::new();
+        if may_survey(&self.job) {
+            let mut state = lock(&self.state);
+            for (database, cursor) in (0..).zip(state.cursors) {
+                queues.extend(DEFAULT_QUEUES.map(|name| (database, name.to_owned())));
+                scans.push((database, format!("*{cursor}")));
+            }
+
+            let streams = std::mem::take(&mut state.streams);
+            queues.extend(state.items.keys().cloned().chain(streams).take(2 * NAMED_MAX));
         }
         queues.sort();
         queues.dedup();
 
-        let arguments = queues.iter().map(|(database, name)| format!("{database} '{name}'"));
+        let arguments =
+            queues.iter().chain(&scans).map(|(database, name)| format!("{database} '{name}'"));
         let arguments = Vec::from_iter(arguments).join(" ");
         let main = format!("cli EVAL '{}' 0 {arguments} </dev/null", include_str!("queues.lua"));
         let script = script_for(Database::Redis, &self.job, &main);
@@ -95,7 +108,8 @@ impl Broker {
 
         // The client prints a server's error as text, and exits with 0.
         let output = String::from_utf8_lossy(&lock(&output)).into_owned();
-        let numbers: Vec<i64> = output.lines().map_while(|line| line.trim().parse().ok()).collect();
+        let numbers: Vec<i64> =
+            output.lines().take(queues.len()).map_while(|line| line.trim().parse().ok()).collect();
 
         let mut state = lock(&self.state);
         let known = std::mem::take(&mut state.items);
@@ -106,6 +120,19 @@ impl Broker {
             state.has_failed = known.is_empty();
             tracing::debug!(job = self.job.name, "cannot measure the queues of a Redis");
             return;
+        }
+
+        for ((database, _), line) in scans.into_iter().zip(output.lines().skip(queues.len())) {
+            let mut words = line.split_whitespace();
+            state.cursors[database as usize] =
+                words.next().and_then(|word| word.parse().ok()).unwrap_or(0);
+
+            // Their names become words of the next script.
+            let service = &self.job.name;
+            let queue =
+                |name: &str| RedisQueue { service: service.clone(), database, name: name.into() };
+            let valid = words.map(queue).filter(|queue| queue.validate().is_ok());
+            state.streams.extend(valid.take(NAMED_MAX).map(|queue| (database, queue.name)));
         }
 
         for (queue, number) in queues.into_iter().zip(numbers) {

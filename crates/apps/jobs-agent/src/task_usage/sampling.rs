@@ -176,7 +176,10 @@ impl Supervisor {
         harmful.retain(|run| runs.contains_key(run));
 
         let subject = |run: &Arc<SampledRun>| Subject {
-            has_incident: run.labels.get(label::APPLICATION).is_some_and(|name| troubled.contains(name)),
+            has_incident: run
+                .labels
+                .get(label::APPLICATION)
+                .is_some_and(|name| troubled.contains(name)),
             skips_runtimes: harmful.contains(&run.subject.run),
             ..run.subject.clone()
         };
@@ -219,7 +222,8 @@ impl Supervisor {
         let input = child.stdin.take().expect("it is piped");
         let output = child.stdout.take().expect("it is piped");
 
-        tokio::try_join!(self.write_orders(usage, input), self.read_reports(usage, output)).map(drop)
+        tokio::try_join!(self.write_orders(usage, input), self.read_reports(usage, output))
+            .map(drop)
     }
 
     async fn keep_sampling(&self, usage: &TaskUsage) {
