@@ -128,6 +128,9 @@ pub struct Signature {
     pub error: String,
     /// The service or `HOST:PORT` at which it most likely began.
     pub origin: String,
+    /// The label of its cause.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cause: String,
 }
 
 impl Signature {
@@ -252,6 +255,7 @@ impl ServiceVerdict {
             page: page.map(|fact| fact.quote.clone()).unwrap_or_default(),
             error: self.errors.first().map(|error| error.id.clone()).unwrap_or_default(),
             origin: self.origin.clone(),
+            cause: self.cause().map(|cause| cause.label).unwrap_or_default(),
         }
     }
 

@@ -83,13 +83,13 @@ fn is_subject(incident: &Incident, service: &str) -> bool {
 
 /// Returns the part of an incident's signature that tells one service's faults apart.
 fn signature(incident: &Incident, service: &str) -> Signature {
-    let synod_diagnose::Signature { page, error, origin } = &incident.context.signature;
+    let synod_diagnose::Signature { page, error, origin, cause } = &incident.context.signature;
 
     if !incident.context.lost_machine.is_empty() {
         // All its victims fail in many ways, which say nothing new.
         Signature::default()
     } else if is_subject(incident, service) {
-        Signature::new(page, error, origin)
+        Signature::new(page, error, origin).with_cause(cause)
     } else {
         Signature::new("", "", origin)
     }

@@ -12,6 +12,7 @@
 
 use crate::incident::RESOLVE_AFTER_MS;
 use crate::ledger::Reported;
+use crate::signature::NEWS_AFTER_MS;
 use crate::story::Story;
 use crate::{Ending, Endings, Failure, Finding, Ledger, Message, MessageKind, Notes, Presence};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,8 +27,6 @@ const RETRY_AFTER_MAX_MS: u64 = 3_600_000;
 /// Maximum queued messages, and maximum open findings. Other findings wait for room.
 const QUEUE_MAX: usize = 200;
 const OPEN_MAX: usize = 500;
-/// How long a harm must differ from its messages, or outlast an operation, for that to be news.
-const NEWS_AFTER_MS: u64 = 60_000;
 const ENDED: &str = "This is over. The message could not be delivered earlier.";
 const OUTLASTED: &str =
     "Waiting has not helped. `synod backup operations` shows what became of the move or restore.";

@@ -3,27 +3,49 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The page, the error and the origin of a fault, as far as they are known. They are hashed, because
-/// a page's path may hold a secret.
+/// How long a harm must differ from its messages, or outlast an operation, for that to be news.
+pub(crate) const NEWS_AFTER_MS: u64 = 60_000;
+
+/// The page, the error, the origin and the cause of a fault, as far as they are known. They are hashed,
+/// because a page's path may hold a secret.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub struct Signature {
     page: Option<u32>,
     error: Option<u32>,
     origin: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<u32>,
     /// An intervention that the fault has outlasted.
     #[serde(skip_serializing_if = "Option::is_none")]
     intervention: Option<u32>,
 }
 
+fn hash(text: &str) -> Option<u32> {
+    (!text.is_empty()).then(|| synod_base::hash64(&[text.as_bytes()]) as u32)
+}
+
 impl Signature {
     /// An empty string stands for a part that is not known.
     pub fn new(page: &str, error: &str, origin: &str) -> Signature {
-        let hash = |text: &str| {
-            let hash = synod_base::hash64(&[text.as_bytes()]) as u32;
-            (!text.is_empty()).then_some(hash)
-        };
-        Signature { page: hash(page), error: hash(error), origin: hash(origin), intervention: None }
+        Signature {
+            page: hash(page),
+            error: hash(error),
+            origin: hash(origin),
+            ..Signature::default()
+        }
+    }
+
+    /// Adds the sort of its cause, such as `a release`.
+    pub fn with_cause(self, cause: &str) -> Signature {
+        Signature { cause: hash(cause), ..self }
+    }
+
+    /// Returns whether `later` would be news to a receiver that has heard only of this one.
+    pub(crate) fn is_outdated_by(self, later: Signature) -> bool {
+        let mut known = KnownSignatures::of(self);
+        known.locate(later);
+        known.news(later).is_some()
     }
 
     /// Returns the signature of the same fault, once the intervention at `at_ms` has not ended it.
@@ -44,6 +66,7 @@ pub(crate) struct KnownSignatures {
     pages: BTreeSet<u32>,
     errors: BTreeSet<u32>,
     origins: BTreeSet<u32>,
+    causes: BTreeSet<u32>,
     interventions: BTreeSet<u32>,
 }
 
@@ -53,6 +76,7 @@ impl KnownSignatures {
             pages: signature.page.into_iter().collect(),
             errors: signature.error.into_iter().collect(),
             origins: signature.origin.into_iter().collect(),
+            causes: signature.cause.into_iter().collect(),
             interventions: signature.intervention.into_iter().collect(),
         }
     }
@@ -61,16 +85,20 @@ impl KnownSignatures {
         self.pages.extend(&other.pages);
         self.errors.extend(&other.errors);
         self.origins.extend(&other.origins);
+        self.causes.extend(&other.causes);
         self.interventions.extend(&other.interventions);
     }
 
-    /// Takes in the first page and the first origin, which only locate the fault that was reported.
+    /// Takes in the first page, origin and cause, which only locate the fault that was reported.
     pub fn locate(&mut self, signature: Signature) {
         if self.pages.is_empty() {
             self.pages.extend(signature.page);
         }
         if self.origins.is_empty() {
             self.origins.extend(signature.origin);
+        }
+        if self.causes.is_empty() {
+            self.causes.extend(signature.cause);
         }
     }
 
@@ -86,6 +114,8 @@ impl KnownSignatures {
             Some("It now fails in another way.")
         } else if lacks(&self.origins, signature.origin) {
             Some("It now seems to begin elsewhere.")
+        } else if lacks(&self.causes, signature.cause) {
+            Some("It now seems to have another cause.")
         } else if lacks(&self.interventions, signature.intervention) {
             Some("The last change has not helped.")
         } else {

@@ -46,7 +46,8 @@ pub struct IncidentRecord {
     pub quiet_since_ms: Option<u64>,
     /// `None` while it is open, and if the record does not say.
     pub ending: Option<Ending>,
-    /// Its worst state before anyone intervened, with the latest guess at the origin until then.
+    /// Its worst state before anyone intervened, with the explanation that receivers have last heard, and
+    /// the latest guess at the origin until then.
     pub worst: Finding,
     /// The same, as its application's team may see it.
     pub team_view: Option<Finding>,

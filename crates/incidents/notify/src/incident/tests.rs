@@ -305,3 +305,25 @@ fn only_harm_that_precedes_or_outlasts_an_outage_has_criteria() {
         assert_eq!(leader.tracker.unsaved()[0].criteria.contains_key("a-web"), has_criteria);
     }
 }
+
+#[test]
+fn record_has_the_cause_that_the_chat_had() {
+    let caused = |cause: &str, weight| {
+        let mut symptom = Symptom { weight, ..symptom("a-web", "a-web") };
+        symptom.finding.title = cause.into();
+        symptom.finding.signature = crate::Signature::new("", "", "a-web").with_cause(cause);
+        [symptom]
+    };
+    let mut leader = Leader::new();
+    let mut told = String::new();
+
+    for (seconds, cause, weight, expected) in [
+        (1..100, "a hang", 5, "a hang"),
+        (100..130, "a release", 9, "a hang"),
+        (130..300, "a lock", 1, "a lock"),
+    ] {
+        told = leader.run(seconds, &caused(cause, weight)).pop().unwrap_or(told);
+        assert!(told.ends_with(expected), "{told}");
+        assert_eq!(leader.tracker.unsaved()[0].worst.title, expected);
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::record::Criteria;
 use super::{Ending, Endings, IncidentRecord};
+use crate::signature::NEWS_AFTER_MS;
 use crate::{Finding, Presence, Signature};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
@@ -92,9 +93,20 @@ impl Symptom {
 }
 
 impl IncidentRecord {
-    fn revise_cause(&mut self, Symptom { finding, team_view, weight, .. }: &Symptom) {
+    /// Returns whether a symptom gives the same sort of harm another explanation.
+    fn is_outdated_by(&self, Symptom { finding, is_fading, .. }: &Symptom) -> bool {
+        let are_explained = !self.worst.lacks_cause && !finding.lacks_cause;
+        let is_alike = are_explained && !is_fading && self.worst.cause == finding.cause;
+        is_alike && self.worst.signature.is_outdated_by(finding.signature)
+    }
+
+    /// `news_ms` is the time for which the record has been outdated. Receivers hear of another explanation
+    /// only once that has lasted, so the record waits as long.
+    fn revise_cause(&mut self, symptom: &Symptom, news_ms: Option<u64>) {
+        let Symptom { finding, team_view, weight, .. } = symptom;
         let is_worse = (!finding.lacks_cause, *weight) > (!self.worst.lacks_cause, self.weight);
-        if is_worse || finding.application != self.worst.application {
+        let is_replaced = news_ms.map_or(is_worse, |ms| ms >= NEWS_AFTER_MS);
+        if is_replaced || finding.application != self.worst.application {
             self.worst = finding.bounded();
             self.team_view = team_view.as_ref().map(Finding::bounded);
             self.weight = *weight;
@@ -173,6 +185,8 @@ struct Tracked {
     age_ms: u64,
     /// The age from which revised evidence is written.
     revision_due_ms: u64,
+    /// The age since which its symptoms have had another explanation than its record.
+    outdated_ms: Option<u64>,
 }
 
 impl Tracked {
@@ -187,6 +201,7 @@ impl Tracked {
             ending,
             age_ms: 0,
             revision_due_ms: 0,
+            outdated_ms: None,
         }
     }
 
@@ -238,7 +253,9 @@ impl Tracked {
                 if record.worst.lacks_cause && !symptom.finding.lacks_cause {
                     self.links.extend(symptom.links().cloned());
                 }
-                record.revise_cause(symptom);
+                let outdated_ms = self.outdated_ms.unwrap_or(self.age_ms);
+                self.outdated_ms = record.is_outdated_by(symptom).then_some(outdated_ms);
+                record.revise_cause(symptom, self.outdated_ms.map(|ms| self.age_ms - ms));
                 self.latest = Some(symptom.clone());
             }
             // What was about to be news is outdated, and its advice may just have been followed.
