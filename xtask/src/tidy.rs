@@ -20,10 +20,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Pure cores.
     ("1", &[
         "call-parser", "consensus", "diagnose", "diagnose-comparison", "diagnose-databases", "diagnose-ranker",
-        "events", "forecast",
-        "jobs-logs", "jobs-network", "jobs-placement", "kv-coordination", "kv-state", "kv-twophase",
-        "call-parser", "consensus", "diagnose", "diagnose-databases", "diagnose-ranker", "events", "forecast",
-        "jobs-logs", "jobs-network", "jobs-placement", "jobs-samples", "kv-coordination", "kv-state", "kv-twophase",
+        "events", "forecast", "jobs-logs", "jobs-network", "jobs-placement", "jobs-samples", "kv-coordination",
+        "kv-state", "kv-twophase",
         "logql", "mapreduce", "monitor-rules", "notify", "oci", "promql", "proxy-balance",
         "public-dns", "s3-md5", "s3-placement",
     ]),

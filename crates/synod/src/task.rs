@@ -25,7 +25,10 @@ fn not_from_agent(_: std::io::Error) -> String {
 pub fn run(command: &InternalCommand) -> CliResult {
     // A task must not inherit this binary's preference for small pages.
     #[cfg(target_os = "linux")]
-    if !matches!(command, InternalCommand::Keep | InternalCommand::Sample | InternalCommand::KeepNetwork { .. }) {
+    if !matches!(
+        command,
+        InternalCommand::Keep | InternalCommand::Sample | InternalCommand::KeepNetwork { .. }
+    ) {
         let _ = rustix::thread::disable_transparent_huge_pages(false);
     }
     let runtime = || {

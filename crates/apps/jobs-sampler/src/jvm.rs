@@ -133,7 +133,8 @@ impl Jvm {
         let socket = self.as_its_user(|| {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let socket =
-                rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None).ok()?;
+                rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+                    .ok()?;
             rustix::net::connect(&socket, &address).ok().map(|()| socket)
         })?;
 

@@ -25,7 +25,8 @@ impl Php {
         File::open(&path).ok()?.take(BINARY_BYTES_MAX).read_to_end(&mut bytes).ok()?;
         let layout = Layout::of_binary(&bytes)?;
 
-        let parsed = py_spy::binary_parser::parse_binary(&path, binary.start, binary.length).ok()?;
+        let parsed =
+            py_spy::binary_parser::parse_binary(&path, binary.start, binary.length).ok()?;
         Some(Php { layout, globals: *parsed.symbols.get(GLOBALS_SYMBOL)? })
     }
 

@@ -32,10 +32,16 @@ pub struct Totals {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Report {
     /// The fields of a run's events.
-    Samples { run: String, time_ms: u64, rows: Vec<String> },
+    Samples {
+        run: String,
+        time_ms: u64,
+        rows: Vec<String>,
+    },
     /// The sampler begins to attach to a process of a run. If it fails before its next report, that
     /// run is the cause.
-    Attaching { run: String },
+    Attaching {
+        run: String,
+    },
     Attached,
     /// Also shows that the sampler is alive.
     Totals(Totals),

@@ -50,7 +50,8 @@ impl Runtime {
         let Some(maps) = proc::read(format!("/proc/{pid}/maps")) else { return };
         let code = |prefixes: &[&str]| {
             Mapping::all(&maps).find(|file| {
-                file.is_executable && prefixes.iter().any(|start| file.file_name().starts_with(start))
+                file.is_executable
+                    && prefixes.iter().any(|start| file.file_name().starts_with(start))
             })
         };
 
@@ -78,7 +79,9 @@ impl Runtime {
         let (stacks, pause) = match &mut self.reader {
             None => return Duration::ZERO,
             Some(_) if is_current => return Duration::ZERO,
-            Some(Reader::Jvm(_)) if !Jvm::has_moved(process, &self.stacks) => return Duration::ZERO,
+            Some(Reader::Jvm(_)) if !Jvm::has_moved(process, &self.stacks) => {
+                return Duration::ZERO;
+            }
             Some(Reader::Jvm(jvm)) => jvm.stacks(pid, process),
             Some(Reader::Python(python)) => (python.stacks(pid, process), Duration::ZERO),
             Some(Reader::Php(php)) => (php.stacks(pid), Duration::ZERO),

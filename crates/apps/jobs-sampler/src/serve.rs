@@ -87,7 +87,8 @@ impl Sampler {
     fn set_subjects(&mut self, subjects: Vec<Subject>) {
         let mut ended = std::mem::take(&mut self.runs);
         for subject in subjects {
-            let mut run = ended.remove(&subject.run).unwrap_or_else(|| Sampled::new(subject.clone()));
+            let mut run =
+                ended.remove(&subject.run).unwrap_or_else(|| Sampled::new(subject.clone()));
             if subject.has_incident && !run.subject.has_incident {
                 run.due = Instant::now();
             }
@@ -135,7 +136,8 @@ pub fn run_sampler() -> io::Result<()> {
     let mut reported = Instant::now();
     let mut rested = Instant::now();
     loop {
-        let due = sampler.runs.values().map(|run| run.due).fold(reported + TOTALS_INTERVAL, Ord::min);
+        let due =
+            sampler.runs.values().map(|run| run.due).fold(reported + TOTALS_INTERVAL, Ord::min);
         match received.recv_timeout(due.max(rested).saturating_duration_since(Instant::now())) {
             Ok(line) => sampler.set_subjects(serde_json::from_str(&line)?),
             Err(RecvTimeoutError::Disconnected) => return Ok(()),

@@ -151,7 +151,8 @@ impl Sockets {
     ) {
         if self.table.is_none() {
             let namespace = bundle.map(PeerNames::namespace);
-            self.table = namespace.as_deref().map_or_else(SocketTable::open, SocketTable::open_in).ok();
+            self.table =
+                namespace.as_deref().map_or_else(SocketTable::open, SocketTable::open_in).ok();
         }
         let Some(Ok(sockets)) = self.table.as_ref().map(SocketTable::list) else { return };
 

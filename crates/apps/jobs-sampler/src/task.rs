@@ -20,7 +20,10 @@ pub struct Task {
 }
 
 fn parse_pids(text: Option<String>) -> Vec<i32> {
-    text.iter().flat_map(|text| text.split_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
+    text.iter()
+        .flat_map(|text| text.split_whitespace())
+        .filter_map(|pid| pid.parse().ok())
+        .collect()
 }
 
 fn descendants(root: i32) -> BTreeSet<i32> {
@@ -57,7 +60,8 @@ impl Task {
             process.refresh(pid, is_thorough);
             pause += runtime.refresh(pid, &mut process);
 
-            if runtime.is_attach_due(&process) && !subject.skips_runtimes && attaches < ATTACHES_MAX {
+            if runtime.is_attach_due(&process) && !subject.skips_runtimes && attaches < ATTACHES_MAX
+            {
                 attaches += 1;
                 Report::Attaching { run: subject.run.clone() }.send();
                 runtime.attach(pid, &process);

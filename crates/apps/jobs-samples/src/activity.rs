@@ -150,7 +150,9 @@ impl Thread<'_> {
         // The stack was read a moment after the call, and the state must fit the stack.
         match (&self.stack.state, self.call) {
             (RuntimeState::Blocked(holder), _) => (State::Lock, holder),
-            (RuntimeState::Parked(class), _) if self.parked() == State::Lock => (State::Lock, class),
+            (RuntimeState::Parked(class), _) if self.parked() == State::Lock => {
+                (State::Lock, class)
+            }
             (RuntimeState::Parked(_), _) => (State::Poll, ""),
             (RuntimeState::Sleeping, _) => (State::Sleep, ""),
             (RuntimeState::AwaitsInterpreter, _) => (State::Lock, INTERPRETER_LOCK),

@@ -10,14 +10,26 @@ const CONTENDED: i32 = 2;
 pub enum Call {
     /// The thread is not blocked.
     Running,
-    Read { fd: i32 },
+    Read {
+        fd: i32,
+    },
     /// It writes, connects or syncs.
-    Write { fd: i32 },
-    LockFile { fd: i32 },
+    Write {
+        fd: i32,
+    },
+    LockFile {
+        fd: i32,
+    },
     /// `array` is the address of `count` values of `struct pollfd`.
-    Poll { array: u64, count: u64 },
+    Poll {
+        array: u64,
+        count: u64,
+    },
     /// `is_mutex` is false for a condition variable, on which idle threads wait too.
-    Futex { address: u64, is_mutex: bool },
+    Futex {
+        address: u64,
+        is_mutex: bool,
+    },
     Sleep,
     WaitForChild,
     /// It waits for a connection, a signal, or any of many descriptors.
@@ -103,7 +115,9 @@ fn decode(number: libc::c_long, [first, second, third]: [u64; 3]) -> Call {
 
         SYS_flock => Call::LockFile { fd },
         SYS_fcntl if [F_SETLKW, F_OFD_SETLKW].contains(&(second as i32)) => Call::LockFile { fd },
-        SYS_futex => Call::Futex { address: first, is_mutex: is_mutex(second as i32, third as i32) },
+        SYS_futex => {
+            Call::Futex { address: first, is_mutex: is_mutex(second as i32, third as i32) }
+        }
         SYS_semop | SYS_semtimedop => Call::Futex { address: 0, is_mutex: true },
 
         SYS_nanosleep | SYS_clock_nanosleep => Call::Sleep,

@@ -11,6 +11,7 @@ use crate::ranking::Reader;
 use crate::service_signals::{CALLER, LOGGED_ERRORS, SERVICE};
 use crate::statements::{STATEMENT_CALLS, STATEMENT_SECONDS};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use synod_diagnose::{
     Evidence, EvidenceKind, Facet, MonitorFindings, ServiceVerdict, TRAFFIC_WINDOW_MS, Tally,
     TrafficDigest,
@@ -43,6 +44,8 @@ pub(crate) struct Inspector {
     /// The services whose pages or statements have become worse.
     regressed: BTreeSet<String>,
     harmed_since: BTreeMap<String, u64>,
+    /// The period of each service's latest incident.
+    incidents_ms: BTreeMap<String, RangeInclusive<u64>>,
     /// A failed request that has logged an error, by the error's service and ID. Both sides are samples,
     /// so a match is kept throughout an incident.
     joined: BTreeMap<(String, String), Evidence>,
@@ -136,6 +139,8 @@ impl Inspector {
     ) -> Vec<Harm> {
         let mut groups = self.read_groups(reader);
         let now_ms = reader.at_ms;
+        self.forget_investigations(activity, now_ms);
+
         for service in groups.keys() {
             if self.demand.len() < SERVICES_MAX {
                 self.demand.entry(service.clone()).or_default();
@@ -194,6 +199,22 @@ impl Inspector {
         }
         self.join(examples, activity);
         harms
+    }
+
+    /// Leaves out the commands that people have run during an incident, so that the next is not blamed
+    /// on them.
+    fn forget_investigations(&mut self, activity: &Activity, now_ms: u64) {
+        self.incidents_ms.retain(|_, period| now_ms < period.end() + GRADUAL_MS);
+        self.interior.commands.retain(|run| {
+            let period = self.incidents_ms.get(&run.job);
+            let is_within = |ms| period.is_some_and(|period| period.contains(&ms));
+            !(is_within(run.began_ms) && run.ended_ms.is_some_and(is_within))
+        });
+
+        for service in &activity.held {
+            let period = self.incidents_ms.entry(service.clone()).or_insert(now_ms..=now_ms);
+            *period = *period.start()..=now_ms;
+        }
     }
 
     /// Matches the request IDs in logged errors with those of failed requests.

@@ -191,7 +191,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
     }
     evidence.extend(recurrence::evidence(verdict));
 
-    let is_error_first = verdict.cause().is_some_and(|cause| cause.kind == EvidenceKind::Error);
+    let cause = verdict.cause().map(|cause| cause.kind);
     let action = match verdict.errors.first() {
         _ if !verdict.lost_machine.is_empty() => {
             format!("check the machine {}, and the network on the way to it", verdict.lost_machine)
@@ -201,9 +201,15 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         _ if is_outside(origin) => {
             format!("check {origin}, which Synod does not run, and the network on the way to it")
         }
+        _ if cause == Some(EvidenceKind::Explanation) => {
+            format!("{} shows where its threads spend their time", synod_advice::profile(origin))
+        }
         // Errors that only accompany slowness are timeouts, and no log says where the time goes.
-        _ if verdict.is_slow && !is_error_first => {
-            format!("{} shows its calls and its slowest statements", synod_advice::top(origin))
+        _ if verdict.is_slow && cause != Some(EvidenceKind::Error) => {
+            format!(
+                "{} shows its instances and calls, and any statements",
+                synod_advice::top(origin)
+            )
         }
         Some(QuotedError { service, id, .. }) if id.chars().all(|c| c.is_ascii_hexdigit()) => {
             format!(

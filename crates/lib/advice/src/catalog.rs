@@ -109,6 +109,7 @@ commands! {
     start(service) = "start {service}";
     stop(service) = "stop {service}";
     stop_application(application) = "stop -p {application}";
+    profile(service) = "profile {service}";
     top(service) = "top {service}";
     user_passwd(name) = "user passwd {name}";
     volume_adopt_all(node) = "volume adopt {node}";

@@ -4,7 +4,7 @@
 const UNSCOPED: &str =
     "context demo etcd help init join login logout proxy server takeover tool up worker";
 /// The commands that take their application from the current directory.
-const OF_APPLICATION: &str = "cp env errors exec logs port-forward ps release releases restart rollback run scale secret start stop";
+const OF_APPLICATION: &str = "cp env errors exec logs port-forward profile ps release releases restart rollback run scale secret start stop";
 /// The words after which the rest of a command line can be another program's.
 const BEFORE_PROGRAM: &str = "-- --command exec run";
 

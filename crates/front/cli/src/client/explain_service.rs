@@ -2,11 +2,10 @@
 
 use super::explain::{diagnosis_at, fetch_diagnosis, format_change, format_date, format_diagnosis};
 use super::query::items;
-use super::{ConnectArgs, table, top_service};
+use super::{ConnectArgs, top_service};
 use crate::CliResult;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use synod_api_records::usage::{StatementUsage, Statements};
 use synod_cli_base::{line, printable};
 use synod_client::Change;
 use synod_diagnose::{
@@ -76,30 +75,6 @@ fn admit_ignorance(report: &mut Value, service: &str) {
     }
 }
 
-/// Formats each list of statements as a table, whose last column is the widest.
-fn format_statements(statements: &Statements) -> Vec<String> {
-    let cells = |row: &StatementUsage| {
-        let codes = row.errors.iter().map(|(code, count)| format!("{code}: {count}"));
-        [
-            format!("{} -> {}", row.caller, row.service),
-            row.mean_seconds.map_or("-".into(), |seconds| format!("{:.1} ms", seconds * 1e3)),
-            row.calls.to_string(),
-            row.calls_per_request.map_or("-".into(), |calls| format!("{calls:.2}")),
-            if row.errors.is_empty() { "-".into() } else { Vec::from_iter(codes).join(", ") },
-            row.statement.clone(),
-        ]
-    };
-    let Statements { window_seconds, slowest, most_frequent, failing } = statements;
-    let lists = [("Failing", failing), ("Slowest", slowest), ("Most frequent", most_frequent)];
-    let headings = ["call", "mean", "calls", "per request", "errors", "statement"];
-    let mut lines = Vec::new();
-    for (name, rows) in lists.into_iter().filter(|(_, rows)| !rows.is_empty()) {
-        lines.push(format!("\n{name} statements, over {} min", window_seconds / 60.0));
-        lines.extend(table::lines(Some(headings), &Vec::from_iter(rows.iter().map(cells))));
-    }
-    lines
-}
-
 /// Prints what is known about a service, now or at a past time in Unix milliseconds.
 pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<u64>) -> CliResult {
     let mut report = filter_by_service(&diagnosis_at(connect, at_ms).await?, service);
@@ -130,10 +105,7 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
     }
     println!("{}", format_diagnosis(&report, true)?);
     match usage {
-        Ok(usage) => {
-            print!("{}", top_service::render(&usage));
-            usage.statements.iter().flat_map(format_statements).for_each(|line| println!("{line}"));
-        }
+        Ok(usage) => print!("{}", top_service::render(&usage)),
         Err(error) => line!("cannot show the instances: {error}"),
     }
     if !changes.is_empty() {

@@ -3,7 +3,9 @@
 use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
 use crate::CliResult;
-use synod_api_records::usage::{CallUsage, InstanceUsage, PeerUsage, ServiceUsage, USAGE_PATH};
+use synod_api_records::usage::{
+    CallUsage, InstanceUsage, PeerUsage, ServiceUsage, StatementUsage, Statements, USAGE_PATH,
+};
 use synod_cli_base::printable;
 use synod_formats::format_bytes;
 
@@ -45,7 +47,31 @@ fn call_cells(call: &CallUsage) -> [String; 3] {
     ]
 }
 
-/// Formats the instances and calls as tables.
+/// Formats each list of statements as a table, whose last column is the widest.
+fn format_statements(statements: &Statements) -> Vec<String> {
+    let cells = |row: &StatementUsage| {
+        let codes = row.errors.iter().map(|(code, count)| format!("{code}: {count}"));
+        [
+            format!("{} -> {}", row.caller, row.service),
+            row.mean_seconds.map_or("-".into(), |seconds| format!("{:.1} ms", seconds * 1e3)),
+            row.calls.to_string(),
+            row.calls_per_request.map_or("-".into(), |calls| format!("{calls:.2}")),
+            if row.errors.is_empty() { "-".into() } else { Vec::from_iter(codes).join(", ") },
+            row.statement.clone(),
+        ]
+    };
+    let Statements { window_seconds, slowest, most_frequent, failing } = statements;
+    let lists = [("Failing", failing), ("Slowest", slowest), ("Most frequent", most_frequent)];
+    let headings = ["call", "mean", "calls", "per request", "errors", "statement"];
+    let mut lines = Vec::new();
+    for (name, rows) in lists.into_iter().filter(|(_, rows)| !rows.is_empty()) {
+        lines.push(format!("\n{name} statements, over {} min", window_seconds / 60.0));
+        lines.extend(table::lines(Some(headings), &Vec::from_iter(rows.iter().map(cells))));
+    }
+    lines
+}
+
+/// Formats the instances, calls and statements as tables.
 pub(super) fn render(usage: &ServiceUsage) -> String {
     let mut rows: Vec<[String; 9]> = usage.instances.iter().map(instance_cells).collect();
     // Slow instances come first, because the screen may not hold all rows.
@@ -72,6 +98,7 @@ pub(super) fn render(usage: &ServiceUsage) -> String {
         lines.push(String::new());
         lines.extend(table::lines(Some(["connections", "open", "waiting"]), &rows));
     }
+    lines.extend(usage.statements.iter().flat_map(format_statements));
     lines.extend(usage.warnings.iter().map(|warning| printable(warning)));
     lines.join("\n") + "\n"
 }

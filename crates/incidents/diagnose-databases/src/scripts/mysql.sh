@@ -2,10 +2,12 @@ needs "$client"
 ask() { sql --connect-timeout=3 --init-command='SET SESSION TRANSACTION READ ONLY' "$@" </dev/null; }
 is_running="command IN ('Query', 'Execute')"
 is_waiting="state LIKE 'Waiting for%lock' OR state LIKE 'Waiting for table flush' OR state = 'User lock'"
+# An earlier survey's request for a plan waits as long as the statement does.
+is_survey="COALESCE(info, '') REGEXP '^(EXPLAIN FORMAT=TRADITIONAL FOR CONNECTION|SHOW EXPLAIN FOR) [0-9]+\$'"
 sessions() {
     ask -e "SELECT 'session', id, CASE WHEN $is_waiting THEN 'waiting' WHEN $is_running THEN 'running' ELSE 'idle' END,
         1000 * $1 AS age, 1000 * time, COALESCE(CHAR_LENGTH(info) > 400, 0), COALESCE(NULLIF(HEX(LEFT(info, 400)), ''), '-')
-        FROM information_schema.processlist $2 WHERE id <> CONNECTION_ID() AND ($is_running $3) ORDER BY age DESC LIMIT 100;
+        FROM information_schema.processlist $2 WHERE id <> CONNECTION_ID() AND NOT ($is_survey) AND ($is_running $3) ORDER BY age DESC LIMIT 100;
         SELECT 'connections', COUNT(*), @@max_connections FROM information_schema.processlist" 2>&1
 }
 # Only root may see the transactions.

@@ -43,7 +43,13 @@ pub struct ProfileArgs {
     #[arg(long)]
     idle: bool,
     /// Print this many rows
-    #[arg(long, short = 'n', default_value_t = 20, conflicts_with = "folded", value_name = "COUNT")]
+    #[arg(
+        long,
+        short = 'n',
+        default_value_t = 20,
+        conflicts_with = "folded",
+        value_name = "COUNT"
+    )]
     rows: usize,
     /// Print each stack with its milliseconds, as tools for flame graphs read them
     #[arg(long)]
@@ -138,7 +144,8 @@ impl ProfileArgs {
     ) -> CliResult<Option<Profile>> {
         let mut ask = async |query: String, want: Want| {
             let bounds = (Some(nanos(period.start) + 1), Some(nanos(period.end)));
-            let request = Request { since_ns: bounds.0, until_ns: bounds.1, ..feed.request(&query, want) };
+            let request =
+                Request { since_ns: bounds.0, until_ns: bounds.1, ..feed.request(&query, want) };
             feed.ask(&request).await.map_err(|e| e.to_string())
         };
 
@@ -162,12 +169,16 @@ impl ProfileArgs {
 
     fn query(&self, mut selector: Selector, period: &Range<u64>) -> String {
         if !self.idle {
-            selector = selector.condition(&format!("{}!={}", sample::STATE, quote(State::Poll.name())));
+            selector =
+                selector.condition(&format!("{}!={}", sample::STATE, quote(State::Poll.name())));
         }
 
         let by = if self.folded { STACK_FIELDS } else { ROW_FIELDS }.join(", ");
         let range_ms = period.end - period.start;
-        format!("sum by ({by}) (sum_over_time({selector} | unwrap {} [{range_ms}ms]))", sample::SECONDS)
+        format!(
+            "sum by ({by}) (sum_over_time({selector} | unwrap {} [{range_ms}ms]))",
+            sample::SECONDS
+        )
     }
 
     fn print_rows(&self, now: &Profile, earlier: Option<&Profile>, is_json: bool) {
