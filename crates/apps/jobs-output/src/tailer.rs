@@ -52,7 +52,7 @@ pub fn read_labels(dir: &Path, name: &str, node: &str) -> io::Result<Labels> {
     let mut labels: Labels = match fs::read(&path).map(|json| serde_json::from_slice(&json)) {
         Ok(Ok(labels)) => labels,
         Ok(Err(error)) => {
-            tracing::warn!(run = name, %error, "the labels of a run are damaged, so its events have no release");
+            tracing::warn!(task = name, %error, "the labels of a run are damaged, so its events have no release");
             fs::rename(&path, path.with_extension("damaged"))?;
             Labels::new()
         }

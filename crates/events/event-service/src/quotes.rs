@@ -40,10 +40,11 @@ fn quotable(event: &Event) -> Vec<String> {
 
     match Kind::of(&event.labels) {
         Some(Kind::Error) if !is_pushed => vec![event.field("message")],
-        Some(Kind::Request) => vec![event.field("client")],
+        Some(Kind::Request) => vec![event.field("client"), event.field("agent")],
         Some(Kind::Span) => {
             let span = event.span();
-            span.exception.into_iter().chain(span.attributes).collect()
+            let name = Some(event.line.clone()).filter(|name| name.len() >= LINE_BYTES_MIN);
+            span.exception.into_iter().chain(name).chain(span.attributes).collect()
         }
         _ => Vec::new(),
     }

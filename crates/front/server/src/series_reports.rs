@@ -540,7 +540,7 @@ fn render_tasks(samples: &[TaskSample]) -> String {
         let [job, task] = [&sample.job, &sample.instance].map(|name| quoted(name));
         format!("service={job},task={task}")
     };
-    let running: Vec<(String, [f64; 11])> = samples
+    let running: Vec<(String, [f64; 13])> = samples
         .iter()
         .filter_map(|sample| Some((labels(sample), resource_values(sample.resources.as_ref()?))))
         .collect();

@@ -11,6 +11,9 @@ use synod_jobs_logs::template_of;
 const DEPTH_MAX: usize = 32;
 /// The attributes that name a peer whose spans are unknown, as the call graph has it.
 const PEER_NAMES: [&str; 4] = ["service.peer.name", "peer.service", "db.system.name", "db.system"];
+/// The attributes that describe a call's peer, which is a field of its own.
+const PEER_PREFIXES: [&str; 6] =
+    ["server.", "net.peer.", "network.peer.", "peer.", "service.peer.", "db.system"];
 const MESSAGING_OPERATIONS: [&str; 2] = ["messaging.operation.type", "messaging.operation"];
 const DEFAULT_APPLICATION: &str = "default";
 
@@ -98,6 +101,7 @@ impl<'a> Traces<'a> {
 
     fn attributes(&self, traced: &'a Traced<'a>) -> Values {
         let all = self.lineage(traced).flat_map(|ancestor| &ancestor.span.attributes);
+        let all = all.filter(|pair| !PEER_PREFIXES.iter().any(|start| pair.starts_with(start)));
         values(all.map(|pair| (Field::Attribute, pair.as_str())))
     }
 

@@ -349,12 +349,12 @@ impl Facts<'_> {
         (!is_released(&origin)).then(|| Evidence::new(EvidenceKind::Release, name, ""))
     }
 
-    /// Follows the errors from the ranker's origin down the calls, and returns the last step.
-    fn follow(&self, verdict: &ServiceVerdict) -> Option<Evidence> {
-        let mut seen = BTreeSet::from([verdict.origin.clone()]);
+    /// Follows the errors from a service down the calls, and returns the last step.
+    fn follow(&self, verdict: &ServiceVerdict, start: &String) -> Option<Evidence> {
+        let mut seen = BTreeSet::from([start.clone()]);
         let mut last: Option<Evidence> = None;
         loop {
-            let service = last.as_ref().map_or(&verdict.origin, |step| &step.subject);
+            let service = last.as_ref().map_or(start, |step| &step.subject);
             let step = self.failing(verdict, service).or_else(|| self.blamed(verdict, service));
 
             match step {
@@ -374,9 +374,13 @@ impl Facts<'_> {
         frozen: Option<Evidence>,
     ) {
         let Explanation { origin: compared, facts: explanation, errors } = self.explain(verdict);
+
+        // Calls that are not recorded show only in errors, which lead on from where the comparison ends.
+        let is_explained = verdict.is_slow && explanation.iter().any(|fact| fact.kind.is_cause());
+        let further = self.follow(verdict, compared.as_ref().unwrap_or(&verdict.origin));
         let trail = match &compared {
-            Some(origin) => Some(trace(origin, origin, "")),
-            None => self.follow(verdict),
+            Some(origin) if is_explained || further.is_none() => Some(trace(origin, origin, "")),
+            _ => further,
         };
         let end = trail.as_ref().map_or(&verdict.origin, |step| &step.subject).clone();
 

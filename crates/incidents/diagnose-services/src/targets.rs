@@ -7,7 +7,7 @@ use crate::ranking::Reader;
 use synod_promql::quoted;
 
 /// The scrape jobs of deployed services and of Synod itself, which other rules watch.
-const OWN_JOBS: &str = "deployed|synod.*";
+const OWN_JOBS: &str = "deployed|synod(-.*)?";
 /// Each must hold two failed scrapes. The longer one suits the default interval of a minute.
 const WINDOWS: [&str; 2] = ["35s", "130s"];
 /// After this long, a target counts as retired.

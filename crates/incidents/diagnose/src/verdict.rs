@@ -212,12 +212,21 @@ impl ServiceVerdict {
             facts.retain(|fact| fact.kind != EvidenceKind::Unexplained);
         }
 
-        // A release says what has changed, and the explanation how that harms.
-        if let [release, how, ..] = &facts[..]
-            && (release.kind, how.kind) == (EvidenceKind::Release, EvidenceKind::Explanation)
-        {
-            let both = release.clone().followed_by(how.clone());
-            facts.splice(..2, [both]);
+        if let [first, second, ..] = &facts[..] {
+            let label = match (first.kind, second.kind) {
+                // A release says what has changed, and the explanation how that harms.
+                (EvidenceKind::Release, EvidenceKind::Explanation) => Some(&first.label),
+                // An explanation without a quote says which resource is used, and not by what.
+                (EvidenceKind::Explanation, EvidenceKind::Behaviour) if first.quote.is_empty() => {
+                    Some(&second.label).filter(|_| second.is_about(&first.subject))
+                }
+                _ => None,
+            };
+
+            if let Some(label) = label.filter(|label| !label.is_empty()) {
+                let both = first.clone().followed_by(second.clone()).with_label(label);
+                facts.splice(..2, [both]);
+            }
         }
         facts
     }

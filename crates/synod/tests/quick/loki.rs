@@ -5,7 +5,9 @@ use crate::common::http::http_with;
 use crate::common::shell::{succeeds, synod, until};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
 
 const SECOND_NS: i64 = 1_000_000_000;
 const MINUTE_NS: i64 = 60 * SECOND_NS;
@@ -142,12 +144,50 @@ fn pushed_lines_answer_grafanas_requests() {
         ("query_range", &[all, ("interval", "1s")], 501, "interval"),
         ("query", &[all], 400, "query_range"),
         ("index/stats", &[("query", "{}[1s])) + sum(rate({}")], 400, "range"),
-        ("tail", &[all], 501, "/loki/api/v1/tail"),
+        ("tail", &[all], 400, "WebSocket"),
+        ("patterns", &[all], 501, "/loki/api/v1/patterns"),
         ("push", &[], 405, "POST"),
     ] {
         let refusal = loki.try_get(path, params);
         assert!(refusal.0 == status && refusal.1.contains(words), "{path} {params:?}: {refusal:?}");
     }
+}
+
+#[test]
+fn a_tail_gets_new_lines_and_their_fields_are_detected() {
+    let cluster = Cluster::start(1);
+    let loki = Client { address: cluster.endpoint(0), user: "" };
+    let push = |line: &str| {
+        let values = [[recent_minute_ns().to_string(), line.to_owned()]];
+        loki.push(json!([{"stream": {"application": "shop"}, "values": values}])).0 == 204
+    };
+    until("the first push", || push("took=5ms customer=acme"));
+
+    let mut socket = TcpStream::connect(&loki.address).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let headers = "Host: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+    write!(socket, "GET /loki/api/v1/tail?query=%7B%7D HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+
+    let mut received = Vec::new();
+    let mut read_until = |text: &str| {
+        while !String::from_utf8_lossy(&received).contains(text) {
+            let mut buffer = [0; 4096];
+            let length = socket.read(&mut buffer).unwrap();
+            assert!(length > 0, "{}", String::from_utf8_lossy(&received));
+            received.extend(&buffer[..length]);
+        }
+    };
+    read_until("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    read_until("customer=acme");
+    assert!(push("took=1s customer=余额"));
+    read_until("customer=余额");
+
+    let all = [("query", "{}")];
+    let took =
+        json!({"label": "took", "type": "duration", "cardinality": 2, "parsers": ["logfmt"]});
+    assert!(loki.get("detected_fields", &all)["fields"].as_array().unwrap().contains(&took));
+    assert_eq!(loki.get("detected_field/customer/values", &all)["values"], json!(["acme", "余额"]));
 }
 
 #[test]

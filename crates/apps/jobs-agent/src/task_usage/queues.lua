@@ -13,7 +13,7 @@ end
 local function streams(cursor)
   local step, words = redis.pcall("SCAN", cursor, "COUNT", 500, "TYPE", "stream"), {}
   for _, key in ipairs(step[2] or {}) do
-    if #key <= 100 and #words < 32 and key:find("^[%w_:.-]+$") then words[#words + 1] = key end
+    if #key <= 100 and #words < 32 and key:find("^[%w_:.{}-]+$") then words[#words + 1] = key end
   end
   return (step[1] or "0") .. " " .. table.concat(words, " ")
 end

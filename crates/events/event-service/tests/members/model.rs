@@ -241,7 +241,8 @@ impl World {
         let first = delete().await;
         self.members.shared().writes_left = None;
 
-        let expected = self.facts.iter().filter(|fact| filter.accepts(fact)).count() as u64;
+        let matching = self.facts.iter().filter(|fact| filter.accepts(fact));
+        let expected: u64 = matching.map(|fact| u64::from(fact.weight)).sum();
         match first {
             Ok(deletion) => assert_eq!(deletion.deleted, expected),
             Err(_) => assert!(delete().await.unwrap().deleted <= expected),

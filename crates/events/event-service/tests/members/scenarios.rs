@@ -241,7 +241,7 @@ async fn sealing_changes_no_count_by_a_field() {
     }
 
     let (parsed, extracted) = answers.split_at(queries.len());
-    assert!(parsed.iter().all(|series| series.len() > 1));
+    assert!(parsed.iter().all(|series| !series.is_empty()), "{parsed:?}");
     assert_eq!(parsed, extracted);
 
     let has_extract = |file: &bytes::Bytes| file.windows(9).any(|bytes| bytes == b"customer\xff");

@@ -76,7 +76,7 @@ def visit(name: str) -> None:
 def check(name: str) -> None:
     provider = f"{OUTSIDE}:{PORTS[name]}"
     origin = provider if name == "slow" else f"{name}-web"
-    quote = "no checkout; caused by FileNotFoundError" if name == "chain" else f"per request, {name}-web spends"
+    quote = "no checkout; caused by FileNotFoundError" if name == "chain" else "accounts for"
 
     def probe() -> Any:
         found = json.loads(synod("explain", "--output=json"))["incidents"]

@@ -33,7 +33,7 @@ def services_of(runtime: str) -> dict[str, Service]:
         return {"cart": service(installed("php"), "-n", "/app/cart.php")}
     if runtime == "java":
         unsafe = {name: java("contended", *options) for name, options in UNSAFE_JVMS.items()}
-        return unsafe | {"stock": java("contended", user="1234:1234"), "xrs": java("contended", "-Xrs")}
+        return unsafe | {"stock": java("contended", user="65534:65534"), "xrs": java("contended", "-Xrs")}
     return {
         "mute": service(PYTHON, "/app/shop.py", "mute"),
         "web": service(PYTHON, "/app/shop.py", "blocked", depends_on=["mute"]),
