@@ -214,7 +214,7 @@ async fn sealing_changes_no_count_by_a_field() {
 
     let mut requests = synod_events::Block::new(Kind::Request, blocks[0].labels.clone());
     for number in 0..1_000 {
-        let fields = [r#"{"customer":null,"ms":1}"#, r#"{"customer":"a","ms":2}"#][number % 3 / 2];
+        let fields = [r#"{"customer":null,"ms":1}"#, r#"{"customer":"a","ms":2}"#][number % 4 / 2];
         requests.push(Row { time_ns: blocks[0].row(0).time_ns, fields, ..Row::default() });
     }
     blocks.push(requests);
