@@ -264,10 +264,11 @@ impl<'a> Subject<'a> {
             return None;
         }
 
-        let share = percent(largest.map_or(0.0, |largest| largest.share));
+        let share = largest.map(|largest| percent(largest.share.max(0.01)));
+        let part = share.map_or("it".into(), |share| format!("more than {share} of it"));
         let rest = if is_called { ", so it is lost in the network or in another wait" } else { "" };
         let words = format!(
-            "the extra time of {service} is unexplained: no call, thread or resource accounts for more than {share} of it{rest}"
+            "the extra time of {service} is unexplained: no call, thread or resource accounts for {part}{rest}"
         );
         Some(Evidence::new(EvidenceKind::Unexplained, service, words))
     }

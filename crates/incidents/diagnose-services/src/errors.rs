@@ -186,11 +186,15 @@ pub(crate) fn new_lines(
         let template = templates.entry(series.labels.get("template").to_owned()).or_default();
         template.add(&series.samples, onset_ms);
     }
-    // Every line of a service that has just started is new.
+    // Every line of a service that has just started is new, as is that of one which never logs.
     let has_past = templates.values().any(|lines| lines.is_known);
     let is_quoted = |template: &String| verdict.facts.iter().any(|fact| fact.quote == *template);
     let new = templates.iter().filter(|(template, lines)| {
-        has_past && !lines.is_known && !template.starts_with('(') && !is_quoted(template)
+        let keeps_warning = is_warning(template) && lines.during as u64 >= NEW_LINES_MIN;
+        (has_past || keeps_warning)
+            && !lines.is_known
+            && !template.starts_with('(')
+            && !is_quoted(template)
     });
     let new = new.filter(|(template, _)| !repeats_status(template));
     let rows = new.map(|(text, lines)| (is_warning(text), lines.during as u64, text));

@@ -133,7 +133,7 @@ def another_page_fails(chat: Chat) -> None:
     time.sleep(75)
     assert "the tax rate is missing" in incidents("pages")[0]["top_facts"][0], incidents("pages")
     chat.wait("job/pages-web", "the tax rate is missing", PATIENCE_S)
-    wait_for("the record", lambda: "the tax rate is missing" in synod("incidents", "pages", "--output=json"), PATIENCE_S)
+    wait_for("the record", lambda: "the tax rate is missing" in synod("incidents", "--application=pages", "--output=json"), PATIENCE_S)
 
 
 def fault_returns(chat: Chat) -> None:
