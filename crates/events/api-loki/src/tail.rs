@@ -24,6 +24,8 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 
 /// Each tail asks all members in each round.
 const TAILS_MAX: usize = 32;
+/// A tail that nobody reads any more must not keep its place for ever.
+const AGE_MAX: Duration = Duration::from_secs(3_600);
 const ROUND: Duration = Duration::from_millis(500);
 const ROUND_LINES_MAX: usize = 5_000;
 /// A ping after this silence keeps proxies from closing the connection, and finds a lost client.
@@ -80,7 +82,7 @@ pub(crate) async fn serve(call: Call, mut request: Request) -> Result<Response<B
         let limit = Some(RECEIVED_BYTES_MAX);
         let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
         let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-        tail.follow(socket, first).await;
+        let _ = timeout(AGE_MAX, tail.follow(socket, first)).await;
     }));
     Ok(response)
 }

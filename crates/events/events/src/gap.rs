@@ -16,7 +16,7 @@ pub struct Dropped {
     /// The time after which they happened, or 0 if that is unknown.
     pub from_ms: u64,
     pub until_ms: u64,
-    /// For log lines their bytes, and otherwise their number.
+    /// For log lines their bytes, and otherwise their number. It is 0 if that is unknown.
     pub amount: u64,
 }
 
@@ -136,6 +136,7 @@ impl fmt::Display for Gap {
                     kind => format!("{}s", kind.name()),
                 };
                 let until = format_timestamp_ms(*until_ms);
+                let amount = if *amount == 0 { "some".into() } else { amount.to_string() };
                 write!(f, "{amount} {unit} of {service} before {until} could not be stored in time")
             }
             Gap::Unreadable { reason } => write!(f, "some stored events cannot be read: {reason}"),

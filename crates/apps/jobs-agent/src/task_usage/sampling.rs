@@ -28,6 +28,8 @@ const BATCH_AGE_MIN_MS: u64 = 10_000;
 /// A sampler that is silent for this long is replaced.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// The time whose samples a sampler may take with it when it fails.
+const UNREPORTED_MS_MAX: u64 = 60_000;
 /// How long a run's labels are kept for its last samples.
 const LABELS_RETENTION_MS: u64 = 120_000;
 /// Maximum bytes of samples that wait to be sent, and of one batch.
@@ -108,7 +110,7 @@ impl Outbox {
         while self.bytes > WAITING_BYTES_MAX
             && let Some(oldest) = self.pop()
         {
-            self.note_loss(oldest);
+            self.note_loss(&oldest.labels, [millis(oldest.row(0).time_ns); 2], oldest.len() as u64);
         }
     }
 
@@ -118,16 +120,16 @@ impl Outbox {
         Some(block)
     }
 
-    fn note_loss(&mut self, block: Block) {
-        if self.losses.len() >= LOSSES_MAX && !self.losses.contains_key(&block.labels) {
+    fn note_loss(&mut self, labels: &Labels, times_ms: [u64; 2], amount: u64) {
+        if self.losses.len() >= LOSSES_MAX && !self.losses.contains_key(labels) {
             return;
         }
 
-        let time_ms = millis(block.row(0).time_ns);
-        let first = Dropped { missing: Kind::Sample, from_ms: time_ms, until_ms: 0, amount: 0 };
-        let loss = self.losses.entry(block.labels.clone()).or_insert(first);
-        loss.until_ms = time_ms;
-        loss.amount += block.len() as u64;
+        let [from_ms, until_ms] = times_ms;
+        let first = Dropped { missing: Kind::Sample, from_ms, until_ms, amount: 0 };
+        let loss = self.losses.entry(labels.clone()).or_insert(first);
+        loss.until_ms = until_ms;
+        loss.amount += amount;
     }
 
     fn take_batch(&mut self) -> Batch {
@@ -238,7 +240,13 @@ impl Supervisor {
             lock(&usage.sampler).failures += 1;
             let cause = lock(&self.attaching).take();
             lock(&self.harmful).extend(cause);
+
+            let unreported_ms = now_ms().saturating_sub(UNREPORTED_MS_MAX);
             sleep(RESTART_DELAY).await;
+            for run in usage.sampled_runs(now_ms()) {
+                lock(&self.outbox).note_loss(&run.labels, [unreported_ms, now_ms()], 0);
+            }
+            self.has_samples.notify_one();
         }
     }
 

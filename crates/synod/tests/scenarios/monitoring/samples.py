@@ -16,7 +16,7 @@ from scenarios.harness import sampled
 from scenarios.harness.base import main, run, synod
 from scenarios.harness.boxes import Service
 from scenarios.harness.sampled import PYTHON, installed, java, service
-from scenarios.monitoring.client import wait_until
+from scenarios.monitoring.client import try_synod, wait_until
 
 #: A calm instance reports once a minute.
 PATIENCE_S = 150
@@ -95,6 +95,7 @@ def check_restart() -> None:
     failures = ["query", "sum(synod_worker_sampler_failures_total) == 1", "--output=json"]
     wait_until("the count of failures", lambda: synod(*failures), lambda answer: "value" in answer)
     wait_until("a new sampler", lambda: run("pgrep", "-x", "job-sampler", check=False).split(), lambda pids: pids and pids != [str(first)])
+    wait_until("the gap", lambda: try_synod("profile", "shop").stderr.decode(), lambda text: "some samples of shop-" in text)
 
 
 def test() -> None:

@@ -340,7 +340,7 @@ impl EventsArgs {
         if let Some(time) = backups_since {
             note(&format!(
                 "the backups taken since {time} may still have them: `synod backup list` shows those. \
-                 So may the last 16 MiB of a run's output on its machine, and the record of a crash"
+                 So may the last 16 MiB of a run's output on its machine, and the record of a failed release"
             ));
         }
         Ok(())

@@ -7,7 +7,7 @@ use crate::CliResult;
 use crate::job::event_feed::Feed;
 use crate::job::everyday::target::{Finder, Intent, Selection, Target};
 use std::collections::BTreeSet;
-use synod_events::{Error, Kind, Request, Selector, Want, label};
+use synod_events::{Answer, Error, Gap, Kind, Request, Selector, Want, label};
 use synod_jobs_records::{DEFAULT_APPLICATION, qualified_name};
 
 /// The events that one word names.
@@ -46,7 +46,11 @@ impl Source {
 }
 
 /// The pairs of an application and a service that have events.
-struct Senders(BTreeSet<(String, String)>);
+struct Senders {
+    pairs: BTreeSet<(String, String)>,
+    /// The reason why some may be missing, if a node does not answer.
+    outage: Option<String>,
+}
 
 impl Senders {
     async fn read(finder: &Finder, application: Option<&str>) -> CliResult<Senders> {
@@ -60,20 +64,21 @@ impl Senders {
         let request =
             Request { query: selector.to_string(), want: Want::Streams, ..Request::default() };
         let feed = Feed::open(&finder.connect, None, None).await;
-        let streams = match feed.reader().query(&request).await {
+        let Answer { streams, gaps, .. } = match feed.reader().query(&request).await {
             // Another team's application looks like one that does not exist.
-            Err(Error::Denied(_)) if finder.has_quorum => Vec::new(),
-            answer => answer.map_err(|e| e.to_string())?.streams,
+            Err(Error::Denied(_)) if finder.has_quorum => Answer::default(),
+            answer => answer.map_err(|e| e.to_string())?,
         };
 
         let pairs = streams.into_iter().filter_map(|mut labels| {
             Some((labels.remove(label::APPLICATION)?, labels.remove(label::SERVICE)?))
         });
-        Ok(Senders(pairs.collect()))
+        let outage = gaps.into_iter().find(|report| matches!(report.gap, Gap::Unreachable { .. }));
+        Ok(Senders { pairs: pairs.collect(), outage: outage.map(|report| report.message) })
     }
 
     fn application(&self, name: &str) -> Option<Source> {
-        let own = self.0.iter().filter(|(application, _)| application == name);
+        let own = self.pairs.iter().filter(|(application, _)| application == name);
         let names = Vec::from_iter(own.map(|(_, service)| service.clone()));
 
         (!names.is_empty()).then(|| Source {
@@ -96,7 +101,7 @@ impl Senders {
         }
 
         let may_be_short = is_inside || intent == Intent::Read;
-        let services = self.0.iter().filter(|(application, service)| {
+        let services = self.pairs.iter().filter(|(application, service)| {
             // The second form is for a name that would spell another application's service.
             let full_names = [qualified_name(application, name), format!("{application}/{name}")];
             service == name || may_be_short && full_names.contains(service)
@@ -120,8 +125,8 @@ async fn find_sender(finder: &Finder, word: &str) -> CliResult<Option<Source>> {
     }
 
     let owner = target.application.or(finder.application().ok());
-    let mut found =
-        Senders::read(finder, owner).await?.matches(&target, owner.is_some(), finder.intent);
+    let senders = Senders::read(finder, owner).await?;
+    let mut found = senders.matches(&target, owner.is_some(), finder.intent);
 
     if found.is_empty()
         && owner.is_some()
@@ -137,6 +142,10 @@ async fn find_sender(finder: &Finder, word: &str) -> CliResult<Option<Source>> {
         };
         let names = Vec::from_iter(found.iter().map(full_name)).join(", ");
         return Err(format!("{word} is ambiguous: use one of {names}"));
+    }
+
+    if let Some(outage) = senders.outage.filter(|_| found.is_empty()) {
+        return Err(format!("no job or event has the name {word:?}, but {outage}"));
     }
     Ok(found.pop())
 }
@@ -179,7 +188,7 @@ pub(in crate::job::everyday) async fn find_sources(
     }
 
     let senders = Senders::read(finder, finder.application().ok()).await?;
-    let applications = BTreeSet::from_iter(senders.0.iter().map(|(name, _)| name));
+    let applications = BTreeSet::from_iter(senders.pairs.iter().map(|(name, _)| name));
     sources.extend(applications.into_iter().filter_map(|name| senders.application(name)));
     if sources.is_empty() { deployed.map(|_| sources) } else { Ok(sources) }
 }
@@ -191,7 +200,10 @@ mod tests {
     #[test]
     fn only_a_reader_finds_a_service_by_its_short_name_in_any_application() {
         let pairs = [("shop", "shop-web"), ("blog", "blog-web"), ("blog", "blog"), ("shop", "pay")];
-        let senders = Senders(pairs.map(|(a, b)| (a.to_owned(), b.to_owned())).into());
+        let senders = Senders {
+            pairs: pairs.map(|(a, b)| (a.to_owned(), b.to_owned())).into(),
+            outage: None,
+        };
         let found = |word, intent| {
             let sources = senders.matches(&Target::parse(word).unwrap(), false, intent);
             Vec::from_iter(sources.iter().map(|source| source.names.join("+")))
