@@ -8,7 +8,7 @@ import { field_section } from "./explore_fields.js";
 import { group_section, typed_sections } from "./explore_groups.js";
 import { changed, chooser, finish_parts, loaded, replace_params, shown_period, start_over, with_query } from "./explore_state.js";
 import { histogram } from "./histogram.js";
-import { kind_of, parse_query, select_streams, selected_value, with_label, with_text } from "./logql.js";
+import { kind_of, parse_query, select_streams, selected_value, with_label, with_search } from "./logql.js";
 import { all_applications } from "./parts.js";
 import { trace_page } from "./trace.js";
 
@@ -36,7 +36,7 @@ function controls(route, query) {
   const applications = [...names].sort().map((name) => [name, name]);
   const application = selected_value(query, "application");
   const owners = query.matchers.filter((matcher) => /^(application|service)\b/.test(matcher));
-  const words = "Search the text, or paste a trace ID";
+  const words = "Search the text, compare as in ms>500, or paste a trace ID";
 
   // Each kind has other fields, so only the owner stays.
   const plain = { ...route, params: new URLSearchParams([...route.params].filter(([name]) => ["at", "range", "live"].includes(name))) };
@@ -90,7 +90,7 @@ element("page").addEventListener("submit", ({ target }) => {
   } else if (TRACE_ID.test(text)) {
     location.hash = link_to("explore", text).getAttribute("href") ?? "";
   } else if (shown) {
-    location.hash = with_query(shown.route, with_text(shown.query, text));
+    location.hash = with_query(shown.route, with_search(shown.query, text));
   }
 });
 

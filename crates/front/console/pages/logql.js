@@ -88,6 +88,12 @@ export function with_text(query, text) {
   return with_stages(query, text.toLowerCase() === text.toUpperCase() ? `|= ${quote(text)}` : `|~ ${quote(`(?i)${escape_regex(text)}`)}`);
 }
 
+/** Adds what was typed into a search box: a comparison such as `ms>1000`, or else a text. @type {(query: LogQuery, text: string) => LogQuery} */
+export function with_search(query, text) {
+  const [, name] = /^([a-z_]\w*) *[<>]=? *\d+(\.\d+)?$/i.exec(text) ?? [];
+  return name && !STAGE_NAMES.test(name) ? with_stages(query, `| ${text}`) : with_text(query, text);
+}
+
 /** An event that a stage cannot read is listed, but would fail a metric query. @param {LogQuery} query */
 const countable = (query) => format_query(query.stages.every((stage) => TEXT_FILTER.test(stage)) ? query : with_stages(query, "| drop __error__"));
 

@@ -39,7 +39,12 @@ pub(super) fn events(events: &[Event], is_json: bool) {
 
         // A span's name alone says nothing of where the time went.
         if Kind::of(&event.labels) == Some(Kind::Span) {
-            let _ = write!(out, " {}", synod_events::fields_as_line(&event.fields));
+            let _ = write!(
+                out,
+                " trace_id={} {}",
+                printable(&event.trace_id),
+                synod_events::fields_as_line(&event.fields)
+            );
         }
         out.push(b'\n');
     }
