@@ -23,6 +23,7 @@ fn noun(field: Field) -> &'static str {
         Field::Agent => "a user agent",
         Field::Caller => "a caller",
         Field::Instance => "an instance",
+        Field::Status => "a status",
         Field::Attribute => "an attribute",
         Field::Peer | Field::Target => "a peer",
         Field::Statement => "a statement",

@@ -71,13 +71,17 @@ impl Fields {
 fn add_request(tally: &mut Tally, event: &Event) {
     let fields = Fields::of(event);
     let page = format!("{} {}", fields.text("method"), fields.text(ENDPOINT_FIELD));
+    let amount = fields.exchange(event.weight);
+    let class = format!("{}xx", fields.number("status") as u16 / 100);
+
     let values = values([
+        (Field::Status, if amount.failures > 0.0 { &class } else { "" }),
         (Field::Page, page.trim()),
         (Field::Client, fields.text("client")),
         (Field::Agent, fields.text("agent")),
         (Field::Instance, fields.text("instance").trim_start_matches('-')),
     ]);
-    tally.add(event.label(label::SERVICE), Role::Served, values, fields.exchange(event.weight));
+    tally.add(event.label(label::SERVICE), Role::Served, values, amount);
 }
 
 fn add_call(tally: &mut Tally, event: &Event) {

@@ -273,3 +273,34 @@ fn text_of_another_application_stays_out_of_a_fact() {
     incident.usage.get_mut("reports").unwrap().application = Some("other".into());
     assert!(!incident.lines(Measure::Seconds).concat().contains("reports"));
 }
+
+#[test]
+fn queue_for_a_pool_leads_to_what_its_holders_wait_for() {
+    let sink = |query_ms| {
+        let incident = Incident::new(|is_harmed, _| {
+            vec![
+                request(pick(is_harmed, 5, 9_000), 200, 0),
+                query("web", "SELECT cart", pick(is_harmed, 1, query_ms)),
+                thread("lock", "borrow", pick(is_harmed, 0.0, 7.0)),
+            ]
+        });
+        incident.running("web", 0.01, 0.0).comparison().sink("web")
+    };
+
+    assert_eq!(sink(2_000), Some(Sink::Peer("db".into())));
+    assert!(matches!(sink(1), Some(Sink::Wait { function, .. }) if function == "borrow"));
+}
+
+#[test]
+fn failures_that_calm_times_had_too_are_no_harm() {
+    let is_only_slow = |calm_status, status| {
+        let incident = Incident::new(|is_harmed, second| {
+            let status = if second % 4 == 0 { pick(is_harmed, calm_status, status) } else { 200 };
+            vec![request(pick(is_harmed, 5, 600), status, 0)]
+        });
+        incident.comparison().is_only_slow("web")
+    };
+
+    assert!(is_only_slow(500, 500));
+    assert!(!is_only_slow(404, 500) && !is_only_slow(200, 500));
+}

@@ -156,6 +156,15 @@ impl Comparison<'_> {
         sinks.extend(self.usage.get(service).map(|usage| (Sink::Cpu, usage.cpu_seconds())));
         sinks.retain(|(_, seconds)| *seconds > 0.0);
 
+        // Threads queue for a lock or a pool behind its holders, so what holds those up is the cause.
+        let is_queue = |sink: &Sink| matches!(sink, Sink::Wait { state: State::Lock, .. });
+        if sinks
+            .iter()
+            .any(|(sink, seconds)| !is_queue(sink) && *seconds >= SHARE_MIN * THREAD_SECONDS)
+        {
+            sinks.retain(|(sink, _)| !is_queue(sink));
+        }
+
         // A span's own time includes the other sinks, apart from calls.
         let own = sinks.iter().filter(|(sink, _)| !matches!(sink, Sink::Peer(_)));
         let known: f64 = own.map(|(_, seconds)| seconds).sum();

@@ -2,10 +2,10 @@
 
 use crate::describe::Subject;
 use crate::period::Period;
-use crate::table::Table;
+use crate::table::{Row, Table};
 use crate::time::{Largest, Sink, Usage};
 use crate::work::{Field, Measure, Role};
-use crate::{RISE_FACTOR, SHARE_MIN};
+use crate::{PIECES_MIN, RISE_FACTOR, SHARE_MIN};
 use std::collections::BTreeMap;
 use synod_diagnose::Evidence;
 
@@ -110,6 +110,19 @@ impl<'a> Comparison<'a> {
             measure: stop.measure,
             share: stop.share,
         }
+    }
+
+    /// Returns whether requests have become slower, while calm times had most of their failures too.
+    pub fn is_only_slow(&self, service: &str) -> bool {
+        let served = self.table(service, Role::Served);
+        let traffic = served.total().traffic();
+        let classes = served.rows(Field::Status);
+
+        let is_usual = |row: &Row<'_>| {
+            row.usual.pieces >= PIECES_MIN
+                && row.extra(Measure::Failures, traffic) < SHARE_MIN * row.now.failures
+        };
+        !classes.is_empty() && classes.iter().all(is_usual) && self.extra_seconds(service) > 0.0
     }
 
     /// Explains the extra seconds or failures of a service.

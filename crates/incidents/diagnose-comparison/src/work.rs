@@ -27,6 +27,8 @@ pub(crate) enum Field {
     Agent,
     Caller,
     Instance,
+    /// The class of a failed request's status, such as `5xx`.
+    Status,
     /// A span's attribute, as `NAME=VALUE`.
     Attribute,
     /// A service, or `HOST:PORT`.

@@ -57,6 +57,22 @@ impl Facts<'_> {
             && self.usage(&verdict.origin).is_some_and(|usage| usage.is_costlier())
     }
 
+    /// Drops the failures that calm times had too. They are too rare for the ranker to know as usual, and
+    /// would be blamed on whatever has made the requests slow.
+    pub fn drop_usual_failures(&self, verdict: &mut ServiceVerdict) {
+        let Some(service) = verdict.affected.first().cloned() else { return };
+        let is_mixed = !verdict.is_slow && verdict.has_fact(EvidenceKind::Slowness);
+        if !is_mixed || !self.comparison(verdict, &service).is_only_slow(&service) {
+            return;
+        }
+
+        verdict.headline = format!("Requests to {service} are slow");
+        verdict.is_slow = true;
+        verdict
+            .facts
+            .retain(|fact| fact.kind != EvidenceKind::Failures || !fact.is_owned_by(&service));
+    }
+
     /// Explains the harm of a verdict's outermost service.
     pub fn explain(&self, verdict: &ServiceVerdict) -> Explanation {
         let Some(service) = verdict.affected.first() else { return Explanation::default() };

@@ -212,6 +212,7 @@ pub(crate) fn conclude(
     });
     add_harms(&mut found.verdicts, &mut harms, facts);
     for (index, verdict) in found.verdicts.iter_mut().enumerate() {
+        facts.drop_usual_failures(verdict);
         let lag_ms = if index < ranked { RANKER_LAG_MS } else { 0 };
         let onset = Onset {
             noticed_ms: verdict.since_ms,
