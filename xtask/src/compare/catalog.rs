@@ -44,6 +44,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("containers", "container calls vs. HAProxy (needs root)", Plain(containers::containers)),
     ("machines", "container calls between machines (needs root)", Plain(containers::machines)),
     ("footprint", "the cost of applications vs. Docker (needs root)", Plain(containers::footprint)),
+    ("sampling", "the cost of sampling threads (needs root)", Plain(containers::sampling)),
     ("redeploy", "a large image's update vs. Swarm (needs root)", Plain(containers::redeploy)),
     ("deploys", "updates and faults vs. Docker Swarm (needs root)", Plain(deploys::deploys)),
     ("outages", "load balancing while an instance fails", Plain(outages::outages)),

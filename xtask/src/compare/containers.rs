@@ -41,6 +41,12 @@ pub fn redeploy(root: &Path) -> Result<(), String> {
     run(root, "redeploy", "benchmarks.redeploy")
 }
 
+/// `cargo xtask compare sampling`.
+pub fn sampling(root: &Path) -> Result<(), String> {
+    peers::containers(root)?;
+    run_module(root, Path::new("python3"), "sampling", "benchmarks.sampling", &[])
+}
+
 /// `cargo xtask compare interfaces`.
 pub fn interfaces(root: &Path, args: &[&str]) -> Result<(), String> {
     peers::containers(root)?;
