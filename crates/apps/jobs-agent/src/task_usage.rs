@@ -6,6 +6,7 @@ mod file_watch;
 mod holders;
 mod limits;
 mod queues;
+mod rabbitmq;
 mod sampling;
 mod surveys;
 mod volume_locks;

@@ -448,7 +448,7 @@ fn render_logs(LogCounts { lines, mut errors }: LogCounts) -> String {
 
 fn render_queues(usage: &TaskUsage) -> String {
     const FAMILY: &[Family] =
-        &[gauge(synod_jobs::QUEUE_METRIC, "Items that wait in a Redis queue.")];
+        &[gauge(synod_jobs::QUEUE_METRIC, "Items that wait in a queue of Redis or RabbitMQ.")];
     let samples = usage.queue_samples(now_ms());
     if samples.is_empty() {
         return String::new();

@@ -31,7 +31,7 @@ pub enum Resource {
     Disk,
     /// A separate disk that holds a machine's volumes, bytes.
     VolumeDisk,
-    /// The items in a Redis list, or the lag of a stream, which has no limit.
+    /// The items in a queue of Redis or RabbitMQ, which has no limit.
     Queue,
 }
 
@@ -228,7 +228,7 @@ impl Forecast {
                 "`synod volume list` shows what takes the room. Free some, or enlarge the disk".into()
             }
             Resource::Queue => {
-                "add workers, or let them follow the queue with `x-synod.scaling.queue`".into()
+                "add workers. They can follow a queue in Redis with `x-synod.scaling.queue`".into()
             }
         }
     }

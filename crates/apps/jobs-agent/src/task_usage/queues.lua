@@ -1,11 +1,23 @@
 -- Takes pairs of a database and a key, and returns the waiting items of each, or -1. For the key `*CURSOR`,
 -- it returns the next cursor and the streams that one step of a scan has found. It only reads.
+local function field(record, name)
+  for index = 1, #record, 2 do
+    if record[index] == name then return record[index + 1] end
+  end
+end
+
+-- Redis keeps a group for ever, so one that nobody has read for a day is abandoned.
+local function is_read(key, group)
+  for _, consumer in ipairs(redis.call("XINFO", "CONSUMERS", key, field(group, "name"))) do
+    if field(consumer, "idle") < 86400000 then return true end
+  end
+end
+
 local function lag(key)
   local most = -1
   for _, group in ipairs(redis.pcall("XINFO", "GROUPS", key)) do
-    for index = 1, #group, 2 do
-      if group[index] == "lag" and group[index + 1] then most = math.max(most, group[index + 1]) end
-    end
+    local own = field(group, "lag")
+    if own and own > most and is_read(key, group) then most = own end
   end
   return most
 end

@@ -1,14 +1,17 @@
 //! Measures the queues in Redis: those by which a service scales, the default ones of common libraries,
-//! and the streams that have groups of consumers.
+//! and the streams that have groups of consumers. It also measures those of RabbitMQ.
+//!
+//! **Invariant**: a queue that is found, and not named, counts only once it has had a consumer. Others,
+//! such as dead letters, are long by design.
 
-use super::TaskUsage;
 use super::surveys::{CLIENT_BYTES, lock, may_survey, run_script};
+use super::{TaskUsage, rabbitmq};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use synod_jobs::{Database, Job, RedisQueue, now_ms};
-use synod_jobs_rules::volumes::databases::script_for;
+use synod_jobs_rules::volumes::databases::{Script, script_for};
 use tokio::task::JoinSet;
 
 /// The default queues of Celery, Sidekiq, Laravel, RQ and Resque, and the databases in which to look.
@@ -23,7 +26,7 @@ const IDLE_INTERVAL_MS: u64 = 19_000;
 const FAILURE_PAUSE_MS: u64 = 600_000;
 /// An older measurement is not reported, so that it lets no service scale down.
 const FRESH_MS: u64 = 30_000;
-/// Maximum scripts that a node runs at once, and maximum named queues and streams of one Redis.
+/// Maximum scripts that a node runs at once, and maximum named or found queues of one broker.
 const CONCURRENT_MAX: usize = 4;
 const NAMED_MAX: usize = 32;
 
@@ -34,12 +37,12 @@ type QueueName = (u32, String);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct QueueSample {
     pub queue: RedisQueue,
-    /// The instance of Redis.
+    /// The broker's instance.
     pub instance: String,
     pub items: u64,
 }
 
-/// The Redis of a run.
+/// The Redis or the RabbitMQ of a run.
 #[derive(Debug)]
 pub(super) struct Broker {
     job: Job,
@@ -54,17 +57,19 @@ struct State {
     has_failed: bool,
     /// The queues that are named, or have had items.
     items: BTreeMap<QueueName, u64>,
-    /// How far the search for streams has come in each database, and those that its last step has found.
+    /// How far the search for streams has come in each database.
     cursors: [u64; DEFAULT_DATABASES as usize],
-    streams: Vec<QueueName>,
+    /// The streams that its last step has found, or the queues of RabbitMQ that have had consumers.
+    found: Vec<QueueName>,
 }
 
 impl Broker {
     pub fn of(job: &Job, run_name: String, run_dir: PathBuf) -> Option<Broker> {
         let is_redis = job.is_service && job.reachable_database() == Some(Database::Redis);
+        let is_broker = is_redis || rabbitmq::is_server(job) && may_survey(job);
         // A server that is just starting would fail.
         let state = Mutex::new(State { tried_ms: now_ms(), ..State::default() });
-        is_redis.then(|| Broker { job: job.clone(), run_name, run_dir, state })
+        is_broker.then(|| Broker { job: job.clone(), run_name, run_dir, state })
     }
 
     /// Returns when it is to be measured next, if at all.
@@ -80,7 +85,42 @@ impl Broker {
         Some(state.tried_ms + interval_ms)
     }
 
+    /// Returns the output of a script, unless it fails.
+    async fn ask(&self, script: &Script) -> Option<String> {
+        let output = Mutex::default();
+        let run = run_script(script, &self.run_name, &self.run_dir, &output);
+        tokio::time::timeout(TIMEOUT, run).await.ok()?.ok()?;
+
+        Some(String::from_utf8_lossy(&lock(&output)).into_owned())
+    }
+
     async fn measure(&self, named: Vec<QueueName>) {
+        match rabbitmq::is_server(&self.job) {
+            true => self.measure_rabbitmq().await,
+            false => self.measure_redis(named).await,
+        }
+    }
+
+    async fn measure_rabbitmq(&self) {
+        let output = self.ask(&rabbitmq::script()).await;
+
+        // Nothing logs a failure, and the server takes long to start, so there is no pause after one.
+        let mut state = lock(&self.state);
+        state.tried_ms = now_ms();
+        state.items.clear();
+        let Some(output) = output else { return };
+
+        let queues = rabbitmq::parse(&output).into_iter();
+        let mut queues = Vec::from_iter(queues.map(|(name, queue)| ((0, name), queue)));
+        queues.retain(|(name, queue)| queue.consumers > 0 || state.found.contains(name));
+        queues.sort_by_key(|(_, queue)| std::cmp::Reverse(queue.messages));
+
+        let longest = queues.into_iter().take(NAMED_MAX);
+        state.items = longest.map(|(name, queue)| (name, queue.messages)).collect();
+        state.found = state.items.keys().cloned().collect();
+    }
+
+    async fn measure_redis(&self, named: Vec<QueueName>) {
         let mut queues = named.clone();
         let mut scans = Vec::new();
         if may_survey(&self.job) {
@@ -90,7 +130,7 @@ impl Broker {
                 scans.push((database, format!("*{cursor}")));
             }
 
-            let streams = std::mem::take(&mut state.streams);
+            let streams = std::mem::take(&mut state.found);
             queues.extend(state.items.keys().cloned().chain(streams).take(2 * NAMED_MAX));
         }
         queues.sort();
@@ -102,19 +142,15 @@ impl Broker {
         let main = format!("cli EVAL '{}' 0 {arguments} </dev/null", include_str!("queues.lua"));
         let script = script_for(Database::Redis, &self.job, &main);
 
-        let output = Mutex::default();
-        let run = run_script(&script, &self.run_name, &self.run_dir, &output);
-        let has_ended = matches!(tokio::time::timeout(TIMEOUT, run).await, Ok(Ok(())));
-
         // The client prints a server's error as text, and exits with 0.
-        let output = String::from_utf8_lossy(&lock(&output)).into_owned();
+        let output = self.ask(&script).await.unwrap_or_default();
         let numbers: Vec<i64> =
             output.lines().take(queues.len()).map_while(|line| line.trim().parse().ok()).collect();
 
         let mut state = lock(&self.state);
         let known = std::mem::take(&mut state.items);
         state.tried_ms = now_ms();
-        state.has_failed = !has_ended || numbers.len() != queues.len();
+        state.has_failed = numbers.len() != queues.len();
         if state.has_failed {
             // A busy server must not make a queue in use wait for the long pause.
             state.has_failed = known.is_empty();
@@ -132,7 +168,7 @@ impl Broker {
             let queue =
                 |name: &str| RedisQueue { service: service.clone(), database, name: name.into() };
             let valid = words.map(queue).filter(|queue| queue.validate().is_ok());
-            state.streams.extend(valid.take(NAMED_MAX).map(|queue| (database, queue.name)));
+            state.found.extend(valid.take(NAMED_MAX).map(|queue| (database, queue.name)));
         }
 
         for (queue, number) in queues.into_iter().zip(numbers) {

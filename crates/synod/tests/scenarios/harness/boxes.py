@@ -17,11 +17,17 @@ IDLE = "trap 'exit 0' TERM; sleep 900 & wait"
 
 
 def push_box(
-    address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None, volume: str = "", client: Path | None = None
+    address: str,
+    login: tuple[str, str] = ("", ""),
+    release: str = "1",
+    program: Path | None = None,
+    volume: str = "",
+    client: Path | None = None,
+    name: str = "box",
 ) -> None:
-    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program and its client.
+    """Pushes `NAME:1`, which has its release in the variable RELEASE, and may have one more program and its client.
 
-    With `volume`, the image declares `VOLUME /NAME`, and its tag is that name.
+    With `volume`, the image declares `VOLUME /PATH`, and its tag is that path.
     """
     busybox = packaged("busybox-static", "bin/busybox")
     layer = io.BytesIO()
@@ -48,10 +54,10 @@ def push_box(
     manifest = {
         "schemaVersion": 2,
         "mediaType": media_type,
-        "config": registry.upload("box", json.dumps(config).encode(), "config.v1+json"),
-        "layers": [registry.upload("box", gzip.compress(layer.getvalue(), mtime=0), "layer.v1.tar+gzip")],
+        "config": registry.upload(name, json.dumps(config).encode(), "config.v1+json"),
+        "layers": [registry.upload(name, gzip.compress(layer.getvalue(), mtime=0), "layer.v1.tar+gzip")],
     }
-    registry.send("PUT", f"/v2/box/manifests/{volume or 1}", json.dumps(manifest).encode(), media_type)
+    registry.send("PUT", f"/v2/{name}/manifests/{volume or 1}", json.dumps(manifest).encode(), media_type)
 
 
 def box(script: str, *volumes: str, **settings: object) -> Service:

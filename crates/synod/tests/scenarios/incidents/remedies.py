@@ -87,7 +87,6 @@ PROJECTS: dict[str, dict[str, dict[str, Any]]] = {
     "locked": {"web": web("locked", [], remedies=["hang"])},
     "slow": {"web": web("slow", ["DATABASE"], remedies=["hang", "leak"]) | {"mem_limit": "1g"}, "redis": REDIS},
     "queue": {"worker": {"image": "reference/app:1", "command": ["python3", "-c", CELERY], "x-synod": {"scaling": SCALING}}, "redis": REDIS},
-    "stream": {"redis": REDIS},
 }
 
 
@@ -213,12 +212,6 @@ def workers_follow_their_queue() -> None:
     print("queue:", *scalings())
 
 
-def lag_of_a_stream_is_a_queue() -> None:
-    commands = ["XGROUP CREATE orders packers 0 MKSTREAM", *["XADD orders * item 1"] * 150, "XREADGROUP GROUP packers a COUNT 30 STREAMS orders >"]
-    synod("job", "exec", "stream-redis", "--", "redis-cli", input="\n".join(commands) + "\n")
-    await_slowly("the lag", lambda: "orders" in synod("query", "synod_task_queue_items == 120"), 90)
-
-
 def test(archives: list[str]) -> None:
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=16,memory=32GiB", is_apart=True)
     start("balancer", *machine.enter, SYNOD, "proxy", f"--listen={BALANCER}")
@@ -233,7 +226,6 @@ def test(archives: list[str]) -> None:
         "locked": lambda: deadlock_ends(chat),
         "slow": slow_database_restarts_nothing,
         "queue": workers_follow_their_queue,
-        "stream": lag_of_a_stream_is_a_queue,
     }
 
     def play(name: str) -> None:

@@ -38,7 +38,7 @@ def start(*options: str) -> Machine:
 
 def deploy(services: dict[str, Service], *flags: str, application: str = "shop") -> None:
     common = {"image": "box:1", "pull_policy": "never", "restart": "always"}
-    Path(f"{application}.yaml").write_text(json.dumps({"name": application, "services": {name: own | common for name, own in services.items()}}))
+    Path(f"{application}.yaml").write_text(json.dumps({"name": application, "services": {name: common | own for name, own in services.items()}}))
     synod("deploy", f"{application}.yaml", "--min-healthy-time=1s", *flags)
 
 
