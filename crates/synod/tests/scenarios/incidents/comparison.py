@@ -184,9 +184,14 @@ class Metrics(BaseHTTPRequestHandler):
 
 def gateway_dies(_: Chat) -> None:
     is_dead = threading.Event()
+
+    def serve() -> None:
+        if not is_dead.is_set():
+            export("edge", "gateway", [span(os.urandom(16).hex(), "1", "GET /", 5)])
+
     with HTTPServer((GATEWAY, METRICS_PORT), Metrics) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        repeat(lambda: is_dead.is_set() or export("edge", "gateway", [span(os.urandom(16).hex(), "1", "GET /", 5)]), 0.3)
+        repeat(serve, 0.3)
         time.sleep(CALM_S)
         is_dead.set()
         server.shutdown()
