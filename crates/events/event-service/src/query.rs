@@ -13,6 +13,9 @@ use synod_events::{
 use synod_kv_coordination::Principal;
 use synod_task::BoxFuture;
 
+/// For this long after a removal, a member that does not answer is taken to have nothing newer. Otherwise
+/// a name could not change hands until that member is back.
+const REMOVAL_MS: u64 = 600_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum number of gaps in an answer.
 const GAPS_MAX: usize = 20;
@@ -40,7 +43,8 @@ impl Events {
         })
     }
 
-    /// Returns whether a team that has an application since a time would find any events.
+    /// Returns whether a team that has an application since a time would find any events, or might once
+    /// all members answer.
     pub async fn has_events(&self, application: &str, since_ms: u64) -> Result<bool, Error> {
         let since_ns = nanos(since_ms);
         let query = format!(r#"{{application={}, kind!="gap"}}"#, quote(application));
@@ -53,7 +57,12 @@ impl Events {
             now_ns: nanos(synod_clock::now_ms() + 1),
             oldest_ns: nanos(self.expiry_ms()),
         })?);
-        Ok(!Box::pin(self.answer(&work.0)).await?.page.is_empty())
+        let Answer { page, gaps, .. } = Box::pin(self.answer(&work.0)).await?;
+
+        let is_unreachable =
+            gaps.iter().any(|report| matches!(report.gap, Gap::Unreachable { .. }));
+        let was_just_removed = synod_clock::now_ms() < since_ms.saturating_add(REMOVAL_MS);
+        Ok(!page.is_empty() || is_unreachable && !was_just_removed)
     }
 
     /// Checks a request, and the caller's right to make it.

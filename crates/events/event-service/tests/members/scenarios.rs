@@ -134,6 +134,18 @@ async fn a_new_team_has_nothing_of_its_predecessor() {
 }
 
 #[tokio::test]
+async fn a_member_that_is_down_may_have_the_events_of_any_name() {
+    let members = Members::start();
+    members.member(2).ingest(lines("shop", "web", 0, &["private"])).await.unwrap();
+    let member = members.member(0);
+    assert!(!member.has_events("blog", 0).await.unwrap());
+
+    members.kill(2);
+    assert!(member.has_events("shop", 0).await.unwrap());
+    assert!(!member.has_events("shop", synod_clock::now_ms() + 1).await.unwrap());
+}
+
+#[tokio::test]
 async fn a_deletion_counts_what_its_events_stand_for() {
     let members = Members::start();
     let mut block = stream("shop", "web");

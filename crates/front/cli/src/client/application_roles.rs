@@ -171,8 +171,8 @@ impl GrantApplicationArgs {
         let statuses = c.in_time(jobs.applications(Some(name))).await?;
         if statuses.iter().any(|status| status.has_only_events && status.owners.is_empty()) {
             return Err(format!(
-                "application {name} has no owner, but it has events, which the role would see: \
-                 hide them with {}, or pass --inherit",
+                "application {name} has no owner, but it has events, or a node that does not answer may \
+                 have some. The role would see them: hide them with {}, or pass --inherit",
                 synod_advice::application_remove(name)
             ));
         }
