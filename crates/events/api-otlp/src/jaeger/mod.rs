@@ -183,6 +183,7 @@ async fn dependencies(reader: &mut Reader, parameters: &Parameters) -> Result<Ve
         reader.gaps.insert(format!("only the newest {} spans are counted", answer.page.len()));
     }
 
+    let wanted = parameters.get("service").map(str::to_owned);
     let count = move || {
         let spans = Vec::from_iter(answer.page.into_iter().map(StoredSpan::new));
         let by_id = BTreeMap::from_iter(
@@ -196,6 +197,10 @@ async fn dependencies(reader: &mut Reader, parameters: &Parameters) -> Result<Ve
                 *calls.entry((parent.service(), span.service())).or_default() +=
                     u64::from(span.event.weight);
             }
+        }
+
+        if let Some(wanted) = &wanted {
+            calls.retain(|(parent, child), _| parent == wanted || child == wanted);
         }
 
         let link = |((parent, child), count)| json!({"parent": parent, "child": child, "callCount": count});

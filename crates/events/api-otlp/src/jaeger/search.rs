@@ -83,17 +83,22 @@ impl Parameters {
             let duration_ns = synod_formats::parse_duration_ns(text);
             let duration_ns =
                 duration_ns.ok_or_else(|| invalid(name, "a duration such as 1.5s"))?;
+            if duration_ns == 0 {
+                continue;
+            }
             filters.push(format!("{} {operator} {}", fields::MS, duration_ns as f64 / 1e6));
         }
 
         for text in self.all("tags") {
             let tags = serde_json::from_str::<BTreeMap<String, String>>(text);
             let tags = tags.map_err(|_| invalid("tags", "a JSON object of strings"))?;
-            filters.extend(tags.iter().map(|(key, value)| tag_filter(key, value)));
+            for (key, value) in &tags {
+                filters.push(tag_filter(key, value)?);
+            }
         }
         for text in self.all("tag") {
             let (key, value) = text.split_once(':').ok_or_else(|| invalid("tag", "KEY:VALUE"))?;
-            filters.push(tag_filter(key, value));
+            filters.push(tag_filter(key, value)?);
         }
 
         let selector = Selector::new(Kind::Span).label(label::SERVICE, self.service()?);
@@ -101,10 +106,12 @@ impl Parameters {
     }
 }
 
-fn tag_filter(key: &str, value: &str) -> String {
+fn tag_filter(key: &str, value: &str) -> Result<String, Error> {
     let equal = |name: &str, value: &str| format!("{}={}", label_name(name), quote(value));
 
-    match (key, value) {
+    Ok(match (key, value) {
+        // To a query, an empty field is an absent one, so this would match nearly every span.
+        (_, "") => return Err(Error::Invalid(format!("the tag {key:?} needs a value"))),
         ("error", "true") => format!("{} or {}", equal(fields::STATUS, "error"), equal(key, value)),
         ("otel.status_code", _) => equal(fields::STATUS, &value.to_ascii_lowercase()),
         ("otel.status_description", _) => equal(fields::STATUS_MESSAGE, value),
@@ -112,7 +119,7 @@ fn tag_filter(key: &str, value: &str) -> String {
             equal(&format!("{}{key}", fields::RENAMED), value)
         }
         _ => equal(key, value),
-    }
+    })
 }
 
 #[cfg(test)]
@@ -128,6 +135,10 @@ mod tests {
         );
 
         assert!(Parameters::parse("service=a&maxDuration=soon").selector().is_err());
+        assert!(Parameters::parse("service=a&tag=user:").selector().is_err());
+        let unbounded = Parameters::parse("service=a&maxDuration=0s").selector().unwrap();
+        assert_eq!(unbounded.to_string(), r#"{kind="span", service="a"}"#);
+
         assert_eq!(trace_id("AB").unwrap(), format!("{}ab", "0".repeat(30)));
         assert!(trace_id("a|.*").is_err());
         assert_eq!(path_segment("a%2Fb+c=%E4%BD%99"), "a/b+c=余");
