@@ -69,6 +69,12 @@ pub(super) fn parse_condition(text: &str) -> CliResult<Condition> {
                 false => Err(format!("{operator} needs a number, a duration or a size")),
             }
         }
+        "=" | "!="
+            if field == "status" && matches!(value.as_bytes(), [b'1'..=b'5', b'x', b'x']) =>
+        {
+            let filter = format!("{field}{}~\"{}..\"", &operator[..1], &value[..1]);
+            Ok(Condition { field, filter, has_unit: false })
+        }
         _ => {
             let unquoted = value.strip_prefix('"').and_then(|value| value.strip_suffix('"'));
             let value = quote(unquoted.unwrap_or(value));
@@ -127,6 +133,7 @@ mod tests {
             (r#"用户="张三""#, r#"用户="张三""#),
             (r#"agent!=x" or a="#, r#"agent!="x\" or a=""#),
             ("status=~5..", r#"status=~"5..""#),
+            ("status!=4xx", r#"status!~"4..""#),
             ("ms>=1000", r#"ms >= 1000 | __error__="""#),
         ] {
             assert_eq!(parse_condition(flag).unwrap().filter, filter);

@@ -71,7 +71,10 @@ impl Senders {
         };
 
         let pairs = streams.into_iter().filter_map(|mut labels| {
-            Some((labels.remove(label::APPLICATION)?, labels.remove(label::SERVICE)?))
+            Some((
+                labels.remove(label::APPLICATION)?,
+                labels.remove(label::SERVICE).unwrap_or_default(),
+            ))
         });
         let outage = gaps.into_iter().find(|report| matches!(report.gap, Gap::Unreachable { .. }));
         Ok(Senders { pairs: pairs.collect(), outage: outage.map(|report| report.message) })
