@@ -19,6 +19,9 @@ use synod_jobs_records::permission_keys::{
 use synod_jobs_records::{DEFAULT_APPLICATION, ImageReference, JobError, Scope, etcd_prefix};
 use synod_kv_coordination::{file::FILES, matches_pattern, pattern_prefix, prefix_range};
 
+/// How often a grant looks for a name's earlier events before it is refused.
+const EVENT_CHECKS_MAX: u32 = 5;
+
 /// Arguments of `synod role grant-application`.
 #[derive(Args)]
 pub(super) struct GrantApplicationArgs {
@@ -168,15 +171,22 @@ impl GrantApplicationArgs {
             ));
         }
 
-        let statuses = c.in_time(jobs.applications(Some(name))).await?;
-        if statuses.iter().any(|status| status.has_only_events && status.owners.is_empty()) {
-            return Err(format!(
-                "application {name} has no owner, but it has events, or a node that does not answer may \
-                 have some. The role would see them: hide them with {}, or pass --inherit",
-                synod_advice::application_remove(name)
-            ));
+        // Right after `auth enable`, the nodes have no credentials for each other, and so do not answer.
+        for attempt in 0..EVENT_CHECKS_MAX {
+            if attempt > 0 {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+
+            let statuses = c.in_time(jobs.applications(Some(name))).await?;
+            if !statuses.iter().any(|status| status.has_only_events && status.owners.is_empty()) {
+                return Ok(());
+            }
         }
-        Ok(())
+        Err(format!(
+            "application {name} has no owner, but it has events, or a node that does not answer may \
+             have some. The role would see them: hide them with {}, or pass --inherit",
+            synod_advice::application_remove(name)
+        ))
     }
 
     fn permissions(&self) -> CliResult<Vec<Permission>> {

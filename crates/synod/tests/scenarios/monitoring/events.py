@@ -138,7 +138,7 @@ def files(_: list[Machine]) -> None:
 
     enable_passwords()
     team = add_team("ann")
-    synod("role", "grant-application", "ann", "shop")
+    synod("role", "grant-application", "ann", "shop", "--inherit")
     pair = pair_in(synod("object", "key", "-ojson", team, env=os.environ | {"SYNOD_USER": ""}))
 
     def status(method: str, path: str) -> int:
