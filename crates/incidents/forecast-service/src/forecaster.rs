@@ -2,7 +2,7 @@
 
 use crate::sources::{Limits, Subject};
 use std::collections::BTreeMap;
-use synod_forecast::{Forecast, History, REACH_MS, Resource, forecast};
+use synod_forecast::{Forecast, History, REACH_MS, Resource, Trend, forecast};
 use synod_jobs::model::releases::{Archive, Cluster};
 use synod_promql::SeriesSource;
 
@@ -23,6 +23,8 @@ const ENDED_MS: u64 = 6 * HOUR_MS;
 
 pub(crate) struct Forecaster {
     histories: BTreeMap<Subject, History>,
+    /// The trends that are not announced yet. They know when the growth began.
+    warming: BTreeMap<Subject, Trend>,
     /// The current ones by urgency, and then those that have ended.
     pub forecasts: Vec<Forecast>,
     started_ms: u64,
@@ -84,6 +86,7 @@ impl Forecaster {
         let oldest_ms = now_ms.saturating_sub(RECENT_MS);
         Forecaster {
             histories: BTreeMap::new(),
+            warming: BTreeMap::new(),
             forecasts,
             started_ms: now_ms,
             oldest_ms,
@@ -155,21 +158,25 @@ impl Forecaster {
             current.into_iter().map(|forecast| (Subject::of(&forecast), forecast)),
         );
 
+        let mut warming = std::mem::take(&mut self.warming);
         for (subject, history) in &self.histories {
             let Some((_, used)) = history.latest() else { continue };
             let Some((limit, is_machine_limit)) = limits.of(subject, used) else { continue };
             let old = earlier.remove(subject);
-            if old.is_none()
-                && (self.is_catching_up() || subject.resource.may_be_warming(used, limit))
-            {
+            if old.is_none() && self.is_catching_up() {
                 continue;
             }
 
-            let Some(trend) = forecast(history, limit, old.as_ref().map(|old| old.trend), now_ms)
-            else {
+            let known = old.as_ref().map(|old| old.trend).or(warming.remove(subject));
+            let Some(trend) = forecast(history, limit, known, now_ms) else {
                 ended.extend(old.map(|old| Forecast { ended_ms: Some(now_ms), ..old }));
                 continue;
             };
+            if old.is_none() && subject.resource.may_be_warming(used, limit) {
+                self.warming.insert(subject.clone(), trend);
+                continue;
+            }
+
             let base = old.unwrap_or_else(|| {
                 let Subject { resource, service, name, run } = subject.clone();
                 let mut new = Forecast {

@@ -106,6 +106,14 @@ fn new_leader_forecasts_slow_growth_from_the_stored_series() {
 }
 
 #[test]
+fn memory_that_may_be_warming_is_followed_but_not_announced() {
+    let mut forecaster = Forecaster::new(Vec::new(), START_MS + 50 * HOUR_MS);
+
+    assert!(!run(&mut forecaster, &jobs(1), 12).contains(&Resource::Memory));
+    assert_eq!(forecaster.warming.len(), 1);
+}
+
+#[test]
 fn volume_is_forecast_against_its_size_and_each_disk_against_its_own() {
     let key = ("files".to_owned(), 0);
     let volume = VolumeRecord { node: "n1".into(), ..VolumeRecord::default() };
