@@ -12,7 +12,7 @@ use crate::recovery::{Criterion, Recovery};
 use crate::recurrence;
 use crate::services;
 use crate::signals::{Node, ServiceSummary};
-use crate::verdict::{Sentences, ServiceVerdict};
+use crate::verdict::{Sentences, ServiceVerdict, TOP_FACTS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -337,9 +337,17 @@ pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindin
             let place = (origin != service).then(|| format!("the problem may begin at {origin}"));
             let incident = &mut incidents[index];
             let symptoms = incident.evidence.len();
+
+            // A short message must still say what the probe or the instance has answered.
+            let mut top_facts = inquiry.top_facts();
+            if let Some(answer) = incident.evidence.first().filter(|_| !top_facts.is_empty()) {
+                top_facts.insert(1, answer.clone());
+            }
+            top_facts.truncate(TOP_FACTS);
+
             incident.evidence.extend(evidence.iter().cloned().chain(place));
 
-            // The probe's answer only repeats the title.
+            // The cause comes before that answer.
             let cause = inquiry.cause().map(|cause| cause.to_string());
             if cause.is_some() && cause.as_ref() == evidence.first() {
                 incident.evidence[..=symptoms].rotate_right(1);
@@ -347,7 +355,7 @@ pub(crate) fn add_inquiries(incidents: &mut [Incident], findings: &MonitorFindin
 
             incident.context.errors.clone_from(errors);
             incident.context.facts.clone_from(facts);
-            incident.context.top_facts = inquiry.top_facts();
+            incident.context.top_facts = top_facts;
             incident.context.has_cause = inquiry.cause().is_some();
             incident.context.signature = inquiry.signature();
             if !undo.is_empty() {

@@ -23,6 +23,7 @@ from scenarios.harness.booted import GATEWAY
 from scenarios.harness.boxes import Service
 from scenarios.harness.sampled import PYTHON, service
 from scenarios.incidents.site import Chat
+from scenarios.monitoring.client import wait_until
 
 BALANCER = "198.18.0.1:8080"
 METRICS_PORT = 9464
@@ -100,7 +101,7 @@ def warning_explains(_: Chat) -> None:
     open_site("warning")
     request("warning", "/fault/warn")
     verdict("warning", "web")
-    wait_for("the warning", lambda: "all workers are busy" in "".join(incidents("warning")[0]["top_facts"]), PATIENCE_S)
+    wait_until("the warning", lambda: incidents("warning")[0], lambda found: "all workers are busy" in "".join(found["top_facts"]), PATIENCE_S)
 
 
 def release_follows_a_fault(_: Chat) -> None:
