@@ -188,7 +188,10 @@ pub(crate) fn new_lines(
     }
     // Every line of a service that has just started is new, as is that of one which never logs.
     let has_past = templates.values().any(|lines| lines.is_known);
-    let is_quoted = |template: &String| verdict.facts.iter().any(|fact| fact.quote == *template);
+    // The ranker's count of a warning is only a measurement, and would rank below the harm's own pages.
+    let is_quoted = |template: &String| {
+        !is_warning(template) && verdict.facts.iter().any(|fact| fact.quote == *template)
+    };
     let new = templates.iter().filter(|(template, lines)| {
         let keeps_warning = is_warning(template) && lines.during as u64 >= NEW_LINES_MIN;
         (has_past || keeps_warning)
