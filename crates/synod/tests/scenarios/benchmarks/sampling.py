@@ -71,7 +71,7 @@ def test() -> None:
     added = sum(on.values()) - sum(off.values())
     rows = [[name, f"{off[name]:.2%}", f"{on[name]:.2%}"] for name in on]
     print(table(["share of a core", "without sampling", "with it"], rows))
-    print(f"Sampling adds {added:.2%} of a core, {memory >> 20} MiB and {events:.0f} events a minute.")
+    print(f"Sampling adds {added:.2%} of a core, {memory >> 20} MiB and {events:.0f} events a minute.\n")
 
     busy = {"python": service(PYTHON, "/app/shop.py", "count"), "java": java("count")}
     losses = {name: slowdown(name, program) for name, program in busy.items()}
