@@ -23,7 +23,7 @@ pub const METRICS: &[Family] = &[
     counter(QUERY_SECONDS, "Total duration of the queries for events that this node has answered."),
     gauge(
         RETENTION,
-        "On a leader: how far back an application's events of a kind reach, if a budget has shortened that.",
+        "How far back an application's events of a kind reach, if a budget has shortened that.",
     ),
 ];
 
@@ -75,9 +75,13 @@ impl Events {
         page.scalar(QUERIES, metrics.queries.get());
         page.scalar(QUERY_SECONDS, metrics.query_us.get() as f64 / 1e6);
 
-        let horizons = lock(&metrics.horizons);
-        let current = horizons.iter().filter(|(at, _)| at.elapsed() < HORIZONS_TTL);
-        let rows = current.flat_map(|(_, horizons)| horizons).map(|(key, before_ms)| {
+        // Without an object store, each member applies the budget to its own files.
+        let mut horizons = self.0.store.horizons();
+        let of_bucket =
+            lock(&metrics.horizons).clone().filter(|(at, _)| at.elapsed() < HORIZONS_TTL);
+        horizons.extend(of_bucket.into_iter().flat_map(|(_, horizons)| horizons));
+
+        let rows = horizons.iter().map(|(key, before_ms)| {
             let labels =
                 format!("application=\"{}\",kind=\"{}\"", key.application, key.kind.name());
             (labels, synod_clock::now_ms().saturating_sub(*before_ms) / 1_000)

@@ -318,6 +318,13 @@ impl Store {
         sealed.map(|(key, partition)| (key.clone(), partition.files.clone())).collect()
     }
 
+    /// Returns the times before which this node has deleted events that had no other copy.
+    pub fn horizons(&self) -> BTreeMap<Partition, u64> {
+        let state = self.state();
+        let all = state.partitions.iter();
+        all.filter_map(|(key, partition)| Some((key.clone(), partition.horizon_ms?))).collect()
+    }
+
     pub fn has_application(&self, name: &str) -> bool {
         let state = self.state();
         let partition = |kind| Partition { application: name.to_owned(), kind };

@@ -182,6 +182,20 @@ async fn a_quota_below_one_file_keeps_the_end_of_a_flood() {
 }
 
 #[tokio::test]
+async fn a_member_reports_what_it_has_deleted_before_any_upload() {
+    let members = Members::start();
+    members.shared().quotas.insert("shop".into(), 1);
+    let member = members.member(0);
+    member.ingest(lines("shop", "web", 0, &["lost"])).await.unwrap();
+    member.seal(std::time::Duration::ZERO).unwrap();
+    member.tidy(synod_clock::now_ms()).unwrap();
+
+    let mut page = synod_metrics::MetricsPage::new(synod_metrics::Format::Text);
+    member.write_metrics(&mut page);
+    assert!(page.into_text().contains(r#"shortened_retention_seconds{application="shop""#));
+}
+
+#[tokio::test]
 async fn a_crash_between_the_files_of_one_head_loses_nothing() {
     let members = Members::start();
     members.shared().quotas.insert("shop".into(), 40 << 10);
