@@ -451,6 +451,16 @@ impl Head {
         self.index.values(name).map(str::to_owned).collect()
     }
 
+    /// Returns the number of a label's values.
+    pub fn value_count(&self, name: &str) -> usize {
+        self.index.value_count(name)
+    }
+
+    /// Returns the number of series that have a label with this value, which is not empty.
+    pub fn series_with(&self, name: &str, value: &str) -> usize {
+        self.index.series_count(name, value)
+    }
+
     /// Marks everything before `floor` as belonging to blocks. In-order samples before it are
     /// rejected from now on.
     pub fn raise_floor(&mut self, floor: i64) {

@@ -64,6 +64,16 @@ impl HeadIndex {
         pairs.into()
     }
 
+    /// Returns the number of series that have a label pair.
+    pub fn series_count(&self, name: &str, value: &str) -> usize {
+        let id = self.names.get(name).and_then(|values| values.get(value));
+        id.map_or(0, |id| self.pairs[*id as usize].series.len())
+    }
+
+    pub fn value_count(&self, name: &str) -> usize {
+        self.names.get(name).map_or(0, BTreeMap::len)
+    }
+
     fn intern_pair(&mut self, name: &str, value: &str) -> PairId {
         if let Some(id) = self.names.get(name).and_then(|values| values.get(value)) {
             return *id;

@@ -14,7 +14,6 @@ use crate::memory::{self, LABEL_BYTES, label_bytes};
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
 use crate::scrape::exposition::{self, parse_labels};
 use crate::storage::disk_guard::IngestLevel;
-use crate::storage::rejections::status_of;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use percent_encoding::percent_decode_str;
@@ -181,13 +180,12 @@ fn apply_push(
     let mut acquired = Vec::new();
     // Create the series first, so that the client is informed if a limit is hit.
     let mut samples = new.values().flat_map(|family| &family.samples);
-    let acquire_result = samples.try_for_each(|(labels, _)| match monitor.series(labels) {
+    let acquire_result = samples.try_for_each(|(labels, _)| match monitor.pushed_series(labels) {
         Ok(id) => {
             acquired.push(id);
             Ok(())
         }
-        Err(reason) => {
-            let status = status_of(&reason);
+        Err((status, reason)) => {
             Err(Rejection { status, ..Rejection::invalid(format!("{labels}: {reason}")) })
         }
     });

@@ -1,6 +1,7 @@
 //! Push ingestion. This file handles remote-write 1.0 and 2.0; submodules handle the Pushgateway
 //! API and OTLP.
 
+mod budget;
 pub(crate) mod families;
 pub(crate) mod gateway;
 pub(crate) mod histogram;
@@ -313,9 +314,9 @@ fn append(monitor: &Monitor, batch: Vec<DecodedSeries>, outcome: &mut WriteOutco
             outcome.reject(format!("series {labels} has no metric name"));
             continue;
         }
-        match monitor.series(&labels) {
-            Err(reason) => {
-                outcome.reject_with(status_of(&reason), format!("series {labels}: {reason}"))
+        match monitor.pushed_series(&labels) {
+            Err((status, reason)) => {
+                outcome.reject_with(status, format!("series {labels}: {reason}"))
             }
             Ok(id) => {
                 acquired.push(id);

@@ -261,31 +261,37 @@ fn append(
     }
 
     let mut points: HashMap<SeriesId, PointId> = HashMap::new();
-    let mut reject = |labels: &Labels, point: PointId, reason: &AppendError| {
+    let is_charged = batch.application.is_some();
+    let explain = |reason: AppendError| (status_of(&reason), reason.to_string());
+    let acquire = |labels| match is_charged {
+        true => monitor.series(labels).map_err(explain),
+        false => monitor.pushed_series(labels),
+    };
+    let mut reject = |labels: &Labels, point: PointId, (status, reason): (StatusCode, String)| {
         // Rejections of derived samples are not reported to the sender.
         if point.is_some() {
-            batch.retryable |= status_of(reason) == StatusCode::SERVICE_UNAVAILABLE;
+            batch.retryable |= status == StatusCode::SERVICE_UNAVAILABLE;
             batch.reject(point, || format!("series {labels}: {reason}"));
         }
     };
     let mut floats = Vec::with_capacity(numbers.len());
     for (labels, value, point) in numbers {
-        match monitor.series(labels) {
+        match acquire(labels) {
             Ok(id) => {
                 points.insert(id, *point);
                 floats.push((id, *value));
             }
-            Err(reason) => reject(labels, *point, &reason),
+            Err(reason) => reject(labels, *point, reason),
         }
     }
     let mut natives = Vec::with_capacity(histograms.len());
     for (labels, histogram, point) in histograms {
-        match monitor.series(labels) {
+        match acquire(labels) {
             Ok(id) => {
                 points.insert(id, *point);
                 natives.push((id, Arc::new(histogram.clone())));
             }
-            Err(reason) => reject(labels, *point, &reason),
+            Err(reason) => reject(labels, *point, reason),
         }
     }
     let rejected = monitor.append(timestamp_ms, &floats);
@@ -293,7 +299,7 @@ fn append(
         rejected.into_iter().chain(monitor.append_histograms(timestamp_ms, &natives))
     {
         let labels = monitor.head().labels(id).unwrap_or_default();
-        reject(&labels, points.get(&id).copied().flatten(), &reason);
+        reject(&labels, points.get(&id).copied().flatten(), explain(reason));
     }
     let acquired: Vec<SeriesId> =
         floats.iter().map(|(id, _)| *id).chain(natives.iter().map(|(id, _)| *id)).collect();

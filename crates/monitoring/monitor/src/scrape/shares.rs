@@ -7,8 +7,8 @@ use crate::monitor::{Monitor, lock_ignoring_poison};
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use synod_promql::Labels;
-use synod_tsdb::SeriesId;
+use synod_promql::{Labels, NAME};
+use synod_tsdb::{Head, SeriesId};
 
 /// How often the series that have left the head are taken off the accounts.
 pub(crate) const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,10 +25,21 @@ pub(crate) struct SeriesShares {
     accounts: Mutex<HashMap<String, HashSet<SeriesId>>>,
 }
 
-/// Returns how many series an application without a quota may have: three quarters of what all
-/// other series leave of `max`. So there is always room for one more application.
-fn default_share(max: usize, others: usize) -> usize {
-    max.saturating_sub(others) / 4 * 3
+/// Returns how many series an owner without a quota may have: three quarters of what the others leave
+/// of `max`. So there is always room for one more owner.
+pub(crate) fn default_share(max: usize, others: usize) -> usize {
+    max.saturating_sub(others).saturating_mul(3) / 4
+}
+
+/// Returns the end of a refusal, which names the label of a series that is the likeliest cause.
+pub(crate) fn name_widest_label(head: &Head, series: &Labels) -> String {
+    let names = series.iter().map(|(name, _)| name).filter(|name| *name != NAME);
+    let widest = names.max_by_key(|name| head.value_count(name));
+
+    let metric = series.get(NAME);
+    widest.map_or(String::new(), |name| {
+        format!("; the label {name:?} of {metric:?} has the most values")
+    })
 }
 
 impl SeriesShares {
@@ -57,7 +68,13 @@ impl Monitor {
         application: &str,
         wanted: impl Iterator<Item = &'a Labels>,
     ) -> Result<(), String> {
-        let found: Vec<Option<SeriesId>> = wanted.map(|labels| self.head().find(labels)).collect();
+        let mut last_new = None;
+        let look_up = |labels| {
+            let id = self.head().find(labels);
+            last_new = if id.is_none() { Some(labels) } else { last_new };
+            id
+        };
+        let found: Vec<Option<SeriesId>> = wanted.map(look_up).collect();
         if found.is_empty() {
             return Ok(());
         }
@@ -66,26 +83,32 @@ impl Monitor {
         let is_charged = |id: &SeriesId| own.is_some_and(|own| own.contains(id));
         let used = own.map_or(0, HashSet::len);
         let needed = used + found.iter().filter(|id| !id.as_ref().is_some_and(is_charged)).count();
+        let of_others = accounts.values().map(HashSet::len).sum::<usize>() - used;
         drop(accounts);
-        let created = found.iter().filter(|id| id.is_none()).count();
+
         // These series are scraped without being configured, so they must leave capacity for all
-        // other series.
-        let max = self.0.settings.limits.series / 2;
+        // other series. What else fills the node takes only from the rest.
+        let max = self.0.settings.limits.series;
+        let created = found.iter().filter(|id| id.is_none()).count();
         let total = self.head().stats().series + created;
-        let verdict = (self.0.shares.quota)(application, used as u64, needed as u64);
-        let share = default_share(max, total.saturating_sub(needed));
-        match verdict {
-            Some(Err(refusal)) => Err(refusal),
-            _ if created == 0 => Ok(()),
-            None if needed > share => Err(format!(
+        let share =
+            default_share(max / 2, of_others).min(default_share(max, total.saturating_sub(needed)));
+
+        let refusal = match (self.0.shares.quota)(application, used as u64, needed as u64) {
+            Some(Err(refusal)) => refusal,
+            _ if created == 0 => return Ok(()),
+            None if needed > share => format!(
                 "series limit exceeded: this scrape would bring application {application} above its \
                  share of {share} series on this node"
-            )),
-            _ if total > max => Err(format!(
-                "series limit exceeded: this scrape would bring this node above {max} series"
-            )),
-            _ => Ok(()),
-        }
+            ),
+            _ if needed + of_others > max / 2 || total > max - max / 40 => format!(
+                "series limit exceeded: this scrape would leave too few of this node's {max} series for others"
+            ),
+            _ => return Ok(()),
+        };
+
+        let cause = last_new.map(|labels| name_widest_label(&self.head(), labels));
+        Err(refusal + &cause.unwrap_or_default())
     }
 
     /// Takes the series that have left the head off the accounts. Blocks.
@@ -149,12 +172,17 @@ mod tests {
         let mut pages = (0..200).map(|n| scrape(&monitor, "careless", 10 * n..10 * n + 10));
         let refusal = pages.find_map(Result::err).unwrap();
         assert!(refusal.contains("application careless above its share"), "{refusal}");
+        assert!(refusal.contains(r#"the label "id" of "hits""#), "{refusal}");
         assert!(scrape(&monitor, "careless", 0..10).is_ok(), "its old series go on");
         assert!(scrape(&monitor, "shop", 0..100).is_ok());
         assert!(scrape(&monitor, "capped", 0..20).is_ok());
-        assert_eq!(scrape(&monitor, "capped", 20..21), Err("quota".into()));
+        assert!(scrape(&monitor, "capped", 20..21).unwrap_err().starts_with("quota"));
         monitor.prune_shares();
         assert_eq!(["shop", "capped"].map(|name| monitor.application_series(name)), [100, 20]);
+
+        let pushed = |id: u32| Labels::new([("__name__", "a"), ("id", &id.to_string())]);
+        assert!((0..2_000).any(|id| monitor.pushed_series(&pushed(id)).is_err()));
+        assert!(scrape(&monitor, "late", 0..50).is_ok(), "pushes leave room for it");
         monitor.close();
     }
 }
