@@ -441,6 +441,24 @@ groups:
           description: >-
             An evaluation takes longer than the group's interval. Increase the interval, split the
             group, or move shared subexpressions into recording rules.
+      - alert: SynodMonitorFilesDiffer
+        expr: count by (cluster, job) (count_values by (cluster, job) ("digest", synod_monitor_files_digest)) > 1
+        for: 5m
+        labels: {severity: info}
+        annotations:
+          summary: 'The nodes of cluster {{ $labels.cluster }} have different rule files or scrape jobs'
+          description: >-
+            A rule that only some nodes have stops with those nodes. synod monitor rules files names
+            the differences. synod monitor rules set stores a file for all nodes.
+      - alert: SynodStoredRulesUnusable
+        expr: synod_monitor_unusable_documents > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.node }} cannot use {{ $value }} of the stored rule files, scrape files and retention'
+          description: >-
+            synod monitor rules files gives the reasons. The node goes on with the last version that
+            it could read, if any. No samples expire while it cannot read the retention.
       - alert: SynodAlertsNotSent
         expr: >-
           increase(synod_monitor_notifications_failed_total[5m]) > 0

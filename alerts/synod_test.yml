@@ -389,6 +389,25 @@ tests:
           - {labels: '{alertname="SynodRulesMissed"}', value: 1}
           - {labels: '{alertname="SynodAlertsNotSent"}', value: 1}
 
+  - name: the monitor's configuration
+    interval: 1m
+    input_series:
+      - series: 'synod_monitor_files_digest{job="synod-etcd",node="a"}'
+        values: '7x20'
+      - series: 'synod_monitor_files_digest{job="synod-etcd",node="b"}'
+        values: '7x9 8x10'
+      - series: 'synod_monitor_unusable_documents{job="synod-etcd",node="b"}'
+        values: '0x9 1x10'
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SynodMonitorFilesDiffer"}', value: 1}
+          - {labels: '{alertname="SynodStoredRulesUnusable"}', value: 1}
+
   - name: dns
     interval: 1m
     input_series:

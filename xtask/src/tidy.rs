@@ -56,7 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("4e", &[
         "api-consul", "api-etcd", "api-jobs", "api-loki", "api-otlp", "api-zookeeper",
         "backup-service", "console", "diagnose-services", "forecast-service", "jobs-agent", "join",
-        "mapreduce-runner", "notify-service", "operations", "proxy", "public-dns-service",
+        "mapreduce-runner", "monitor-service", "notify-service", "operations", "proxy", "public-dns-service",
         "testkit",
     ]),
     // Programs: commands, and the wiring of a node.
@@ -82,7 +82,7 @@ const WITHIN_LAYERS: &[(&str, &[&str])] = &[
     ("kv-coordination", &["kv-state"]),
     ("kv-twophase", &["kv-state"]),
     ("logql", &["promql"]),
-    ("monitor-rules", &["promql"]),
+    ("monitor-rules", &["logql", "promql"]),
     ("diagnose-recorder", &["disk"]),
     ("event-store", &["disk"]),
     ("http-client", &["tls"]),

@@ -21,7 +21,7 @@ const NOUNS: [(&str, &str, &str); 4] = [
     (
         "monitor",
         "Query metrics and profiles; manage alerts, silences, rules and dashboards",
-        "query profile alerts silence rules dashboard targets series",
+        "query profile alerts silence rules dashboard targets scrape retention series",
     ),
     (
         "tool",

@@ -61,7 +61,7 @@ mod writes;
 pub use applications::find_quota;
 pub use command_history::recent_commands;
 pub use events::{CallMember, erase_crash_output, readable_event_files};
-pub use relay_secret::balancer_secret;
+pub use relay_secret::relay_secret;
 pub use service::JobApi;
 pub use shells::Authority;
 pub use writes::transaction;

@@ -23,14 +23,15 @@ fn permission(request: &Request) -> RequiredAccess {
     }
 }
 
-fn relay_secret(keyspace: &Keyspace) -> Result<String> {
+/// Returns the secret of agents and monitors, from this node's replica.
+pub fn relay_secret(keyspace: &Keyspace) -> Result<String> {
     let signing = keyspace.sealer().signing_secret(&keyspace.users())?;
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &signing), b"container relays");
     Ok(BASE64_URL_SAFE_NO_PAD.encode(tag))
 }
 
-/// Returns the secret of balancers and monitors, from this node's replica.
-pub fn balancer_secret(keyspace: &Keyspace) -> Result<String> {
+/// Returns the secret of balancers, from this node's replica.
+fn balancer_secret(keyspace: &Keyspace) -> Result<String> {
     Ok(synod_jobs_relay::balancer_secret(&relay_secret(keyspace)?))
 }
 

@@ -5,7 +5,7 @@ use crate::canonical::{Origin, clean};
 use crate::environments::{Declarations, read_declarations};
 use crate::findings::Section;
 use crate::syntax::scalar;
-use crate::{Findings, Project, Service};
+use crate::{Findings, Input, Project, Service};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -29,10 +29,16 @@ pub(crate) struct Settings {
     pub undoes_failure: bool,
     pub skips_restore_points: bool,
     pub declarations: Declarations,
+    /// The texts of the rule files and dashboards, by `KIND/NAME`.
+    pub documents: BTreeMap<String, String>,
 }
 
 impl Settings {
-    pub fn read(root: &mut Section, origin: Origin<'_>, findings: &mut Findings) -> Settings {
+    pub fn read(
+        root: &mut Section,
+        (input, origin): (&Input<'_>, Origin<'_>),
+        findings: &mut Findings,
+    ) -> Settings {
         let mut section = root.section("x-synod", findings);
         let node = section.parse("node", findings, scalar).filter(|node| !node.is_empty());
         let entry = |(from, to): (&String, &Value)| -> Result<(String, String), String> {
@@ -56,8 +62,10 @@ impl Settings {
             });
         let restore_point = section.parse("restore_point", findings, crate::syntax::boolean);
         let declarations = read_declarations(&mut section, findings);
+        let documents = crate::monitoring::read_documents(&mut section, (input, origin), findings);
         section.finish(&[], findings);
         Settings {
+            documents,
             declarations,
             skips_restore_points: restore_point == Some(false),
             node,

@@ -44,6 +44,7 @@ mod images;
 mod interpolate;
 mod machine;
 mod merge;
+mod monitoring;
 mod nesting;
 mod networks;
 mod path_patterns;

@@ -93,9 +93,11 @@ impl Project {
                 .restore_points
                 .services
                 .extend(service.restore_point.map(|is_on| (job.clone(), is_on)));
+            deployment.monitoring.ports.extend(service.metrics_port().map(|at| (job.clone(), at)));
             let failure_action = service.failure_action;
             deployment.services.push(Service { job, spec, depends_on, failure_action });
         }
+        deployment.monitoring.documents.clone_from(&self.documents);
         deployment.restore_points.is_off = self.skips_restore_points;
         if self.stops_orphans {
             deployment.stop.extend(orphans(self, view));

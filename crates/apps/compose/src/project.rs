@@ -78,6 +78,8 @@ pub struct Project {
     pub supplied_images: BTreeMap<String, Vec<String>>,
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
+    /// The texts of the rule files and dashboards, by `KIND/NAME`.
+    pub(crate) documents: BTreeMap<String, String>,
     /// Whether a release that fails is rolled back as a whole.
     pub(crate) undoes_failure: bool,
     pub(crate) skips_restore_points: bool,
@@ -119,7 +121,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     // The specification calls `version` obsolete.
     root.take("version");
     let origin = Origin { directory: input.directory, variables: &variables };
-    let host = host::Settings::read(&mut root, origin, findings);
+    let host = host::Settings::read(&mut root, (input, origin), findings);
     let mut context = Context {
         application: &name,
         variables: &variables,
@@ -168,6 +170,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
     context.host.refuse_unused(&mount_sources, findings);
+    let documents = std::mem::take(&mut context.host.documents);
     let (secrets, host::Settings { node, undoes_failure, skips_restore_points, declarations, .. }) =
         (context.secrets, context.host);
     let (volumes, unset) = (context.volumes, context.unset);
@@ -199,6 +202,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         skips_restore_points,
         volumes,
         declarations,
+        documents,
         unset,
         ..Project::default()
     }

@@ -9,8 +9,12 @@ use serde_json::Value;
 pub(crate) const PAGES: [&str; 2] = ["maintenance_page", "error_page"];
 
 fn read(path: &Value, input: &Input<'_>) -> Result<String, String> {
-    let path = scalar(path)?;
-    let text = (input.read_file)(&path).map_err(|error| format!("{path}: {error}"))?;
+    read_text(&scalar(path)?, input)
+}
+
+/// Reads a file that must exist, by its absolute path.
+pub(crate) fn read_text(path: &str, input: &Input<'_>) -> Result<String, String> {
+    let text = (input.read_file)(path).map_err(|error| format!("{path}: {error}"))?;
     text.ok_or_else(|| format!("{path}: no such file"))
 }
 

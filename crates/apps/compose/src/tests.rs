@@ -320,6 +320,22 @@ fn restore_point_setting_reaches_the_release() {
 }
 
 #[test]
+fn rule_files_and_exposed_ports_reach_the_release() {
+    let services = "services: {a: {image: a, expose: [9100, 8000]}, b: {image: a, expose: [80], ports: ['81:81']}}";
+    let project = read(&format!("{services}\nx-synod: {{ log_rules: ./web.env }}"));
+
+    let monitoring = project.deployment(&Default::default()).monitoring;
+    assert!(monitoring.documents.keys().eq(["log-rules/web"]), "{:?}", project.findings);
+    assert!(monitoring.ports.into_values().eq([8000]));
+
+    for (paths, reason) in [("[none.yml]", "no such file"), ("[web.env, ./web.env]", "rename one")]
+    {
+        let refusal = only_refusal(&read(&format!("{services}\nx-synod: {{ rules: {paths} }}")));
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+}
+
+#[test]
 fn failure_action_reaches_the_release() {
     use releases::FailureAction::{Pause, Rollback};
     for (word, action, findings) in

@@ -27,19 +27,37 @@ impl Events {
         caller: &'a Principal,
         request: Request,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
-        Box::pin(async move {
-            let started = Instant::now();
-            let question = self.question(caller, Right::Read, request).await?;
-            let work = CancelOnDrop(Work::new(question)?);
+        Box::pin(
+            async move { self.run_query(self.question(caller, Right::Read, request).await?).await },
+        )
+    }
 
-            let answer = tokio::time::timeout(QUERY_TIMEOUT, self.answer(&work.0)).await;
-            self.0.metrics.count_query(started.elapsed());
-            answer.unwrap_or_else(|_| {
-                let seconds = QUERY_TIMEOUT.as_secs();
-                Err(Error::Invalid(format!(
-                    "the query took more than {seconds} s: name an application, or shorten the time range"
-                )))
-            })
+    /// Answers a request with the events that an application has had since a time.
+    pub fn query_application<'a>(
+        &'a self,
+        application: &str,
+        since_ms: u64,
+        request: Request,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        let scope = Scope::Applications([(application.to_owned(), nanos(since_ms))].into());
+
+        Box::pin(async move {
+            let question = self.question(&Principal::Member, Right::Read, request).await?;
+            self.run_query(Question { scope, ..question }).await
+        })
+    }
+
+    async fn run_query(&self, question: Question) -> Result<Answer, Error> {
+        let started = Instant::now();
+        let work = CancelOnDrop(Work::new(question)?);
+
+        let answer = tokio::time::timeout(QUERY_TIMEOUT, self.answer(&work.0)).await;
+        self.0.metrics.count_query(started.elapsed());
+        answer.unwrap_or_else(|_| {
+            let seconds = QUERY_TIMEOUT.as_secs();
+            Err(Error::Invalid(format!(
+                "the query took more than {seconds} s: name an application, or shorten the time range"
+            )))
         })
     }
 

@@ -6,12 +6,12 @@ use synod_cli_base::input;
 use synod_cli_base::progress::Progress;
 use synod_formats::decode_text;
 use synod_monitor_rules::unit::{TestFile, run};
-use synod_monitor_rules::{RuleFile, duplicates, utf8_names};
+use synod_monitor_rules::{Language, RuleFile, duplicates, utf8_names};
 
 /// promtool's exit code for lint warnings.
 const EXIT_LINT: i32 = 3;
 
-fn read(path: &Path) -> CliResult<String> {
+pub(crate) fn read(path: &Path) -> CliResult<String> {
     let display_path = path.display();
     let read = if path.as_os_str() == "-" {
         input::read(std::io::stdin(), input::DOCUMENT_BYTES_MAX)
@@ -23,19 +23,20 @@ fn read(path: &Path) -> CliResult<String> {
 }
 
 /// Parses a rule file, returning one message per error on failure.
-fn load_rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
+fn load_rule_file(path: &Path, language: Language) -> Result<RuleFile, Vec<String>> {
     let name = path.display();
     let text = read(path).map_err(|error| vec![error])?;
-    RuleFile::parse(&text).map_err(|errors| errors.iter().map(|e| format!("{name}: {e}")).collect())
+    RuleFile::parse_in(&text, language)
+        .map_err(|errors| errors.iter().map(|e| format!("{name}: {e}")).collect())
 }
 
 /// Runs `synod rules check`.
-pub fn check(paths: &[PathBuf], lint_fatal: bool) -> CliResult {
+pub fn check(paths: &[PathBuf], language: Language, lint_fatal: bool) -> CliResult {
     let mut invalid = 0;
     let mut lint_warnings = 0;
     for path in paths {
         println!("Checking {}", path.display());
-        let file = match load_rule_file(path) {
+        let file = match load_rule_file(path, language) {
             Ok(file) => file,
             Err(errors) => {
                 println!("  FAILED:");
@@ -106,7 +107,7 @@ fn test_file(path: &Path) -> Vec<String> {
             println!("  WARNING: no file match pattern {pattern}");
         }
         for path in found {
-            match load_rule_file(&path) {
+            match load_rule_file(&path, Language::PromQl) {
                 Ok(file) => rules.push((path.display().to_string(), file)),
                 Err(errors) => failures.extend(errors),
             }

@@ -5,6 +5,7 @@ use crate::messages::{Creator, CredentialInfo, Leftover, UserDeleted};
 use crate::records::{TokenRecord, token_key, worker_key};
 use crate::service::{JoinService, Refusal};
 use synod_api_records::console::ROUTE_VALUE;
+use synod_api_records::monitoring::CURRENT_KEYS;
 use synod_api_records::routes::StoredRoutes;
 use synod_clock::now_ms;
 use synod_jobs_records::JobRecord;
@@ -161,6 +162,9 @@ impl JoinService {
             let json = sealer.open(&kv.key, &kv.value).ok();
             cluster.receivers.push((name, json.and_then(|json| synod_facts::if_readable(&json))));
         }
+
+        let scrape_files = self.named(&format!("{CURRENT_KEYS}cluster/scrape/"))?;
+        cluster.scrape_files.extend(scrape_files.into_iter().map(|(name, _)| name));
 
         Ok(cluster)
     }

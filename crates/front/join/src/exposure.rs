@@ -65,6 +65,8 @@ pub(crate) struct Inventory {
     pub zones: BTreeMap<String, Zone>,
     /// The receivers, with their settings if this node can read them.
     pub receivers: Vec<(String, Option<Receiver>)>,
+    /// The names of the stored files of scrape jobs.
+    pub scrape_files: Vec<String>,
 }
 
 fn leftover(
@@ -157,6 +159,7 @@ pub(crate) fn leftovers(person: &Person<'_>, cluster: &Inventory) -> Vec<Leftove
     all.extend(job_settings(person, cluster, reaches_workers));
     if reaches_nodes {
         all.extend(cluster.receivers.iter().map(|(name, old)| receiver(name, old.as_ref())));
+        all.extend(cluster.scrape_files.iter().map(|name| scrape_file(name)));
     }
     all
 }
@@ -398,6 +401,11 @@ pub(crate) struct Receiver {
     period_s: Option<u64>,
     #[serde(default)]
     weekly: bool,
+}
+
+fn scrape_file(name: &str) -> Leftover {
+    let advice = "replace any password, token or key that it has, and store it again";
+    leftover(LeftoverKind::ScrapeFile, name, advice, [])
 }
 
 fn receiver(name: &str, old: Option<&Receiver>) -> Leftover {

@@ -331,6 +331,8 @@ pub enum LeftoverKind {
     /// The files that were deployed with a job.
     Upload,
     Receiver,
+    /// A stored file of scrape jobs, which may have passwords.
+    ScrapeFile,
 }
 
 impl fmt::Display for LeftoverKind {
@@ -352,6 +354,7 @@ impl fmt::Display for LeftoverKind {
             LeftoverKind::Argument => "argument",
             LeftoverKind::Upload => "upload",
             LeftoverKind::Receiver => "receiver",
+            LeftoverKind::ScrapeFile => "scrape file",
         })
     }
 }

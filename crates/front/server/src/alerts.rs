@@ -39,15 +39,20 @@ pub(crate) async fn with_peer_alerts(
     response
 }
 
-/// Keeps only the alerts whose label `service` names one of `services`.
-pub(crate) fn retain_services(response: &mut Response<Bytes>, services: &BTreeSet<String>) {
+/// Keeps only the alerts of these applications' rules, and those of other rules about these services.
+pub(crate) fn retain_own(
+    response: &mut Response<Bytes>,
+    services: &BTreeSet<String>,
+    applications: &BTreeSet<String>,
+) {
     if !response.status().is_success() {
         return;
     }
     let mut body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
     if let Some(Value::Array(alerts)) = body.pointer_mut("/data/alerts") {
-        alerts.retain(|alert| {
-            alert["labels"]["service"].as_str().is_some_and(|service| services.contains(service))
+        alerts.retain(|alert| match alert["application"].as_str() {
+            Some(owner) => applications.contains(owner),
+            None => alert["labels"]["service"].as_str().is_some_and(|name| services.contains(name)),
         });
     }
     *response.body_mut() = body.to_string().into();
@@ -55,8 +60,7 @@ pub(crate) fn retain_services(response: &mut Response<Bytes>, services: &BTreeSe
 }
 
 async fn listing(alerts: ClusterAlerts, keyspace: Keyspace) -> Value {
-    let warn = |member| format!("{member} did not respond, so its alerts may be missing");
-    let mut warnings = Vec::from_iter(alerts.silent_members.iter().map(warn));
+    let mut warnings = alerts.warnings();
 
     let mut marked = alerts.clone();
     let mark = move || {

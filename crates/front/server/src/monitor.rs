@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_diagnose_collector::FetchFn;
 use synod_diagnose_collector::viewer::{Viewer, Viewers};
+use synod_event_service::Events;
 use synod_formats::Address;
 use synod_http::{Body, Caller, Request, Router, query_param, read_body};
 use synod_kv_coordination::{Instance, RequiredAccess};
@@ -29,7 +30,8 @@ const SCRAPE_JOB: &str = "synod-etcd";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the HTTP client for other members is rebuilt.
 const CLIENT_REBUILD_INTERVAL: Duration = Duration::from_secs(600);
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// It has room for the alerts and the rules of all applications.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Maximum size in bytes of a request to the monitor, such as a push.
 const REQUEST_BYTES_MAX: usize = 40 << 20;
 
@@ -51,13 +53,25 @@ pub fn permission(request: &Request) -> RequiredAccess {
 }
 
 /// Returns the series that a request may select. The parameter `for_job` narrows them to the job's
-/// application, which is how the scheduler runs an autoscaling query.
-async fn scope(viewers: &Viewers, caller: &Caller, for_job: Option<String>) -> SeriesScope {
+/// application, which is how the scheduler runs an autoscaling query. `for_application` does the same
+/// for an application's dashboards.
+async fn scope(
+    viewers: &Viewers,
+    caller: &Caller,
+    [for_job, for_application]: [Option<String>; 2],
+) -> SeriesScope {
     let Viewer { audience, reads_all_series } = viewers.of(&caller.identity).await;
     let mut services = (!reads_all_series).then(|| audience.own_jobs.clone());
-    if let Some(job) = for_job
-        && let Some(mut jobs) = viewers.application_jobs(job).await
-    {
+
+    let narrowed = match (for_job, for_application) {
+        (Some(job), _) => viewers.application_jobs(job).await,
+        (None, Some(name)) => {
+            let owners = viewers.owners().await.into_iter().flatten();
+            Some(owners.filter(|(_, owner)| *owner == name).map(|(job, _)| job).collect())
+        }
+        (None, None) => None,
+    };
+    if let Some(mut jobs) = narrowed {
         jobs.retain(|job| services.as_ref().is_none_or(|allowed| allowed.contains(job)));
         services = Some(jobs);
     }
@@ -88,7 +102,8 @@ pub fn route(
                     permission(&request),
                     RequiredAccess::READ_OWN_SERIES | RequiredAccess::READ_SERIES
                 );
-                let for_job = query_param(&request, "for_job");
+                let narrowing =
+                    ["for_job", "for_application"].map(|name| query_param(&request, name));
                 let (mut head, body) = request.into_parts();
                 let body = match read_body(body, REQUEST_BYTES_MAX).await {
                     Ok(body) => body,
@@ -96,7 +111,7 @@ pub fn route(
                 };
                 let mut own_services = None;
                 if reads_series {
-                    let scope = scope(&viewers, &caller, for_job).await;
+                    let scope = scope(&viewers, &caller, narrowing).await;
                     own_services.clone_from(&scope.services);
                     head.extensions.insert(scope);
                 }
@@ -109,12 +124,32 @@ pub fn route(
                         alerts::with_peer_alerts((name, response), others, keyspace, fetch).await;
                 }
                 if let Some(services) = own_services.filter(|_| uri.path() == alerts::ALERTS_PATH) {
-                    alerts::retain_services(&mut response, &services);
+                    alerts::retain_own(
+                        &mut response,
+                        &services,
+                        &monitor.applications_of(&services),
+                    );
                 }
                 response.map(Body::from)
             }
         });
     }
+}
+
+/// Serves the rules, scrape targets and retention that the cluster stores, and loads them.
+pub fn load_documents(
+    router: &mut Router,
+    keyspace: &Keyspace,
+    monitor: Option<&Monitor>,
+    (events, viewers, fetch): (&Events, &Viewers, &FetchFn),
+) {
+    let config = synod_monitor_service::Config {
+        monitor: monitor.cloned(),
+        events: events.clone(),
+        viewers: viewers.clone(),
+        fetch: fetch.clone(),
+    };
+    synod_monitor_service::start(router, keyspace, config);
 }
 
 /// Starts the node's monitor, if enabled.
@@ -138,8 +173,8 @@ pub fn start(settings: &Settings, keyspace: &Keyspace) -> CliResult<Option<Monit
         members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
         deployed: Arc::new(move || crate::deployed_targets::list(&deployed)),
-        balancer_secret: Arc::new(move || {
-            synod_api_jobs::balancer_secret(&keyspace).map_err(|e| e.to_string())
+        relay_secret: Arc::new(move || {
+            synod_api_jobs::relay_secret(&keyspace).map_err(|e| e.to_string())
         }),
         series_quota: Arc::new(move |name, used, needed| {
             let quota = synod_api_jobs::find_quota(&quotas, name, synod_jobs::QuotaKind::Series);
@@ -169,6 +204,7 @@ fn monitor_settings(settings: &Settings) -> CliResult<MonitorSettings> {
     let config = &settings.monitor_config;
     options.config = (!config.as_os_str().is_empty()).then(|| config.clone());
     options.rules = rules(settings)?;
+    options.awaits_retention = true;
     Ok(options)
 }
 

@@ -422,6 +422,7 @@ async fn start_apis(
     let otlp = Otlp::new(events.clone(), monitor.cloned(), viewers.clone());
     otlp.route(&mut router, synod_jobs_agent::CONTAINER_PREFIX);
     synod_api_loki::route(&mut router, &events, synod_jobs_agent::CONTAINER_PREFIX);
+    monitor::load_documents(&mut router, keyspace, monitor, (&events, &viewers, &fetch));
     synod_join::routes::route(
         &mut router,
         keyspace,

@@ -24,6 +24,7 @@ pub(crate) fn all() -> Vec<Schema> {
     ];
 
     all.extend_from_slice(synod_jobs::model::state::keys::SCHEMAS);
+    all.extend_from_slice(synod_monitor_service::SCHEMAS);
     all.extend_from_slice(synod_notify_service::SCHEMAS);
     all.extend_from_slice(synod_remedies::SCHEMAS);
     all

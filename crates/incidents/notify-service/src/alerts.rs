@@ -1,4 +1,4 @@
-//! Reads the alerts of all members, each of which evaluates its own rules on its own samples.
+//! Reads the alerts of all members, each of which evaluates all rules.
 
 use crate::Service;
 use crate::findings::alerts::describe;
@@ -39,7 +39,8 @@ impl ClusterAlerts {
             };
 
             for alert in alerts.into_iter().filter(Value::is_object) {
-                let (known, members) = by_labels.entry(alert["labels"].to_string()).or_default();
+                let identity = format!("{} {}", alert["labels"], alert["application"]);
+                let (known, members) = by_labels.entry(identity).or_default();
                 if known.is_null() || alert["state"] == "firing" && known["state"] != "firing" {
                     *known = alert;
                 }
@@ -52,6 +53,12 @@ impl ClusterAlerts {
             alert
         };
         ClusterAlerts { active: by_labels.into_values().map(with_nodes).collect(), silent_members }
+    }
+
+    /// Says what may be missing.
+    pub fn warnings(&self) -> Vec<String> {
+        let warn = |member| format!("{member} did not respond, so its alerts may be missing");
+        self.silent_members.iter().map(warn).collect()
     }
 
     /// Gives the field `silenced` to each alert that a silence mutes. It blocks.

@@ -66,9 +66,13 @@ impl Observation {
     }
 
     /// An alert is also absent if its rule is gone, or has not been evaluated.
-    fn alert_ending(&self, Finding { cause: name, seen_by, .. }: &Finding) -> Option<Ending> {
+    fn alert_ending(
+        &self,
+        Finding { cause: name, seen_by, application, .. }: &Finding,
+    ) -> Option<Ending> {
         let had_alert = |group: &&Value| {
-            seen_by.is_empty() || seen_by.iter().any(|member| group["node"] == *member)
+            group["application"].as_str().is_none_or(|owner| owner == application)
+                && (seen_by.is_empty() || seen_by.iter().any(|member| group["node"] == *member))
         };
         let groups = self.rule_groups.as_ref()?.iter().filter(had_alert);
         let rules = groups.filter_map(|group| group["rules"].as_array()).flatten();

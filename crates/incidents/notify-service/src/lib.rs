@@ -1,7 +1,7 @@
 //! A node's part in incidents and notifications. It reads all members' alerts (`alerts.rs`), finds symptoms (`findings.rs`, `harms.rs`) and what explains them (`stories.rs`), stores
 //! incidents (`records.rs`), errors (`errors.rs`), receivers and silences (`store.rs`), serves their APIs (`routes.rs`,
 //! `silences.rs`), and sends what is wrong: while it leads (`sender.rs`), or in place of a leader
-//! (`stand_in.rs`). `weekly.rs` sends the weekly report.
+//! (`stand_in.rs`). `problems.rs` lists incidents and alerts together. `weekly.rs` sends the weekly report.
 //!
 //! **Invariants**
 //! - With a quorum, only the leader of the first cell sends.
@@ -18,6 +18,7 @@ mod findings;
 mod harms;
 mod mail;
 mod masking;
+mod problems;
 mod records;
 mod round;
 mod routes;

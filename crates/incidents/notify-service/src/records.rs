@@ -306,6 +306,19 @@ impl Service {
         };
         let since_ms = number("since", 0)?;
         let limit = number("limit", u64::MAX)?;
+
+        let mut shown = self.incidents_since(caller, since_ms, id).await?;
+        shown.truncate(limit.try_into().unwrap_or(usize::MAX));
+        Ok(json!(shown))
+    }
+
+    /// Returns the incidents that had not ended by a time, as the caller may see them, newest first.
+    pub(crate) async fn incidents_since(
+        self: &Arc<Self>,
+        caller: &Caller,
+        since_ms: u64,
+        id: Option<&str>,
+    ) -> std::result::Result<Vec<IncidentInfo>, Refusal> {
         let service = self.clone();
         let read = move || -> Result<_> {
             Ok([service.store.open_incidents()?, service.store.past_incidents(since_ms)?].concat())
@@ -341,8 +354,7 @@ impl Service {
             let info = show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })?;
             Some(IncidentInfo { silenced: silenced.filter(|_| info.until_ms.is_none()), ..info })
         });
-        let shown = shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms));
-        Ok(json!(Vec::from_iter(shown.take(limit.try_into().unwrap_or(usize::MAX)))))
+        Ok(shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms)).collect())
     }
 }
 

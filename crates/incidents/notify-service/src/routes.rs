@@ -14,8 +14,8 @@ use synod_kv_coordination::{Principal, RequiredAccess};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_notify::api::{
     ADD_PATH, AddRequest, AddResponse, ERRORS_PATH, IGNORE_PATH, INCIDENTS_PATH, NameRequest,
-    RECEIVERS_PATH, REMOVE_PATH, REPORT_PATH, ReceiverInfo, SILENCE_ADD_PATH, SILENCE_REMOVE_PATH,
-    SILENCES_PATH, TEST_PATH,
+    PROBLEMS_PATH, RECEIVERS_PATH, REMOVE_PATH, REPORT_PATH, ReceiverInfo, SILENCE_ADD_PATH,
+    SILENCE_REMOVE_PATH, SILENCES_PATH, TEST_PATH,
 };
 use synod_notify::{Format, Message, Receiver, validate_name};
 use synod_tls::audit::Entry;
@@ -48,6 +48,7 @@ pub(crate) fn route(router: &mut Router, service: Arc<Service>) {
     };
     router.route(RECEIVERS_PATH, |_| RequiredAccess::Root, api.clone());
     router.route(INCIDENTS_PATH, |_| RequiredAccess::READ_OWN_DIAGNOSIS, api.clone());
+    router.route(PROBLEMS_PATH, |_| RequiredAccess::User, api.clone());
     router.route(ERRORS_PATH, silences::permission, api.clone());
     router.route(SILENCES_PATH, silences::permission, api);
 }
@@ -111,6 +112,7 @@ impl Service {
             }
             (REPORT_PATH, Method::GET) => Ok(json!(*lock(&self.report))),
             (INCIDENTS_PATH, Method::GET) => self.list_incidents(request, caller).await,
+            (PROBLEMS_PATH, Method::GET) => Ok(json!(self.list_problems(caller).await?)),
             (ERRORS_PATH, Method::GET) => self.list_errors(caller).await,
             (IGNORE_PATH, Method::POST) => self.ignore_error(request, caller).await,
             (SILENCES_PATH, Method::GET) => self.list_silences(caller).await,

@@ -3,6 +3,7 @@
 
 use crate::{ErrorState, Format, Matchers, Muting, Silence};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// `GET` returns a list of [`ReceiverInfo`].
 pub const RECEIVERS_PATH: &str = "/synod/notify";
@@ -23,6 +24,8 @@ pub const SILENCE_REMOVE_PATH: &str = "/synod/silences/remove";
 /// `GET` returns the [`IncidentInfo`]s that the caller may see, newest first. With `?since=MS`, it
 /// leaves out those that had ended before that time. With `?id=ID`, it returns at most that one.
 pub const INCIDENTS_PATH: &str = "/synod/incident-records";
+/// `GET` returns the [`Problems`] that the caller may see.
+pub const PROBLEMS_PATH: &str = "/synod/problems";
 /// `GET` returns the [`ErrorInfo`]s that the caller may see.
 pub const ERRORS_PATH: &str = "/synod/error-records";
 /// Takes an [`IgnoreRequest`].
@@ -153,6 +156,46 @@ pub struct IncidentInfo {
     /// Set while it is open and a silence holds back its messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silenced: Option<Muting>,
+}
+
+/// The most urgent comes first.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum ProblemState {
+    /// An incident that no alert's row stands for.
+    Open,
+    Firing,
+    /// An incident whose symptoms have ceased or cannot be read, and that has not been seen to recover.
+    Unknown,
+    Pending,
+}
+
+/// A row of the list of alerts and open incidents.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Problem {
+    pub state: ProblemState,
+    /// The name of the alert, or the incident's cause.
+    pub cause: String,
+    pub title: String,
+    pub advice: String,
+    /// Unix time, ms.
+    pub since_ms: u64,
+    /// The ID of its incident. An alert has one once it has been told.
+    pub incident: Option<String>,
+    /// The labels of an alert, and the members that have it.
+    pub labels: BTreeMap<String, String>,
+    pub nodes: Vec<String>,
+    /// What a silence of this row matches.
+    pub matchers: Matchers,
+    pub silenced: Option<Muting>,
+}
+
+#[derive(Serialize, Deserialize, Debug)]
+pub struct Problems {
+    /// The silenced ones come last.
+    pub problems: Vec<Problem>,
+    /// What may be missing.
+    pub warnings: Vec<String>,
 }
 
 /// A group of errors that the cluster remembers.

@@ -69,10 +69,15 @@ const READS: &[&str] = &[
     "/synod/job/errors",
     "/synod/job/lines",
     "/synod/jobs",
+    "/synod/monitor/document",
+    "/synod/monitor/documents",
+    "/synod/monitor/history",
+    "/synod/monitor/nodes",
     "/synod/node/events",
     "/synod/node/log",
     "/synod/notify",
     "/synod/objects",
+    "/synod/problems",
     "/synod/rights",
     "/synod/services",
     "/synod/silences",
@@ -90,8 +95,13 @@ const POSTED_READS: &[&str] = &[
     "/synod/v1/lock/describe",
     "/synod/v1/session/list",
 ];
-const CHANGES: &[&str] =
-    &[END_PATH, "/synod/action/*", "/synod/silences/add", "/synod/silences/remove"];
+const CHANGES: &[&str] = &[
+    END_PATH,
+    "/synod/action/*",
+    "/synod/monitor/change",
+    "/synod/silences/add",
+    "/synod/silences/remove",
+];
 
 fn matches(pattern: &str, path: &str) -> bool {
     let Some((start, end)) = pattern.split_once('*') else { return pattern == path };

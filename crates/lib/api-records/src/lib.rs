@@ -6,6 +6,7 @@
 //! - `routes.rs`, `routes/options.rs`: routes and their options.
 //! - `routes/front_proxy.rs`: the proxy in front of the balancers.
 //! - `dashboard.rs`: Grafana's dashboards.
+//! - `monitoring.rs`: stored rules, scrape targets and retention.
 //! - `usage.rs`, `zones.rs`: the reports on services and zones.
 //! - `upgrade.rs`: the cluster's version.
 //!
@@ -13,6 +14,7 @@
 
 pub mod console;
 pub mod dashboard;
+pub mod monitoring;
 pub mod routes;
 pub mod sealing;
 pub mod upgrade;

@@ -31,6 +31,11 @@ pub fn parse_scrape_file(text: &str) -> Result<ScrapeFile, String> {
     parse_yaml(text)
 }
 
+/// Parses the section `storage.tsdb.retention` on its own.
+pub fn parse_retention(text: &str) -> Result<Retention, String> {
+    parse_yaml(text)
+}
+
 /// Parses target groups from file or HTTP discovery, in YAML or JSON.
 pub fn parse_targets(text: &str) -> Result<Vec<Static>, String> {
     parse_yaml(text)

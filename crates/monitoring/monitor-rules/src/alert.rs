@@ -152,6 +152,15 @@ impl AlertSet {
         self.active().count()
     }
 
+    /// Like [`AlertSet::update`], for results that may lack some data: no firing alert resolves.
+    pub fn update_partly(&mut self, eval_ms: i64, results: Vec<Alert>) -> usize {
+        let firing = self.active().filter(|alert| alert.state == AlertState::Firing).cloned();
+
+        // Of two results with the same labels, the later one counts.
+        let all = firing.chain(results).collect();
+        self.update(eval_ms, all)
+    }
+
     /// Drops all alerts. Used when the rule exceeds its limit.
     pub fn clear(&mut self) {
         self.by_labels.clear();

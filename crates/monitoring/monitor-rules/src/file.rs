@@ -1,12 +1,13 @@
 //! Parses rule files and validates them as promtool does.
 
+use crate::expression::{Expression, Language};
 use crate::template::Template;
 use crate::yaml;
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use synod_promql::{Labels, NAME, Node, ValueType, parse};
+use synod_promql::{Labels, NAME};
 
 /// A position in a file. Line and column are 1-based.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -65,7 +66,7 @@ pub struct RuleSpec {
     /// Whether it is a recording or an alerting rule.
     pub kind: RuleKind,
     /// The expression to evaluate.
-    pub expr: Node,
+    pub expr: Expression,
     /// Labels to add to the output, including the group's. For alerts, they are templates.
     pub labels: Vec<(String, Template)>,
     pub position: FilePosition,
@@ -154,6 +155,7 @@ pub(crate) fn duration(text: &str) -> Option<i64> {
 
 /// Collects validation errors.
 struct Validator {
+    language: Language,
     errors: Vec<FileError>,
 }
 
@@ -174,10 +176,15 @@ impl Validator {
 }
 
 impl RuleFile {
-    /// Parses and validates a file, reporting all validation errors.
+    /// Parses and validates a file of Prometheus's, reporting all validation errors.
     pub fn parse(text: &str) -> Result<RuleFile, Vec<FileError>> {
+        RuleFile::parse_in(text, Language::PromQl)
+    }
+
+    /// Like [`RuleFile::parse`], for expressions in any language.
+    pub fn parse_in(text: &str, language: Language) -> Result<RuleFile, Vec<FileError>> {
         let raw: Option<RawFile> = yaml(text).map_err(|e| vec![e])?;
-        let mut validator = Validator { errors: Vec::new() };
+        let mut validator = Validator { language, errors: Vec::new() };
         let mut groups = Vec::new();
         let mut names = BTreeSet::new();
         for group in raw.and_then(|f| f.groups).unwrap_or_default() {
@@ -298,27 +305,14 @@ impl Validator {
         &mut self,
         text: Option<Spanned<String>>,
         rule_position: FilePosition,
-    ) -> Option<Node> {
+    ) -> Option<Expression> {
         let Some(text) = text.filter(|t| !t.value.trim().is_empty()) else {
             self.fail(Some(rule_position), "field 'expr' must be set in rule");
             return None;
         };
-        match parse(&text.value) {
-            Ok(node) if matches!(node.kind(), ValueType::Scalar | ValueType::Vector) => Some(node),
-            Ok(node) => {
-                let kind = node.kind().name();
-                let reason = format!("an expression of type {kind} cannot be used in a rule");
-                self.fail(Some(position_of(&text)), reason);
-                None
-            }
-            Err(e) => {
-                self.fail(
-                    Some(position_of(&text)),
-                    format!("could not parse expression: {}", e.render(&text.value)),
-                );
-                None
-            }
-        }
+
+        let parsed = Expression::parse(&text.value, self.language);
+        parsed.map_err(|reason| self.fail(Some(position_of(&text)), reason)).ok()
     }
 
     /// Parses the values as templates or, for recording rule labels, keeps them literal.

@@ -1,14 +1,14 @@
 //! Rule groups and their evaluation.
 
+use crate::SampleValue;
 use crate::alert::{Alert, AlertSet, FOR_STATE};
 use crate::file::{FilePosition, GroupSpec, RuleKind, RuleSpec};
+use crate::owner::{self, Owner};
+use crate::sources::{Reading, Sources};
 use crate::template::{Template, TemplateContext};
-use crate::{SampleValue, query_floats, query_values};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use synod_promql::{
-    Histogram, Labels, Limits, Matcher, NAME, QueryRange, STALE, SeriesSource, is_stale,
-};
+use synod_promql::{Histogram, Labels, Limits, Matcher, NAME, STALE, SeriesSource, is_stale};
 
 /// Label with an alert's name.
 const ALERTNAME: &str = "alertname";
@@ -24,6 +24,21 @@ pub trait RuleStorage: SeriesSource {
         timestamp_ms: i64,
         histograms: &[(Labels, Arc<Histogram>)],
     ) -> usize;
+
+    /// Evaluates a LogQL metric query at one time.
+    fn query_events(&self, _query: &str, _at_ms: i64) -> Result<Vec<(Labels, f64)>, String> {
+        Err("there are no events to query here".into())
+    }
+
+    /// Returns where the data that was read since the last call came from.
+    fn take_reading(&self) -> Reading {
+        Reading::default()
+    }
+
+    /// Returns the application to whose data the storage is limited.
+    fn owner(&self) -> Option<&Owner> {
+        None
+    }
 }
 
 /// Settings shared by all groups.
@@ -87,6 +102,9 @@ pub struct Rule {
     pub last_eval: Option<i64>,
     /// Total number of samples that the store rejected.
     pub rejected: u64,
+    /// The nodes whose data the last evaluation lacked.
+    pub missing_nodes: BTreeSet<String>,
+    sources: Sources,
     /// The series that the last evaluation produced.
     last_series: BTreeSet<Labels>,
     alerts: AlertSet,
@@ -108,6 +126,8 @@ impl Rule {
             error: String::new(),
             last_eval: None,
             rejected: 0,
+            missing_nodes: BTreeSet::new(),
+            sources: Sources::default(),
             last_series: BTreeSet::new(),
             alerts,
             restored: true,
@@ -196,6 +216,8 @@ impl RuleGroup {
             rule.error = previous.error;
             rule.last_eval = previous.last_eval;
             rule.rejected = previous.rejected;
+            rule.missing_nodes = previous.missing_nodes;
+            rule.sources = previous.sources;
             rule.last_series = previous.last_series;
             rule.restored = previous.restored;
             rule.alerts = previous.alerts;
@@ -233,20 +255,32 @@ impl RuleGroup {
     /// Evaluates one rule. Its results are in the store when this returns.
     pub fn eval_rule(&mut self, index: usize, eval_ms: i64, store: &dyn RuleStorage) {
         let environment = self.environment.clone();
-        let limit = self.limit;
+        let limit = lower_limit(self.limit, store.owner().map_or(0, |_| owner::RESULTS_MAX));
         let offset = self.offset;
+
+        // A rule may read what the rules before it have recorded from partial data.
+        let earlier = self.rules.iter().take(index);
+        let recording = earlier.filter(|rule| matches!(rule.spec.kind, RuleKind::Record(_)));
+        let inherited = Vec::from_iter(recording.flat_map(|rule| rule.missing_nodes.clone()));
+
         let Some(rule) = self.rules.get_mut(index) else { return };
         rule.last_eval = Some(eval_ms);
-        let produced = match &rule.spec.kind {
-            RuleKind::Record(name) => {
-                eval_recording(&rule.spec, name, eval_ms - offset, store, &environment, limit)
+        let found = rule.spec.expr.evaluate(eval_ms - offset, store, environment.limits);
+
+        let produced = found.and_then(|found| {
+            rule.missing_nodes = rule.sources.update(store.take_reading());
+            rule.missing_nodes.extend(inherited);
+
+            match &rule.spec.kind {
+                RuleKind::Record(name) => record(&rule.spec, name, found, store.owner(), limit),
+                RuleKind::Alert { .. } => {
+                    let produced =
+                        rule.update_alerts(eval_ms, found, store, &environment, limit)?;
+                    let number = |(labels, value)| (labels, SampleValue::Number(value));
+                    Ok(produced.into_iter().map(number).collect())
+                }
             }
-            RuleKind::Alert { .. } => {
-                let produced = rule.eval_alerting(eval_ms, offset, store, &environment, limit);
-                let number = |(labels, value)| (labels, SampleValue::Number(value));
-                produced.map(|produced| produced.into_iter().map(number).collect())
-            }
-        };
+        });
         let produced = match produced {
             Ok(produced) => produced,
             Err(reason) => {
@@ -305,6 +339,11 @@ impl RuleGroup {
     }
 }
 
+/// Returns the lower of two limits, of which 0 is none.
+fn lower_limit(one: usize, other: usize) -> usize {
+    [one, other].into_iter().filter(|limit| *limit > 0).min().unwrap_or(0)
+}
+
 fn check_limit(limit: usize, count: usize, noun: &str) -> Result<(), String> {
     if limit > 0 && count > limit {
         return Err(format!("exceeded limit of {limit} with {count} {noun}"));
@@ -312,22 +351,23 @@ fn check_limit(limit: usize, count: usize, noun: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Evaluates a recording rule and returns its samples.
-fn eval_recording(
+/// Turns the results of a recording rule's expression into its samples.
+fn record(
     spec: &RuleSpec,
     name: &str,
-    eval_ms: i64,
-    source: &dyn SeriesSource,
-    environment: &RuleEnvironment,
+    found: Vec<(Labels, SampleValue)>,
+    owner: Option<&Owner>,
     limit: usize,
 ) -> Result<Vec<(Labels, SampleValue)>, String> {
-    let found = query_values(&spec.expr, QueryRange::instant(eval_ms), source, environment.limits)?;
     let mut seen = BTreeSet::new();
     let mut out = Vec::with_capacity(found.len());
     for (labels, value) in found {
         let mut labels = labels.with(NAME, name);
         for (label, text) in &spec.labels {
             labels = labels.with(label, text.text());
+        }
+        if let Some(owner) = owner {
+            labels = owner.confine_series(&labels)?;
         }
         if !seen.insert(labels.clone()) {
             return Err("vector contains metrics with the same labelset after applying rule \
@@ -341,31 +381,40 @@ fn eval_recording(
 }
 
 impl Rule {
-    /// Evaluates an alerting rule, updates its alerts and returns their state series.
-    fn eval_alerting(
+    /// Updates the alerts from the results of the rule's expression, and returns their state series.
+    fn update_alerts(
         &mut self,
         eval_ms: i64,
-        offset: i64,
-        source: &dyn SeriesSource,
+        found: Vec<(Labels, SampleValue)>,
+        store: &dyn RuleStorage,
         environment: &RuleEnvironment,
         limit: usize,
     ) -> Result<Vec<(Labels, f64)>, String> {
         let RuleKind::Alert { name, annotations, .. } = &self.spec.kind else {
             return Ok(Vec::new());
         };
+
+        // This comes before the templates, which can be costly.
+        if store.owner().is_some() {
+            check_limit(owner::RESULTS_MAX, found.len(), "alerts")?;
+        }
+
         let limits = environment.limits;
-        let found =
-            query_floats(&self.spec.expr, QueryRange::instant(eval_ms - offset), source, limits)?;
         let mut seen = BTreeSet::new();
         let mut alerts = Vec::with_capacity(found.len());
-        for (series, value) in found {
+        for (series, sample) in found {
+            if store.is_cancelled() {
+                return Err("expanding the templates took too long".into());
+            }
+
+            let value = sample.number();
             let context = TemplateContext {
                 labels: &series,
                 value,
                 external_labels: &environment.external_labels,
                 external_url: &environment.external_url,
                 timestamp_ms: eval_ms,
-                source,
+                source: store,
                 limits,
             };
             let expand = |t: &Template| {
@@ -375,9 +424,14 @@ impl Rule {
             for (label, template) in &self.spec.labels {
                 labels = labels.with(label, &expand(template));
             }
-            let labels = labels.with(ALERTNAME, name);
-            let expanded_annotations =
+            let mut labels = labels.with(ALERTNAME, name);
+            let mut expanded_annotations: Vec<_> =
                 annotations.iter().map(|(n, t)| (n.clone(), expand(t))).collect();
+            if let Some(owner) = store.owner() {
+                labels = owner.confine_alert(&labels)?;
+                owner::shorten(&mut expanded_annotations);
+            }
+
             if !seen.insert(labels.clone()) {
                 return Err("vector contains metrics with the same labelset after applying alert \
                             labels"
@@ -385,7 +439,11 @@ impl Rule {
             }
             alerts.push(Alert::new(labels, expanded_annotations, value, eval_ms));
         }
-        let active = self.alerts.update(eval_ms, alerts);
+
+        let active = match self.missing_nodes.is_empty() {
+            true => self.alerts.update(eval_ms, alerts),
+            false => self.alerts.update_partly(eval_ms, alerts),
+        };
         if let Err(reason) = check_limit(limit, active, "alerts") {
             self.alerts.clear();
             return Err(reason);

@@ -10,11 +10,14 @@
 //! - A file's size is checked before parsing, and a template's steps, depth and output are bounded
 //!   while it runs. Neither panics on any input.
 //! - An alert fires only after its condition has held at every evaluation for its `for` duration.
+//! - An alert does not resolve while a node that had its rule's data does not answer.
 //! - A series that a rule stops producing is marked stale at the first evaluation that lacks it.
 //!
 //! **Where to look**
 //! - `file.rs`, `group.rs`: rule files, and the evaluation of a group.
-//! - `alert.rs`: the states of an alert.
+//! - `expression.rs`: PromQL and LogQL.
+//! - `alert.rs`: the states of an alert. `sources.rs` says when missing data keeps it firing.
+//! - `owner.rs`: what an application's rules may do.
 //! - `template/`: alert templates.
 //! - `unit/`: unit tests of rules.
 //!
@@ -26,19 +29,25 @@
 //! "Template reference" and "Unit testing for rules".
 
 mod alert;
+mod expression;
 mod file;
 mod group;
+mod owner;
+mod sources;
 mod template;
 pub mod unit;
 mod yaml;
 
 pub use alert::{ALERTS, Alert, AlertState, FOR_STATE};
+pub use expression::{Expression, Language};
 pub use file::{
     FileError, FilePosition, GroupSpec, RuleFile, RuleKind, RuleSpec, duplicates, utf8_names,
 };
 pub use group::{
     RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleHealth, RuleStorage, scheduled_time,
 };
+pub use owner::{Owner, RESERVED_NAMES, is_reserved_name};
+pub use sources::Reading;
 pub use template::{Template, TemplateContext, TemplateError, exponential};
 pub use yaml::{first_document, yaml};
 
@@ -54,17 +63,24 @@ pub enum SampleValue {
     Histogram(Arc<Histogram>),
 }
 
-/// Runs an instant query for alerts and templates, which see a histogram as 0.
+impl SampleValue {
+    /// Returns the value for alerts and templates, which see a histogram as 0.
+    fn number(&self) -> f64 {
+        match self {
+            SampleValue::Number(value) => *value,
+            SampleValue::Histogram(_) => 0.0,
+        }
+    }
+}
+
+/// Runs an instant query for a template.
 fn query_floats(
     node: &Node,
     query: QueryRange,
     source: &dyn SeriesSource,
     limits: Limits,
 ) -> Result<Vec<(Labels, f64)>, String> {
-    let number = |(labels, sample)| match sample {
-        SampleValue::Number(value) => (labels, value),
-        SampleValue::Histogram(_) => (labels, 0.0),
-    };
+    let number = |(labels, sample): (Labels, SampleValue)| (labels, sample.number());
     Ok(query_values(node, query, source, limits)?.into_iter().map(number).collect())
 }
 

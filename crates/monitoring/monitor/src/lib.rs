@@ -22,6 +22,7 @@
 //! - `otlp.rs`: what OTLP's traces and logs use of that.
 //! - `traces/`: request metrics that are derived from traces.
 //! - `rules/`: rule evaluation and notifications.
+//! - `stored.rs`: the rules, scrape jobs and retention that come from the cluster.
 //! - `remote_write/`: outgoing remote write.
 //! - `api/`: Prometheus's HTTP API. `api/scope.rs` limits it to the caller's series.
 //!
@@ -43,6 +44,7 @@ mod remote_write;
 mod rules;
 mod scrape;
 mod storage;
+mod stored;
 mod traces;
 mod transport;
 
@@ -55,13 +57,16 @@ pub use ingest::reports::{
 pub use metrics::METRICS;
 pub use monitor::{Monitor, Settings, StartError};
 pub use remote_write::{ReceiverStatus, encode_write_request};
-pub use rules::RuleSettings;
+pub use rules::{EventAnswer, EventQuery, EventSource, RuleSettings};
 pub use scrape::discovery::Registry;
 pub use scrape::exposition::{ExpositionError, MetricMetadata, SampleLine, parse};
 pub use scrape::manager::ClusterContext;
 pub use scrape::shares::SeriesQuotaFn;
-pub use scrape::targets::{APPLICATION, Health, INTERVAL, NODE, RELAY, Target, TargetStatus};
+pub use scrape::targets::{
+    APPLICATION, CONTAINER_PORT, Health, INTERVAL, NODE, RELAY, Target, TargetStatus,
+};
 pub use storage::disk_guard::DiskUsageFn;
+pub use stored::{ConfigStatus, StoredConfig, StoredRetention, StoredRules, parse_scrape_configs};
 pub use synod_monitor_rules::BUILTIN_ALERTS;
 pub use traces::{SPANS_PATH, Span, SpanKind};
 pub use transport::client::Client;

@@ -87,6 +87,14 @@ pub const METRICS: &[Family] = &[
         "synod_monitor_rule_last_duration_seconds",
         "Duration of each rule group's last evaluation.",
     ),
+    gauge(
+        "synod_monitor_files_digest",
+        "A digest of the rule files and scrape jobs that the node has read from its own files.",
+    ),
+    gauge(
+        "synod_monitor_unusable_documents",
+        "Number of stored rule files, scrape configurations and retentions that the node cannot use.",
+    ),
     gauge("synod_monitor_alerts", "Number of alerts that are pending or firing."),
     counter(
         "synod_monitor_notifications_sent_total",

@@ -15,6 +15,7 @@ use crate::scrape::targets::{TargetKey, TargetStatus};
 use crate::storage::disk_guard::{DiskGuard, IngestLevel};
 use crate::storage::persistence::{self, Storage};
 use crate::storage::rejections::explain_rejection;
+use crate::stored::{Sources, StoredConfig};
 use crate::traces::{self, Traces};
 use crate::transport::client::Client;
 use std::collections::BTreeMap;
@@ -56,6 +57,9 @@ pub struct Settings {
     pub config: Option<PathBuf>,
     /// Rules and alert receivers in addition to those in `config`.
     pub rules: RuleSettings,
+    /// Whether the cluster may store a retention. No sample expires until [`Monitor::set_stored`] has
+    /// made that known.
+    pub awaits_retention: bool,
 }
 
 impl Settings {
@@ -70,11 +74,22 @@ impl Settings {
             query_timeout: Duration::from_secs(120),
             config: None,
             rules: RuleSettings::default(),
+            awaits_retention: false,
         }
     }
 }
 
 impl Settings {
+    /// Returns the limits, overridden by a configuration.
+    pub(crate) fn limits_with(&self, config: &Config) -> Limits {
+        let mut limits = self.limits;
+        let ms = |d: Duration| d.as_millis() as i64;
+        limits.out_of_order = config.out_of_order.map_or(limits.out_of_order, ms);
+        limits.retention = config.retention.map_or(limits.retention, ms);
+        limits.retention_bytes = config.retention_bytes.unwrap_or(limits.retention_bytes);
+        limits
+    }
+
     /// Returns the path of the file that stores the Pushgateway groups.
     fn pushed_file(&self) -> PathBuf {
         self.dir.with_extension("pushed")
@@ -112,7 +127,9 @@ pub(crate) struct Shared {
     pub storage: Storage,
     pub disk_guard: DiskGuard,
     metadata: RwLock<BTreeMap<String, MetricMetadata>>,
-    config: RwLock<Arc<Config>>,
+    pub sources: Mutex<Sources>,
+    /// The configuration that results from the sources.
+    pub config: RwLock<Arc<Config>>,
     pub targets: Mutex<Targets>,
     pub shares: SeriesShares,
     metrics: MonitorMetrics,
@@ -125,7 +142,7 @@ pub(crate) struct Shared {
     peer_backoffs: PeerBackoffs,
     /// Client for requests to other cluster nodes.
     client: Client,
-    balancer_secret: SecretFn,
+    relay_secret: SecretFn,
     pub rules: RuleManager,
     /// Remote-write queues.
     write_queues: RwLock<Vec<Arc<WriteQueue>>>,
@@ -167,7 +184,10 @@ impl Monitor {
     /// within a Tokio runtime, on which it spawns tasks.
     pub fn start(settings: Settings, cluster: ClusterContext) -> Result<Monitor, StartError> {
         let config = read_config(&settings).map_err(StartError)?;
-        let groups = rules::load(&settings, &config).map_err(StartError)?;
+        let files = rules::load(&settings, config.clone()).map_err(StartError)?;
+        let retention = (!settings.awaits_retention).then(Default::default);
+        let sources = Sources::new(files, StoredConfig { retention, ..StoredConfig::default() });
+        let groups = sources.groups();
         let shared = Arc::new(Shared {
             head: RwLock::new(Head::new(settings.limits)),
             disk_guard: DiskGuard::new(cluster.disk.clone(), settings.reserve),
@@ -175,6 +195,7 @@ impl Monitor {
             log_buffer: Mutex::default(),
             storage: Storage::default(),
             metadata: RwLock::default(),
+            sources: Mutex::new(sources),
             config: RwLock::new(Arc::new(config)),
             targets: Mutex::default(),
             shares: SeriesShares::new(cluster.series_quota.clone()),
@@ -187,7 +208,7 @@ impl Monitor {
             peers: cluster.peers.clone(),
             peer_backoffs: PeerBackoffs::default(),
             client: Client::new(&cluster.job.http).map_err(StartError)?,
-            balancer_secret: cluster.balancer_secret.clone(),
+            relay_secret: cluster.relay_secret.clone(),
             rules: RuleManager::default(),
             write_queues: RwLock::default(),
             started: SystemTime::now(),
@@ -240,9 +261,7 @@ impl Monitor {
 
     fn reload_files(&self) -> Result<(), String> {
         let config = read_config(&self.0.settings)?;
-        self.0.rules.set(rules::load(&self.0.settings, &config)?);
-        *self.0.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
-        self.head_mut().set_limits(self.limits());
+        self.set_files(rules::load(&self.0.settings, config)?);
         Ok(())
     }
 
@@ -460,8 +479,8 @@ impl Monitor {
         &self.0.client
     }
 
-    pub(crate) fn balancer_secret(&self) -> &SecretFn {
-        &self.0.balancer_secret
+    pub(crate) fn relay_secret(&self) -> &SecretFn {
+        &self.0.relay_secret
     }
 
     pub(crate) fn metrics(&self) -> &MonitorMetrics {
@@ -509,7 +528,7 @@ impl Shared {
 impl Monitor {
     /// Validates the configuration and the rules by loading them, as [`Monitor::start`] does.
     pub fn check(settings: &Settings) -> Result<(), String> {
-        rules::load(settings, &read_config(settings)?).map(drop)
+        rules::load(settings, read_config(settings)?).map(drop)
     }
 }
 

@@ -68,7 +68,9 @@ fn names_of(file: &Path) -> BTreeSet<String> {
     let rules = RuleFile::parse(&text).unwrap_or_else(|e| panic!("{}: {e:?}", file.display()));
     let mut found = BTreeSet::new();
     for rule in rules.groups.iter().flat_map(|g| &g.rules) {
-        names(&rule.expr, &mut found);
+        if let synod_monitor_rules::Expression::Series(node) = &rule.expr {
+            names(node, &mut found);
+        }
     }
     found
 }

@@ -250,3 +250,70 @@ fn deploy_and_update() {
     assert_eq!(up.deploy(&[]).0, "cache=start db=start web=start");
     assert_eq!(visit(), "welcome rows=3 hits=1");
 }
+
+#[test]
+fn rules_and_dashboards_follow_releases_and_exposed_metrics_are_scraped() {
+    require_root("run containers");
+    require_program("ip", "apt-get install iproute2");
+    require_program("nft", "apt-get install nftables");
+    crate::container_network::in_own_network(deploy_rules_and_roll_back);
+}
+
+fn deploy_rules_and_roll_back() {
+    const FILE: &str = r#"
+name: shop
+x-synod: { rules: alerts/orders.yml, dashboards: [sales.json] }
+services:
+  web:
+    image: shop-web:1
+    pull_policy: never
+    restart: always
+    stop_signal: SIGKILL
+    expose: [9100]
+    command: [nc, -ll, -p, "9100", -e, /bin/sh, /respond]
+    configs: [respond]
+configs:
+  respond:
+    content: |
+      while read -r line && [ $${#line} -gt 1 ]; do :; done
+      printf 'HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 14\r\n\r\nopen_orders 3\n'
+"#;
+    let web = images::web();
+    let up = Up::start();
+    web.push(&up.address(PORTS[3]), &up.login(), "shop-web", "1");
+    std::fs::create_dir(up.path("alerts")).unwrap();
+    std::fs::write(up.path("compose.yaml"), FILE).unwrap();
+
+    let write_files = |alert: &str, expr: &str| {
+        let group = serde_json::json!({"name": "a", "interval": "5s", "rules": [{"alert": alert, "expr": expr}]});
+        std::fs::write(up.path("alerts/orders.yml"), format!("groups: [{group}]")).unwrap();
+        std::fs::write(up.path("sales.json"), format!(r#"{{"title": "{alert}", "panels": []}}"#))
+            .unwrap();
+    };
+    let expect = |alert: &str, gone: &str| {
+        wait_for("the release's alert", COMMAND_TIMEOUT, || {
+            let (_, listed) =
+                try_http(&up.address(PORTS[0]), "GET", "/api/v1/alerts", "", b"").unwrap();
+            (listed.contains(alert) && !listed.contains(gone)).then_some(()).ok_or(listed)
+        });
+
+        let path = "/synod/monitor/document?application=shop&kind=dashboard&name=sales";
+        let (_, dashboard) = try_http(&up.address(PORTS[0]), "GET", path, "", b"").unwrap();
+        assert!(dashboard.contains(alert), "{dashboard}");
+    };
+
+    write_files("FewOrders", "open_orders <");
+    let (_, _, stderr) = up.try_deploy(&[]);
+    assert!(stderr.contains("rules/orders: ") && stderr.contains("could not parse"), "{stderr}");
+
+    write_files("FewOrders", "open_orders < 5");
+    assert_eq!(up.deploy(&[]).0, "web=start");
+    expect("FewOrders", "AnyOrders");
+
+    write_files("AnyOrders", "open_orders > 0");
+    assert_eq!(up.deploy(&[]).0, "web=unchanged");
+    expect("AnyOrders", "FewOrders");
+
+    assert!(up.try_run(&["rollback", "-p", "shop"]).is_some());
+    expect("FewOrders", "AnyOrders");
+}

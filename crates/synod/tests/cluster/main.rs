@@ -74,6 +74,7 @@ mod stateful;
 mod storage_client;
 mod storage_quotas;
 mod storage_workers;
+mod stored_rules;
 mod takeover;
 mod task_processes;
 mod teams;

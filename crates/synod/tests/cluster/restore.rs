@@ -28,14 +28,14 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
 }
 
-fn save(cluster: &Cluster, name: &str, extra: &[&str]) -> String {
+pub(crate) fn save(cluster: &Cluster, name: &str, extra: &[&str]) -> String {
     let file = cluster.dir().join(name).display().to_string();
     synod(cluster, &[&["snapshot", "save", &file], extra].concat()).unwrap();
     file
 }
 
 /// Restores all nodes of a cluster that has not started, and returns the last restore's stderr.
-fn restore(cluster: &Cluster, args: &[&str]) -> String {
+pub(crate) fn restore(cluster: &Cluster, args: &[&str]) -> String {
     let member = |i: usize| format!("{}={}", cluster.nodes[i].name, cluster.peer_url(i));
     let members = (0..cluster.nodes.len()).map(member).collect::<Vec<_>>().join(",");
     let mut notes = String::new();

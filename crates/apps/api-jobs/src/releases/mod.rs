@@ -24,6 +24,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
+use synod_api_records::monitoring::check_release;
 use synod_api_records::routes::RouteTarget;
 use synod_client::Change;
 use synod_http::Caller;
@@ -159,6 +160,8 @@ impl JobApi {
         let mut notices = Vec::<String>::new();
         let mut own_certificates = Vec::<certificates::CertificateChange>::new();
         if let Intent::Deploy(deployment) = &mut request.intent {
+            check_release(&application, &deployment.monitoring.documents)
+                .map_err(JobError::Invalid)?;
             source = self.complete(deployment, request.dry_run, caller).await?;
             if let Some(change) = &mut deployment.major_change {
                 let users = self.keyspace.users();

@@ -66,6 +66,10 @@ impl Archive<'_> {
         format!("{}spec/{hash}", prefix(self.application))
     }
 
+    fn document_key(&self, hash: &str) -> String {
+        format!("{}document/{hash}", prefix(self.application))
+    }
+
     fn load<T: DeserializeOwned>(&self, key: &str) -> Result<T, JobError> {
         let record = read_key(self.read, key)?.and_then(|entry| decode(&entry.value));
         record.ok_or_else(|| JobError::Invalid(format!("the record {key:?} is missing or damaged")))
@@ -77,6 +81,32 @@ impl Archive<'_> {
 
     pub fn spec(&self, hash: &str) -> Result<Job, JobError> {
         self.load(&self.spec_key(hash))
+    }
+
+    /// Reads the text of a rule file or a dashboard.
+    pub fn document(&self, hash: &str) -> Result<String, JobError> {
+        let key = self.document_key(hash);
+        let stored = read_key(self.read, &key)?.filter(|entry| self::hash(&entry.value) == hash);
+        let text = stored.and_then(|entry| String::from_utf8(entry.value.into()).ok());
+        text.ok_or_else(|| JobError::Invalid(format!("the record {key:?} is missing or damaged")))
+    }
+
+    /// Returns the hash of a document, and adds it to `new` if it is not stored yet.
+    pub fn store_document(&self, text: &str, new: &mut BTreeMap<String, Bytes>) -> String {
+        let hash = hash(text.as_bytes());
+        if self.document(&hash).is_err() {
+            new.insert(self.document_key(&hash), Bytes::copy_from_slice(text.as_bytes()));
+        }
+        hash
+    }
+
+    /// Reads the last release that has succeeded, if there is one.
+    pub fn settled(&self) -> Result<Option<Release>, JobError> {
+        let key = keys::target(self.application);
+        if read_key(self.read, &key)?.is_none() {
+            return Ok(None);
+        }
+        self.load::<Target>(&key)?.last_success().map(|number| self.release(number)).transpose()
     }
 
     /// Reads a release with its specs.
@@ -129,6 +159,9 @@ impl Archive<'_> {
             needed.insert(super::verdict::key(self.application, release.number));
             needed.extend(release.source.map(|number| source_key(self.application, number)));
             needed.extend(release.content.services.iter().map(|one| self.spec_key(&one.spec)));
+
+            let documents = release.content.monitoring.documents.values();
+            needed.extend(documents.map(|hash| self.document_key(hash)));
         }
         let all = read_prefix(self.read, &prefix(self.application))?.into_keys();
         let all = all.map(|key| String::from_utf8_lossy(&key).into_owned());

@@ -42,8 +42,8 @@ pub use progress::{
 };
 pub use record::hash;
 pub use record::{
-    Action, Content, Dependency, FailureAction, Outcome, Promotion, Release, ReleaseKind, Route,
-    RouteOptions, Run, RunKind, RunState, Service, Step, StepState, Target,
+    Action, Content, Dependency, FailureAction, Monitoring, Outcome, Promotion, Release,
+    ReleaseKind, Route, RouteOptions, Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,

@@ -98,6 +98,21 @@ pub struct Content<Spec> {
     /// are only in the specs, which are sealed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub own_variables: BTreeMap<String, BTreeSet<String>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub monitoring: Monitoring,
+}
+
+/// What a release tells the monitor. It applies once the release has succeeded, and restarts nothing.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct Monitoring {
+    /// The rule files and dashboards, by `KIND/NAME`: their texts in a request, and the hashes of
+    /// those in a release.
+    #[serde(skip_serializing_if = "is_default")]
+    pub documents: BTreeMap<String, String>,
+    /// By job: a container port that is not published, and may serve metrics.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ports: BTreeMap<String, u16>,
 }
 
 /// A service, a schedule, or a job that runs to completion.
@@ -156,6 +171,7 @@ impl<Spec> Default for Content<Spec> {
             routes: BTreeMap::new(),
             secrets: BTreeMap::new(),
             own_variables: BTreeMap::new(),
+            monitoring: Monitoring::default(),
         }
     }
 }
@@ -187,6 +203,7 @@ impl<Spec> Content<Spec> {
             routes,
             secrets,
             own_variables,
+            monitoring: self.monitoring.clone(),
         })
     }
 }

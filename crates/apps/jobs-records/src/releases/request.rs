@@ -155,6 +155,9 @@ pub struct Deployment {
     /// The user's own certificate for a job's hosts, with its private key, as PEM. No release keeps it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<String, String>,
+    /// A deployment of only some services leaves the documents as they are.
+    #[serde(skip_serializing_if = "super::record::is_default")]
+    pub monitoring: super::Monitoring,
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     pub commit: Option<String>,

@@ -1,14 +1,18 @@
 //! `synod alerts` and `synod rules`: alerts, a node's rules, and rule files.
 
-use super::query::{as_text, items, print_data};
+use super::monitor_documents::StoredRulesCommand;
+use super::node_http::get_json;
+use super::query::{as_text, fetch_with_warnings, items, print_data};
 use super::{ConnectArgs, table};
 use crate::{CliResult, rules};
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::path::PathBuf;
-use synod_cli_base::{line, printable};
+use synod_cli_base::{line, note, printable};
 use synod_formats::{format_age, parse_timestamp};
+use synod_monitor_rules::Language;
 use synod_notify::Muting;
+use synod_notify::api::{PROBLEMS_PATH, Problem, ProblemState, Problems};
 use synod_promql::format_duration;
 
 /// Indentation of an alert's description, in columns.
@@ -29,6 +33,8 @@ pub struct RulesArgs {
 enum RulesCommand {
     /// List a node's rules and the result of their last evaluation
     List,
+    #[command(flatten)]
+    Stored(StoredRulesCommand),
     /// Validate rule files, like promtool
     Check {
         /// Rule files; use - for standard input
@@ -37,6 +43,9 @@ enum RulesCommand {
         /// Treat lint warnings (duplicate rules) as errors and exit with 3
         #[arg(long)]
         lint_fatal: bool,
+        /// The rules are over events, in the format of Loki's ruler
+        #[arg(long)]
+        logql: bool,
     },
     /// Run rule unit tests written in promtool's format
     Test {
@@ -56,15 +65,33 @@ fn age_since(time: &str) -> String {
 
 /// Runs `synod alerts`.
 pub(super) async fn run(connect: &ConnectArgs) -> CliResult {
-    print_data(connect, "/api/v1/alerts", &[("nodes", "all".into())], print_alerts).await
+    let (mut data, warnings) =
+        fetch_with_warnings(connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
+    warnings.iter().for_each(|warning| note(warning));
+
+    // The alerts come from Prometheus's API, which scripts and older nodes know.
+    let listed = get_json::<Problems>(connect, PROBLEMS_PATH).await;
+    let listed = listed.inspect_err(|error| note(&format!("open incidents are missing: {error}")));
+    if let Ok(listed) = &listed {
+        listed.warnings.iter().filter(|one| !warnings.contains(one)).for_each(|one| note(one));
+        data["problems"] = json!(listed.problems);
+    }
+
+    match connect.is_json() {
+        true => println!("{data}"),
+        false => {
+            print_alerts(items(&data["alerts"]), listed.as_ref().map_or(&[], |it| &it.problems))
+        }
+    }
+    Ok(())
 }
 
-fn print_alerts(data: &Value) {
-    let alerts = items(&data["alerts"]);
-    if alerts.is_empty() {
+fn print_alerts(alerts: &[Value], problems: &[Problem]) {
+    let rows = sorted_rows(alerts, problems);
+    if rows.is_empty() {
         line!("no alert is pending or firing");
     }
-    for (line, advice) in sorted_rows(alerts) {
+    for (line, advice) in rows {
         println!("{line}");
         let advice = table::wrap(&advice, table::width() - INDENT, 0);
         advice.iter().filter(|l| !l.is_empty()).for_each(|l| println!("{:INDENT$}{l}", ""));
@@ -86,8 +113,25 @@ pub(super) fn severity_rank(severity: &str) -> u8 {
     }
 }
 
-/// Returns each alert's row and description, sorted by severity and then firing first.
-fn sorted_rows(alerts: &[Value]) -> Vec<(String, String)> {
+/// Returns the row and the advice of an incident that no alert stands for.
+fn incident_row(problem: &Problem) -> Option<([String; 5], String)> {
+    let state = match problem.state {
+        ProblemState::Open => "open",
+        ProblemState::Unknown => "unknown",
+        ProblemState::Firing | ProblemState::Pending => return None,
+    };
+
+    let mut title = problem.title.clone();
+    if let Some(muting) = problem.silenced {
+        title += &format!(" ({muting})");
+    }
+    let age = format_age(synod_jobs_client::now_ms().saturating_sub(problem.since_ms));
+    let row = [state.into(), "incident".into(), problem.cause.clone(), age, title];
+    Some((row, printable(&one_line(&json!(problem.advice)))))
+}
+
+/// Returns each row with its advice: incidents first, and then alerts by severity, firing first.
+fn sorted_rows(alerts: &[Value], problems: &[Problem]) -> Vec<(String, String)> {
     let with_advice =
         |alert| (row(alert), printable(&one_line(&alert["annotations"]["description"])));
     let mut alert_rows = Vec::from_iter(alerts.iter().map(with_advice));
@@ -95,7 +139,8 @@ fn sorted_rows(alerts: &[Value]) -> Vec<(String, String)> {
         let rank = |row: &[String; 5]| (severity_rank(&row[1]), row[0] != "firing");
         rank(a).cmp(&rank(b)).then_with(|| a[2..].cmp(&b[2..]))
     });
-    let (rows, mut advice): (Vec<_>, Vec<_>) = alert_rows.into_iter().unzip();
+    let all = problems.iter().filter_map(incident_row).chain(alert_rows);
+    let (rows, mut advice): (Vec<_>, Vec<_>) = all.unzip();
     // Print a description shared by consecutive alerts only after the last one.
     for next in 1..advice.len() {
         if advice[next - 1] == advice[next] {
@@ -131,7 +176,11 @@ impl RulesArgs {
             RulesCommand::List => {
                 print_data(&self.connect, "/api/v1/rules", &[], print_rules).await
             }
-            RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
+            RulesCommand::Stored(command) => command.run(&self.connect).await,
+            RulesCommand::Check { files, lint_fatal, logql } => {
+                let language = if logql { Language::LogQl } else { Language::PromQl };
+                rules::check(&files, language, lint_fatal)
+            }
             RulesCommand::Test { files } => rules::test(&files),
             RulesCommand::Shipped => {
                 print!("{}", synod_monitor_rules::BUILTIN_ALERTS.1);
@@ -157,7 +206,13 @@ fn print_rules(data: &Value) {
                 "recording".into()
             };
             let detail = if as_text(&rule["lastError"]).is_empty() { "query" } else { "lastError" };
-            let [health, name, detail] = ["health", "name", detail].map(|key| one_line(&rule[key]));
+            let [health, name, mut detail] =
+                ["health", "name", detail].map(|key| one_line(&rule[key]));
+
+            let missing = Vec::from_iter(items(&rule["missingNodes"]).iter().map(as_text));
+            if !missing.is_empty() {
+                detail += &format!(" (lacks the data of {})", missing.join(", "));
+            }
             [format!("  {health}"), state, name, detail]
         };
         let rows = Vec::from_iter(items(&group["rules"]).iter().map(row));
@@ -168,7 +223,6 @@ fn print_rules(data: &Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn alerts_are_sorted_by_urgency_and_include_advice() {
@@ -185,7 +239,7 @@ mod tests {
             alert("pending", "critical", "C"),
             alert("firing", "page", "D"),
         ];
-        let sorted = sorted_rows(&alerts);
+        let sorted = sorted_rows(&alerts, &[]);
         let names: Vec<_> =
             sorted.iter().filter_map(|(l, _)| l.split_whitespace().nth(2)).collect();
         assert_eq!(names, ["D", "C", "B", "A", "A"]);

@@ -27,6 +27,7 @@ mod leases;
 mod leftovers;
 pub(crate) mod locks;
 mod members;
+mod monitor_documents;
 pub(crate) mod node_http;
 pub(crate) mod notify;
 mod observe;
@@ -147,14 +148,18 @@ pub enum ClientCommand {
     Top(top::TopArgs),
     /// Manage the Grafana dashboards that the console draws
     Dashboard(dashboards::DashboardArgs),
-    /// List pending and firing alerts
+    /// List pending and firing alerts, and open incidents
     Alerts(ConnectArgs),
     /// Send incidents to a chat, a pager or a webhook
     Notify(notify::NotifyArgs),
     /// Hold back notifications for a time
     Silence(silence::SilenceArgs),
-    /// List, validate and test recording and alerting rules
+    /// Store, list, validate and test recording and alerting rules
     Rules(alerts::RulesArgs),
+    /// Store the targets that all nodes scrape
+    Scrape(monitor_documents::ScrapeArgs),
+    /// Show or set how long the nodes keep their series
+    Retention(monitor_documents::RetentionArgs),
 }
 
 impl ClientCommand {
@@ -213,6 +218,8 @@ impl ClientCommand {
                 ClientCommand::Notify(a) => a.run().await,
                 ClientCommand::Silence(a) => a.run().await,
                 ClientCommand::Rules(a) => a.run().await,
+                ClientCommand::Scrape(a) => a.run().await,
+                ClientCommand::Retention(a) => a.run().await,
             }
         });
 

@@ -19,7 +19,12 @@ pub(crate) fn describe(alert: &Value, jobs: &JobSnapshot) -> Option<Finding> {
 
     let others = labels.iter().filter(|(label, _)| *label != "alertname");
     let others: Vec<String> = others.map(|(label, value)| format!("{label}={value}")).collect();
-    let hash = synod_base::hash64(&[name.as_bytes(), others.join(",").as_bytes()]);
+
+    // An application must not be able to write the key of another rule's alert.
+    let owner = alert["application"].as_str();
+    let identity =
+        owner.map_or(others.join(","), |owner| format!("{} of {owner}", others.join(",")));
+    let hash = synod_base::hash64(&[name.as_bytes(), identity.as_bytes()]);
     let key = match DISK_ALERTS.contains(&name) {
         true => format!("{}/{machine}", Cause::DiskNearlyFull),
         false => format!("alert/{hash:016x}"),
@@ -32,7 +37,10 @@ pub(crate) fn describe(alert: &Value, jobs: &JobSnapshot) -> Option<Finding> {
     Some(Finding {
         key,
         cause: name.to_owned(),
-        application: job.map_or("", |stored| stored.record.job.application_name()).to_owned(),
+        application: owner
+            .or(job.map(|stored| stored.record.job.application_name()))
+            .unwrap_or_default()
+            .to_owned(),
         service,
         machine,
         seen_by: members.map(str::to_owned).collect(),

@@ -3,7 +3,9 @@
 use super::*;
 use crate::alert::AlertState;
 use crate::file::RuleFile;
+use crate::query_floats;
 use crate::unit::MemoryStore;
+use synod_promql::{QueryRange, Series};
 
 const MINUTE: i64 = 60_000;
 
@@ -131,4 +133,48 @@ fn group_offsets_are_spread_and_stable() {
         assert_eq!(scheduled_time("f", "g", MINUTE, due), due);
         assert_eq!(scheduled_time("f", "g", MINUTE, due + MINUTE), due + MINUTE);
     }
+}
+
+/// A store whose series come from the node `n2`, or else lack its data.
+struct Remote<'a> {
+    store: &'a MemoryStore,
+    is_silent: bool,
+}
+
+impl SeriesSource for Remote<'_> {
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        if self.is_silent { Ok(Vec::new()) } else { self.store.select(matchers, from, to) }
+    }
+}
+
+impl RuleStorage for Remote<'_> {
+    fn append(&self, timestamp_ms: i64, samples: &[(Labels, f64)]) -> usize {
+        self.store.append(timestamp_ms, samples)
+    }
+
+    fn append_histograms(&self, _: i64, histograms: &[(Labels, Arc<Histogram>)]) -> usize {
+        histograms.len()
+    }
+
+    fn take_reading(&self) -> Reading {
+        match self.is_silent {
+            true => Reading { silent: ["n2".into()].into(), ..Reading::default() },
+            false => Reading { remote: [("n2".into(), [1].into())].into(), ..Reading::default() },
+        }
+    }
+}
+
+#[test]
+fn alert_resolves_only_once_the_node_with_its_data_answers() {
+    let store = &MemoryStore::default();
+    let mut group = group("    - {alert: A, expr: 'x > 0'}\n");
+    let mut is_firing = |minute: i64, value: f64, is_silent: bool| {
+        put(store, minute * MINUTE, &[("a", value)]);
+        group.eval(minute * MINUTE, &Remote { store, is_silent });
+        group.rules[0].active().any(|alert| alert.state == AlertState::Firing)
+    };
+
+    assert!(is_firing(0, 1.0, false));
+    assert!(is_firing(1, 0.0, true) && is_firing(60, 0.0, true));
+    assert!(!is_firing(61, 0.0, false));
 }

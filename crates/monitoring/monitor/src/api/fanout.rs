@@ -18,9 +18,11 @@ use bytes::Bytes;
 use http::{Request, header};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_kv_runtime::memory::{Exhausted, Reservation};
+use synod_monitor_rules::Reading;
 use synod_promql::{
     Histogram, HistogramSample, Labels, Matcher, ResetHint, Sample, Series, SeriesSource,
 };
@@ -99,6 +101,8 @@ pub(crate) struct Fanout<'a> {
     warnings: Mutex<BTreeSet<String>>,
     memory: Mutex<Reservation>,
     scope: SeriesScope,
+    /// Where the selected series came from, if a rule needs to know.
+    reading: Option<Mutex<Reading>>,
 }
 
 impl<'a> Fanout<'a> {
@@ -112,12 +116,29 @@ impl<'a> Fanout<'a> {
     ) -> Fanout<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
         let (warnings, memory, scope) = Default::default();
-        Fanout { monitor, peers, deadline, cancel: cancel.clone(), warnings, memory, scope }
+        let cancel = cancel.clone();
+        Fanout { monitor, peers, deadline, cancel, warnings, memory, scope, reading: None }
     }
 
     /// Limits the series that this source selects.
     pub fn within(self, scope: &SeriesScope) -> Fanout<'a> {
         Fanout { scope: scope.clone(), ..self }
+    }
+
+    /// Makes it note which node has each series.
+    pub fn with_reading(self) -> Fanout<'a> {
+        Fanout { reading: Some(Mutex::default()), ..self }
+    }
+
+    pub fn take_reading(&self) -> Reading {
+        let take = |reading| std::mem::take(&mut *lock_ignoring_poison(reading));
+        self.reading.as_ref().map(take).unwrap_or_default()
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Reading)) {
+        if let Some(reading) = &self.reading {
+            change(&mut lock_ignoring_poison(reading));
+        }
     }
 
     /// Reserves more memory until this source is dropped.
@@ -137,6 +158,7 @@ impl<'a> Fanout<'a> {
     }
 
     fn warn(&self, peer: &Peer, reason: &str) {
+        self.note(|reading| reading.silent.extend([peer.name.clone()]));
         self.add_warning(format!("node {} ({}) did not respond: {reason}", peer.name, peer.url));
     }
 
@@ -151,6 +173,15 @@ impl<'a> Fanout<'a> {
         request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
         parse_body: fn(&[u8]) -> Result<T, String>,
     ) -> Vec<T> {
+        self.ask_peers(request, parse_body).into_iter().map(|(_, response)| response).collect()
+    }
+
+    /// Like [`Fanout::broadcast`], with the peer that has sent each response.
+    fn ask_peers<T: Send + 'static>(
+        &self,
+        request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
+        parse_body: fn(&[u8]) -> Result<T, String>,
+    ) -> Vec<(&Peer, T)> {
         let mut requests: JoinSet<(usize, Result<T, PeerError>)> = JoinSet::new();
         let runtime = tokio::runtime::Handle::current();
         let timeout = PEER_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()));
@@ -202,10 +233,10 @@ impl<'a> Fanout<'a> {
             }
         });
         responses.sort_by_key(|(i, _)| *i);
-        responses.into_iter().map(|(_, response)| response).collect()
+        responses.into_iter().map(|(i, response)| (&self.peers[i], response)).collect()
     }
 
-    fn select_peers(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<PeerSeries> {
+    fn select_peers(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<(&Peer, PeerSeries)> {
         let query = ReadQuery {
             start_timestamp_ms: from,
             end_timestamp_ms: to,
@@ -219,7 +250,7 @@ impl<'a> Fanout<'a> {
                 .header(header::CONTENT_ENCODING, "snappy")
                 .body(body.clone())
         };
-        self.broadcast(request, |body| {
+        self.ask_peers(request, |body| {
             let length = snap::raw::decompress_len(body).map_err(|e| e.to_string())?;
             if length > DECODED_BYTES_MAX {
                 return Err(format!(
@@ -253,8 +284,10 @@ impl<'a> Fanout<'a> {
         if self.peers.is_empty() {
             return Ok(local);
         }
+        self.note(|reading| reading.local.extend(local.iter().map(identify)));
+
         let mut results = vec![local];
-        for response in self.select_peers(matchers, from, to) {
+        for (peer, response) in self.select_peers(matchers, from, to) {
             let (series, decoding) = response.map_err(|bytes| {
                 let mut memory = lock_ignoring_poison(&self.memory);
                 let total = memory.bytes() + bytes;
@@ -262,6 +295,10 @@ impl<'a> Fanout<'a> {
             })?;
             drop(decoding);
             self.reserve_bytes(selected_bytes(&series))?;
+            self.note(|reading| {
+                let own = reading.remote.entry(peer.name.clone()).or_default();
+                own.extend(series.iter().map(identify));
+            });
             results.push(series);
         }
         Ok(merge_series(results))
@@ -288,6 +325,12 @@ impl SeriesSource for Fanout<'_> {
     fn is_cancelled(&self) -> bool {
         self.cancel.is_cancelled() || Instant::now() > self.deadline
     }
+}
+
+fn identify(series: &Series) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    series.labels.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn encode_matcher(matcher: &Matcher) -> LabelMatcher {

@@ -29,7 +29,7 @@ pub struct SeriesScope {
 pub fn is_scoped_path(path: &str) -> bool {
     let endpoint = path.strip_prefix("/api/v1/").unwrap_or_default();
     path == "/federate"
-        || matches!(endpoint, "query" | "query_range" | "series" | "labels" | "read")
+        || matches!(endpoint, "query" | "query_range" | "series" | "labels" | "read" | "rules")
         || matches!(endpoint, "format_query" | "parse_query" | "status/buildinfo")
         || endpoint.starts_with("label/") && endpoint.ends_with("/values")
 }

@@ -436,7 +436,7 @@ fn add_metric(monitor: &Monitor, batch: &mut OtlpBatch, base: &BaseLabels, metri
         Data::Exponential(_) => "histogram",
     };
     let full_name = metric_name(&name, &unit, kind, base.naming);
-    if batch.application.is_some() && deployed::is_reserved_name(&full_name) {
+    if batch.application.is_some() && synod_monitor_rules::is_reserved_name(&full_name) {
         for _ in 0..data.point_count() {
             batch.next_point();
             batch.reject_current(|| format!("{full_name}: this name is reserved for Synod"));

@@ -5,7 +5,8 @@ use super::notifier::{ReceiverKind, format_time};
 use crate::api::json::{ApiError, text, write_labels as labels_json, write_list};
 use crate::api::params::Params;
 use crate::monitor::Monitor;
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::Duration;
 use synod_monitor_rules::{Alert, AlertState, Rule, RuleKind, exponential};
@@ -13,6 +14,10 @@ use synod_promql::{Labels, Matcher, all_match, parse_selector};
 
 /// Timestamp shown for an event that has not happened yet.
 const NEVER: &str = "0001-01-01T00:00:00Z";
+
+/// Maximum listed alerts of an application's rules, so that they cannot crowd out the messages of others.
+/// Those that have fired longest come first.
+const APPLICATION_ALERTS_MAX: usize = 50;
 
 /// Filter and pagination parameters of a request.
 struct RuleFilter {
@@ -110,8 +115,14 @@ impl Monitor {
         let mut shown = Vec::new();
         let mut next = None;
         let mut reached = filter.next_token.is_none();
+        let own = form.scope().services.as_ref().map(|services| self.applications_of(services));
         for handle in self.0.rules.running() {
-            let running = handle.lock();
+            let application = handle.application();
+            if own.as_ref().is_some_and(|own| application.is_none_or(|name| !own.contains(name))) {
+                continue;
+            }
+
+            let running = handle.state();
             let group = &running.group;
             let group_token = page_token(&group.file, &group.name);
             reached |= filter.next_token.as_deref() == Some(&group_token);
@@ -130,7 +141,7 @@ impl Monitor {
             let rules: Vec<usize> =
                 (0..group.rules.len()).filter(|i| filter.matches(&group.rules[*i])).collect();
             if !rules.is_empty() || group.rules.is_empty() {
-                shown.push(group_json(&running, &rules, filter.with_alerts));
+                shown.push(group_json(&running, application, &rules, filter.with_alerts));
             }
         }
         if !reached {
@@ -149,10 +160,22 @@ impl Monitor {
     /// `/api/v1/alerts`.
     pub(crate) fn alerts_api(&self) -> String {
         let mut items = Vec::new();
+        let mut owned = BTreeMap::<String, Vec<Alert>>::new();
         for handle in self.0.rules.running() {
-            let running = handle.lock();
-            items.extend(running.group.rules.iter().flat_map(Rule::active).map(alert_json));
+            let running = handle.state();
+            let active = running.group.rules.iter().flat_map(Rule::active);
+            match handle.application() {
+                Some(name) => owned.entry(name.to_owned()).or_default().extend(active.cloned()),
+                None => items.extend(active.map(|alert| alert_json(alert, None))),
+            }
         }
+
+        for (application, mut alerts) in owned {
+            alerts.sort_by_key(|alert| (Reverse(alert.state), alert.active_at));
+            let listed = alerts.iter().take(APPLICATION_ALERTS_MAX);
+            items.extend(listed.map(|alert| alert_json(alert, Some(&application))));
+        }
+
         let mut out = String::from("{\"alerts\":");
         write_list(&mut out, items, |out, item| out.push_str(&item));
         out + "}"
@@ -177,20 +200,26 @@ fn time_or_never(timestamp_ms: Option<i64>) -> String {
     timestamp_ms.map_or_else(|| NEVER.to_owned(), format_time)
 }
 
-fn group_json(running: &GroupState, rules: &[usize], with_alerts: bool) -> String {
+fn group_json(
+    running: &GroupState,
+    application: Option<&str>,
+    rules: &[usize],
+    with_alerts: bool,
+) -> String {
     let group = &running.group;
     let mut out =
         format!("{{\"name\":{},\"file\":{},\"rules\":", text(&group.name), text(&group.file));
     write_list(&mut out, rules, |out, i| {
         rule_json(out, &group.rules[*i], running.rule_durations[*i], with_alerts);
     });
+    write_application(&mut out, application);
     let last = group.rules.iter().filter_map(|r| r.last_eval).max();
     let _ = write!(
         out,
         ",\"interval\":{},\"limit\":{},\"evaluationTime\":{},\"lastEvaluation\":\"{}\"}}",
         group.interval as f64 / 1_000.0,
         group.limit,
-        running.duration.as_secs_f64(),
+        running.stats.duration.as_secs_f64(),
         time_or_never(last)
     );
     out
@@ -223,11 +252,15 @@ fn rule_json(out: &mut String, rule: &Rule, elapsed: Duration, with_alerts: bool
             labels_json(out, &Labels::new(texts));
             out.push_str(",\"alerts\":");
             let alerts = rule.active().filter(|_| with_alerts);
-            write_list(out, alerts, |out, a| out.push_str(&alert_json(a)));
+            write_list(out, alerts, |out, a| out.push_str(&alert_json(a, None)));
             "alerting"
         }
     };
     let _ = write!(out, ",\"health\":\"{}\"", rule.health.name());
+    if !rule.missing_nodes.is_empty() {
+        out.push_str(",\"missingNodes\":");
+        write_list(out, &rule.missing_nodes, |out, node| out.push_str(&text(node)));
+    }
     if !rule.error.is_empty() {
         let _ = write!(out, ",\"lastError\":{}", text(&rule.error));
     }
@@ -239,7 +272,14 @@ fn rule_json(out: &mut String, rule: &Rule, elapsed: Duration, with_alerts: bool
     );
 }
 
-fn alert_json(alert: &Alert) -> String {
+/// Adds the owner of a group or an alert. Unlike a label, no program can set it.
+fn write_application(out: &mut String, application: Option<&str>) {
+    if let Some(name) = application {
+        let _ = write!(out, ",\"application\":{}", text(name));
+    }
+}
+
+fn alert_json(alert: &Alert, application: Option<&str>) -> String {
     let mut out = String::from("{\"labels\":");
     labels_json(&mut out, &alert.labels);
     out.push_str(",\"annotations\":");
@@ -250,6 +290,7 @@ fn alert_json(alert: &Alert) -> String {
         alert.state.name(),
         format_time(alert.active_at)
     );
+    write_application(&mut out, application);
     if let Some(since) = alert.keep_firing_since {
         let _ = write!(out, ",\"keepFiringSince\":\"{}\"", format_time(since));
     }

@@ -11,8 +11,10 @@ impl Monitor {
     /// Writes the rule and notification metrics to `page`.
     pub(crate) fn write_rule_metrics(&self, page: &mut MetricsPage) {
         let groups = self.0.rules.running();
-        let label = |file, name| format!("rule_group={}", quoted(&format!("{file};{name}")));
-        let group_stats = groups.iter().map(|g| (label(&g.file, &g.name), g.stats()));
+        let label =
+            |file: &str, name: &str| format!("rule_group={}", quoted(&format!("{file};{name}")));
+        let states = groups.iter().map(|handle| handle.state());
+        let group_stats = states.map(|it| (label(&it.group.file, &it.group.name), it.stats));
         let group_stats: Vec<(String, GroupStats)> = group_stats.collect();
         let mut family = |name: &str, value: fn(&GroupStats) -> f64| {
             page.samples(name, group_stats.iter().map(|(label, stats)| (label, value(stats))));
@@ -25,6 +27,13 @@ impl Monitor {
         let firing: usize = group_stats.iter().map(|(_, s)| s.firing).sum();
         let alerts = [("state=\"pending\"", pending), ("state=\"firing\"", firing)];
         page.samples("synod_monitor_alerts", alerts);
+
+        let status = self.config_status();
+        let digests = Vec::from_iter(status.digests.values().flat_map(|it| it.to_le_bytes()));
+        // A sample keeps 53 bits.
+        page.scalar("synod_monitor_files_digest", synod_base::hash64(&[&digests]) >> 12);
+        page.scalar("synod_monitor_unusable_documents", status.failures.len());
+
         let receivers = self.0.rules.notifier.receivers();
         let read = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let mut family = |name: &str, value: &dyn Fn(&Receiver) -> u64| {

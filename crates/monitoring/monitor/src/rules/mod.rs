@@ -1,34 +1,39 @@
 //! Rule manager: runs one task per group, which evaluates the group at its interval.
+//!
+//! Every node evaluates every group, so an alert needs neither a leader nor a quorum.
+//!
+//! **Invariants**
+//! - Reading rules and alerts never waits for an evaluation, which may wait for a dead node.
+//! - An application evaluates one group at a time, so its rules can delay only each other.
 
 mod api;
 mod load;
 mod metrics;
 mod notifier;
+mod store;
 mod webhook;
 
-pub(crate) use load::load;
+pub(crate) use load::{LoadedGroup, load, stored_groups};
+pub use store::{EventAnswer, EventQuery, EventSource};
 
-use crate::api::fanout::Fanout;
-use crate::api::params::CancelFlag;
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
 use crate::scrape::manager::ClusterContext;
+use load::Reach;
 use notifier::Notifier;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 use synod_metrics::progress::Progress;
-use synod_monitor_rules::{
-    Alert, AlertState, RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleStorage,
-    scheduled_time,
-};
-use synod_promql::{Histogram, Labels, Matcher, Series, SeriesSource};
-use synod_tsdb::SeriesId;
+use synod_monitor_rules::{Alert, AlertState, RestoreOptions, Rule, RuleGroup, scheduled_time};
 use tokio::task::JoinHandle;
 
 /// Poll interval for reloaded rules.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time without progress after which the loop counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(1800);
+/// A group that arrives within this time may have had alerts before the restart. The stored groups
+/// arrive a moment after those of the files.
+const STARTING_FOR: Duration = Duration::from_secs(30);
 /// Resend interval of firing alerts, in milliseconds.
 const RESEND_MS: i64 = 60_000;
 
@@ -68,17 +73,16 @@ impl Default for RuleSettings {
     }
 }
 
-/// A rule group with its evaluation timings.
+/// A rule group as its last evaluation has left it.
+#[derive(Clone)]
 pub(crate) struct GroupState {
     pub group: RuleGroup,
     /// Duration of each rule's last evaluation.
     pub rule_durations: Vec<Duration>,
-    /// Duration of the group's last evaluation.
-    pub duration: Duration,
+    pub stats: GroupStats,
 }
 
-/// Metrics of a group. They are stored separately so that the metrics page never waits for the
-/// group's lock, which is held during evaluation.
+/// Metrics of a group.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct GroupStats {
     /// Number of missed evaluations.
@@ -95,23 +99,20 @@ pub(crate) struct GroupStats {
     pub firing: usize,
 }
 
-/// A running group with its state and metrics.
+/// A running group.
 pub(crate) struct GroupHandle {
-    pub file: String,
-    pub name: String,
-    state: Mutex<GroupState>,
-    stats: Mutex<GroupStats>,
+    loaded: Arc<LoadedGroup>,
+    /// An evaluation works on a copy, and then replaces it.
+    state: Mutex<Arc<GroupState>>,
 }
 
 impl GroupHandle {
-    /// Locks the group. Blocks while a rule is being evaluated, so avoid calling it on an async
-    /// worker thread.
-    pub fn lock(&self) -> MutexGuard<'_, GroupState> {
-        lock_ignoring_poison(&self.state)
+    pub fn state(&self) -> Arc<GroupState> {
+        lock_ignoring_poison(&self.state).clone()
     }
 
-    pub fn stats(&self) -> GroupStats {
-        *lock_ignoring_poison(&self.stats)
+    pub fn application(&self) -> Option<&str> {
+        self.loaded.reach.application()
     }
 }
 
@@ -122,82 +123,37 @@ type VerdictSource = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct RuleManager {
     /// The most recently loaded groups.
-    loaded: RwLock<Arc<Vec<RuleGroup>>>,
+    loaded: RwLock<Arc<Vec<Arc<LoadedGroup>>>>,
     running: RwLock<Vec<Arc<GroupHandle>>>,
     pub notifier: Notifier,
     verdicts: OnceLock<VerdictSource>,
+    events: OnceLock<EventSource>,
+    /// The lock that each application holds during an evaluation.
+    turns: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl RuleManager {
     /// Replaces the loaded groups. They take effect at the manager's next poll.
-    pub fn set(&self, groups: Vec<RuleGroup>) {
+    pub fn set(&self, groups: Vec<Arc<LoadedGroup>>) {
         *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(groups);
     }
 
-    fn loaded_groups(&self) -> Arc<Vec<RuleGroup>> {
+    fn loaded_groups(&self) -> Arc<Vec<Arc<LoadedGroup>>> {
         self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn turn_of(&self, application: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut turns = lock_ignoring_poison(&self.turns);
+        turns.retain(|_, turn| turn.strong_count() > 0);
+
+        let turn = turns.get(application).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(application.to_owned(), Arc::downgrade(&turn));
+        turn
     }
 
     /// Returns the running groups, sorted by file and name.
     pub fn running(&self) -> Vec<Arc<GroupHandle>> {
         self.running.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-/// The storage that rules read from and write to.
-struct RuleStore<'a> {
-    monitor: &'a Monitor,
-    /// This node's series, within the memory budget and the query timeout.
-    source: Fanout<'a>,
-}
-
-impl SeriesSource for RuleStore<'_> {
-    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-        self.source.select(matchers, from, to)
-    }
-
-    fn reserve(&self, samples: usize) -> Result<(), String> {
-        self.source.reserve(samples)
-    }
-
-    fn is_cancelled(&self) -> bool {
-        self.source.is_cancelled()
-    }
-}
-
-impl RuleStorage for RuleStore<'_> {
-    fn append(&self, timestamp_ms: i64, samples: &[(Labels, f64)]) -> usize {
-        let resolved = self.resolve_series(samples);
-        let rejected =
-            samples.len() - resolved.len() + self.monitor.append(timestamp_ms, &resolved).len();
-        self.monitor.release(&resolved.iter().map(|(id, _)| *id).collect::<Vec<_>>());
-        rejected
-    }
-
-    fn append_histograms(
-        &self,
-        timestamp_ms: i64,
-        histograms: &[(Labels, Arc<Histogram>)],
-    ) -> usize {
-        let resolved = self.resolve_series(histograms);
-        let rejected = histograms.len() - resolved.len()
-            + self.monitor.append_histograms(timestamp_ms, &resolved).len();
-        self.monitor.release(&resolved.iter().map(|(id, _)| *id).collect::<Vec<_>>());
-        rejected
-    }
-}
-
-impl RuleStore<'_> {
-    /// Resolves or creates the series of a rule's results, skipping rejected ones.
-    fn resolve_series<T: Clone>(&self, samples: &[(Labels, T)]) -> Vec<(SeriesId, T)> {
-        let resolve = |(labels, value): &(Labels, T)| match self.monitor.series(labels) {
-            Ok(id) => Some((id, value.clone())),
-            Err(reason) => {
-                tracing::debug!(series = %labels, error = %reason, "a rule's series was refused");
-                None
-            }
-        };
-        samples.iter().filter_map(resolve).collect()
     }
 }
 
@@ -225,93 +181,108 @@ impl Monitor {
             alert.annotations.insert(index, ("verdict".into(), verdict));
         }
     }
-
-    fn rule_store(&self) -> RuleStore<'_> {
-        let deadline = Instant::now() + self.0.settings.query_timeout;
-        RuleStore {
-            monitor: self,
-            source: Fanout::new(self, true, &CancelFlag::default(), deadline),
-        }
-    }
 }
 
-type GroupKey = (String, String);
+/// A group's file, name and reach. A node's file cannot pass its alerts on to an application's.
+type GroupKey = (String, String, Reach);
+type Tasks = BTreeMap<GroupKey, (Arc<GroupHandle>, JoinHandle<()>)>;
 
 /// Keeps one task running per group and per alert receiver.
 pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     while !monitor.is_ready() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let mut tasks: HashMap<GroupKey, (Arc<GroupHandle>, JoinHandle<()>)> = HashMap::new();
+
+    let started = Instant::now();
+    let mut tasks = Tasks::new();
     let mut receivers = notifier::ReceiverTasks::default();
-    let mut applied: Option<Arc<Vec<RuleGroup>>> = None;
+    let mut applied = Arc::default();
     let mut ticker = synod_kv_runtime::aligned_interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
         receivers.reconcile(&monitor, &cluster);
+
         let loaded = monitor.0.rules.loaded_groups();
-        if applied.as_ref().is_some_and(|t| Arc::ptr_eq(t, &loaded)) {
-            continue;
+        if !Arc::ptr_eq(&applied, &loaded) {
+            tasks = reconcile(&monitor, &loaded, tasks, started.elapsed() < STARTING_FOR);
+            let running = tasks.values().map(|(handle, _)| handle.clone()).collect();
+            *monitor.0.rules.running.write().unwrap_or_else(PoisonError::into_inner) = running;
+            applied = loaded;
         }
-        let is_first_load = applied.is_none();
-        let mut old_tasks = tasks;
-        tasks = HashMap::new();
-        for (_, task) in old_tasks.values() {
-            task.abort();
-        }
-        for group in loaded.iter() {
-            let key = (group.file.clone(), group.name.clone());
-            let old = old_tasks.remove(&key).map(|(old, _)| old);
-            let started = start(&monitor, group.clone(), old, is_first_load);
-            let task =
-                synod_task::spawn(run_group(monitor.clone(), started.clone(), group.interval));
-            tasks.insert(key, (started, task));
-        }
-        for (removed, _) in old_tasks.into_values() {
-            removed.lock().group.mark_stale(now_ms(), &monitor.rule_store());
-        }
-        let sorted: BTreeMap<&GroupKey, _> =
-            tasks.iter().map(|(k, (group, _))| (k, group)).collect();
-        let running = sorted.into_values().cloned().collect();
-        *monitor.0.rules.running.write().unwrap_or_else(PoisonError::into_inner) = running;
-        applied = Some(loaded);
     }
+}
+
+/// Starts the groups that are new or have changed, and stops those that are gone.
+fn reconcile(
+    monitor: &Monitor,
+    loaded: &[Arc<LoadedGroup>],
+    mut before: Tasks,
+    is_starting: bool,
+) -> Tasks {
+    let mut tasks = Tasks::new();
+    for new in loaded {
+        let key = (new.group.file.clone(), new.group.name.clone(), new.reach.clone());
+        let running = match before.remove(&key) {
+            Some(running) if Arc::ptr_eq(&running.0.loaded, new) => running,
+            old => start(monitor, new, old.map(stop), is_starting),
+        };
+        tasks.insert(key, running);
+    }
+
+    for ((.., reach), running) in before {
+        stop(running).group.mark_stale(now_ms(), &monitor.rule_store(&reach));
+    }
+    tasks
+}
+
+fn stop((handle, task): (Arc<GroupHandle>, JoinHandle<()>)) -> GroupState {
+    task.abort();
+    GroupState::clone(&handle.state())
 }
 
 fn start(
     monitor: &Monitor,
-    mut group: RuleGroup,
-    old: Option<Arc<GroupHandle>>,
-    is_first_load: bool,
-) -> Arc<GroupHandle> {
-    let mut stats = GroupStats::default();
-    if is_first_load {
-        group.await_restore();
+    loaded: &Arc<LoadedGroup>,
+    old: Option<GroupState>,
+    is_starting: bool,
+) -> (Arc<GroupHandle>, JoinHandle<()>) {
+    let mut group = loaded.group.clone();
+    let stats = old.as_ref().map(|old| old.stats).unwrap_or_default();
+    match old {
+        Some(old) => group.copy_state(old.group, now_ms(), &monitor.rule_store(&loaded.reach)),
+        None if is_starting => group.await_restore(),
+        None => {}
     }
-    if let Some(old) = old {
-        let previous_group = old.lock().group.clone();
-        group.copy_state(previous_group, now_ms(), &monitor.rule_store());
-        stats = old.stats();
-    }
-    let file = group.file.clone();
-    let name = group.name.clone();
+
     let rule_durations = vec![Duration::ZERO; group.rules.len()];
-    let state = Mutex::new(GroupState { group, rule_durations, duration: Duration::ZERO });
-    Arc::new(GroupHandle { file, name, state, stats: Mutex::new(stats) })
+    let state = Mutex::new(Arc::new(GroupState { group, rule_durations, stats }));
+    let handle = Arc::new(GroupHandle { loaded: loaded.clone(), state });
+    (handle.clone(), synod_task::spawn(run_group(monitor.clone(), handle)))
 }
 
 /// Evaluates a group at its interval.
-async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
-    let file = &group.file;
-    let name = &group.name;
+async fn run_group(monitor: Monitor, handle: Arc<GroupHandle>) {
+    let RuleGroup { file, name, interval, .. } = &handle.loaded.group;
+    let interval = *interval;
+    let turn = handle.application().map(|name| monitor.0.rules.turn_of(name));
+
     let mut last = scheduled_time(file, name, interval, now_ms());
     let mut rounds = 0u32;
-    let progress = Progress::new("rule evaluation");
+    // An application's slow rules are no fault of the node.
+    let progress = turn.is_none().then(|| Progress::new("rule evaluation"));
     loop {
-        progress.expect_within(STALLED_AFTER + Duration::from_millis(interval.unsigned_abs()));
+        if let Some(progress) = &progress {
+            progress.expect_within(STALLED_AFTER + Duration::from_millis(interval.unsigned_abs()));
+        }
+
         // Never wait longer than the interval, even if the clock was set back.
         let wait = (last + interval - now_ms()).clamp(0, interval);
         tokio::time::sleep(Duration::from_millis(wait as u64)).await;
+        let permit = match &turn {
+            Some(turn) => Some(turn.clone().lock_owned().await),
+            None => None,
+        };
+
         let due = scheduled_time(file, name, interval, now_ms());
         if due == last {
             continue;
@@ -320,16 +291,20 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
         let missed = ((due - last) / interval - 1).max(0) as u64;
         last = due;
         rounds = rounds.saturating_add(1);
-        // Restore after the second evaluation, when the inputs have been scraped or recorded by
-        // other rules.
-        let should_restore = rounds == 2;
-        let task_monitor = monitor.clone();
-        let handle = group.clone();
+
+        let (monitor, handle) = (monitor.clone(), handle.clone());
         let evaluating = synod_task::spawn_blocking(move || {
-            evaluate(&task_monitor, &handle, due, missed);
-            if should_restore {
-                restore(&task_monitor, &handle);
+            let reach = &handle.loaded.reach;
+            let mut state = GroupState::clone(&handle.state());
+            state.stats.missed += missed;
+            evaluate(&monitor, &mut state, reach, due);
+
+            // From the second evaluation on, the inputs have been scraped or recorded by other rules.
+            if rounds >= 2 {
+                restore(&monitor, &mut state.group, reach);
             }
+            *lock_ignoring_poison(&handle.state) = Arc::new(state);
+            drop(permit);
         });
         if let Err(e) = evaluating.await {
             tracing::error!(file, group = name, error = %e, "evaluating a group failed");
@@ -337,61 +312,40 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
     }
 }
 
-fn restore(monitor: &Monitor, group: &GroupHandle) {
-    let restore_settings = monitor.0.settings.rules.restore;
-    let restored = group.lock().group.restore(now_ms(), &monitor.rule_store(), &restore_settings);
-    if let Err(reason) = restored {
+/// Restores the alerts of the rules that still wait for that.
+fn restore(monitor: &Monitor, group: &mut RuleGroup, reach: &Reach) {
+    let options = monitor.0.settings.rules.restore;
+    if let Err(reason) = group.restore(now_ms(), &monitor.rule_store(reach), &options) {
         tracing::error!(group = group.name, error = %reason, "cannot restore alert states");
     }
 }
 
-fn evaluate(monitor: &Monitor, handle: &GroupHandle, eval_ms: i64, missed: u64) {
+fn evaluate(monitor: &Monitor, state: &mut GroupState, reach: &Reach, eval_ms: i64) {
+    let GroupState { group, rule_durations, stats } = state;
     let started = Instant::now();
-    let rule_count = handle.lock().group.rules.len();
-    let mut failures = 0;
-    for index in 0..rule_count {
-        // Lock per rule, so that API requests can read the group in between.
-        let mut running = handle.lock();
+    for (index, duration) in rule_durations.iter_mut().enumerate() {
         let started = Instant::now();
-        let previous_error = running.group.rules[index].error.clone();
-        running.group.eval_rule(index, eval_ms, &monitor.rule_store());
-        running.rule_durations[index] = started.elapsed();
-        let rule = &running.group.rules[index];
-        if !rule.error.is_empty() {
-            if rule.error != previous_error {
-                let (group, rule, reason) = (&handle.name, rule.spec.name(), &rule.error);
-                tracing::warn!(group, rule, error = reason, "evaluating a rule failed");
-            }
-            failures += 1;
+        let previous_error = group.rules[index].error.clone();
+        group.eval_rule(index, eval_ms, &monitor.rule_store(reach));
+        *duration = started.elapsed();
+
+        let rule = &group.rules[index];
+        stats.evaluations += 1;
+        stats.failures += u64::from(!rule.error.is_empty());
+        if !rule.error.is_empty() && rule.error != previous_error {
+            let (group, rule, reason) = (&group.name, rule.spec.name(), &rule.error);
+            tracing::warn!(group, rule, error = reason, "evaluating a rule failed");
         }
     }
-    let mut running = handle.lock();
-    running.duration = started.elapsed();
-    let mut due = running.group.take_due(eval_ms, RESEND_MS);
+    stats.duration = started.elapsed();
+
+    let mut due = group.take_due(eval_ms, RESEND_MS);
     due.iter_mut().for_each(|(_, alert)| monitor.add_verdict(alert));
     if !due.is_empty() {
-        monitor.0.rules.notifier.notify(monitor, &running.group, due);
+        monitor.0.rules.notifier.notify(monitor, group, due);
     }
-    let active = || running.group.rules.iter().flat_map(Rule::active);
-    let firing = active().filter(|a| a.state == AlertState::Firing).count();
-    let pending = active().count() - firing;
-    let mut stats = lock_ignoring_poison(&handle.stats);
-    let evaluations = stats.evaluations + rule_count as u64;
-    let failures = stats.failures + failures;
-    let missed = stats.missed + missed;
-    let duration = running.duration;
-    *stats = GroupStats { missed, evaluations, failures, duration, pending, firing };
-}
 
-/// Builds the environment shared by all groups.
-fn environment(
-    settings: &RuleSettings,
-    external: &Labels,
-    limits: synod_promql::Limits,
-) -> RuleEnvironment {
-    RuleEnvironment {
-        external_labels: external.clone(),
-        external_url: settings.external_url.clone(),
-        limits,
-    }
+    let active = || group.rules.iter().flat_map(Rule::active);
+    stats.firing = active().filter(|a| a.state == AlertState::Firing).count();
+    stats.pending = active().count() - stats.firing;
 }

@@ -13,6 +13,7 @@ use crate::transport::client::Client;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_monitor_rules::RESERVED_NAMES;
 use synod_promql::{Labels, NAME};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -33,16 +34,6 @@ const PROBES_MAX: usize = 20;
 const PAGE_BYTES_MAX: u64 = 4 << 20;
 const SAMPLES_MAX: usize = 5_000;
 const LABEL_VALUE_MAX: usize = 1_024;
-/// Metric names that a program must not expose, because rules and the ranker act on them.
-const RESERVED_NAMES: &str = "synod_.*|etcd_.*|ALERTS.*|up|node_status";
-
-pub(crate) fn is_reserved_name(metric: &str) -> bool {
-    static PATTERN: std::sync::LazyLock<regex::Regex> = std::sync::LazyLock::new(|| {
-        let anchored = format!("(?s)^(?:{RESERVED_NAMES})$");
-        regex::Regex::new(&anchored).expect("RESERVED_NAMES is not a valid pattern")
-    });
-    PATTERN.is_match(metric)
-}
 
 /// Returns the scrape job.
 pub(crate) fn job() -> Job {
@@ -93,7 +84,7 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
             {
                 let client = client.clone();
                 let labels = labels.clone();
-                let secret = cluster.balancer_secret.clone();
+                let secret = cluster.relay_secret.clone();
                 probes.spawn(synod_task::boxed(async move {
                     (labels, delay, has_metrics(&client, &target, &secret).await)
                 }));

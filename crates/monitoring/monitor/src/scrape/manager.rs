@@ -10,7 +10,7 @@ use crate::scrape::shares::{PRUNE_INTERVAL, SeriesQuotaFn};
 use crate::scrape::targets::{APPLICATION, Health, Target, TargetKey, TargetStatus};
 use crate::scrape::{deployed, protobuf};
 use crate::storage::disk_guard::DiskUsageFn;
-use crate::transport::client::{Client, Relay};
+use crate::transport::client::{Client, Relay, RelayDialer};
 use bytes::Bytes;
 use http::{HeaderMap, Request, header};
 use std::collections::HashMap;
@@ -18,7 +18,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
-use synod_jobs_relay::BalancerDialer;
 use synod_metrics::progress::Progress;
 use synod_promql::Labels;
 use tokio::sync::watch;
@@ -52,7 +51,7 @@ pub struct ClusterContext {
     pub registry: Registry,
     /// Returns the labels of each deployed instance that may serve metrics. It may block.
     pub deployed: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
-    pub balancer_secret: SecretFn,
+    pub relay_secret: SecretFn,
     pub series_quota: SeriesQuotaFn,
     /// Returns the other nodes, to which queries fan out.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
@@ -69,7 +68,7 @@ impl ClusterContext {
             members: Arc::new(Vec::new),
             registry: Arc::new(|_| Ok(Vec::new())),
             deployed: Arc::new(Vec::new),
-            balancer_secret: Arc::new(|| Err("this monitor has no cluster".into())),
+            relay_secret: Arc::new(|| Err("this monitor has no cluster".into())),
             series_quota: Arc::new(|_, _, _| None),
             peers: Arc::new(Vec::new),
             disk: Arc::new(|| None),
@@ -360,10 +359,8 @@ async fn scrape_loop(
             let limit = target.job.limits.targets;
             Err(format!("target_limit exceeded: the job has more than {limit} targets"))
         } else {
-            with_timeout(&target, async {
-                fetch(&client?, &target, monitor.balancer_secret()).await
-            })
-            .await
+            with_timeout(&target, async { fetch(&client?, &target, monitor.relay_secret()).await })
+                .await
         };
         let elapsed = started.elapsed();
         record_scrape(&monitor, &target, elapsed, scraper.ingest(timestamp_ms, elapsed, fetched));
@@ -425,8 +422,8 @@ pub(crate) async fn fetch(
     let compressed_limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut relay = None;
     if let Some((address, id)) = target.relay() {
-        let dialer = BalancerDialer::new(&secret()?, id).map_err(|e| e.to_string())?;
-        relay = Some(Relay { dialer, address });
+        let dialer = RelayDialer::new(&secret()?, id, target.container_port());
+        relay = Some(Relay { dialer: dialer.map_err(|e| e.to_string())?, address });
     }
     let mut response = client.send_through(relay, request, compressed_limit).await?;
     let status = response.status();

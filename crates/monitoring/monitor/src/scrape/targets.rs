@@ -19,6 +19,8 @@ const PARAM: &str = "__param_";
 pub const APPLICATION: &str = "__meta_synod_application";
 /// The discovery label that holds the `HOST:PORT/ID` of the relay that leads to an instance's address.
 pub const RELAY: &str = "__meta_synod_relay";
+/// The discovery label that holds the container port to ask that relay for, unless it is the served one.
+pub const CONTAINER_PORT: &str = "__meta_synod_container_port";
 
 /// A scrape target.
 #[derive(Clone, Debug)]
@@ -98,6 +100,10 @@ impl Target {
     pub(crate) fn relay(&self) -> Option<(&str, &str)> {
         let relay = self.discovered.get(RELAY).split_once('/')?;
         self.url.starts_with(&format!("http://{}/", self.discovered.get(ADDRESS))).then_some(relay)
+    }
+
+    pub(crate) fn container_port(&self) -> Option<u16> {
+        self.discovered.get(CONTAINER_PORT).parse().ok()
     }
 
     pub(crate) fn key(&self) -> TargetKey {

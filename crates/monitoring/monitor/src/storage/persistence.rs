@@ -133,13 +133,17 @@ impl Monitor {
 
 impl Shared {
     pub(crate) fn limits(&self) -> Limits {
-        let mut limits = self.settings.limits;
-        let config = self.config();
-        let ms = |d: Duration| d.as_millis() as i64;
-        limits.out_of_order = config.out_of_order.map_or(limits.out_of_order, ms);
-        limits.retention = config.retention.map_or(limits.retention, ms);
-        limits.retention_bytes = config.retention_bytes.unwrap_or(limits.retention_bytes);
-        limits
+        self.settings.limits_with(&self.config())
+    }
+
+    /// Returns the limits by which samples are deleted. They keep all while the retention is unknown.
+    fn expiry_limits(&self) -> Limits {
+        // The lock keeps the answer and the limits together.
+        let sources = lock_ignoring_poison(&self.sources);
+        match sources.stored.retention {
+            Some(_) => self.limits(),
+            None => Limits { retention: i64::MAX / 4, retention_bytes: 0, ..self.limits() },
+        }
     }
 
     fn record_log_error(&self, reason: &str) {
@@ -494,7 +498,7 @@ fn expiry_time(retention: i64) -> i64 {
 }
 
 fn apply_retention(shared: &Shared, blocks: &BlockSet) {
-    let mut limits = shared.limits();
+    let mut limits = shared.expiry_limits();
     let is_short = limits.retention < limits.block_range * 2;
 
     // The retention counts back from the newest sample, which may have its time from a wrong clock.

@@ -15,7 +15,7 @@ use synod_http_client::{
     Body, BoxError, Dialer, Incoming, Login, ProxyRules, Stream, Verify, brief_error_chain,
     read_response, resolve_redirect, send_once, system_roots, take_url_credentials,
 };
-use synod_jobs_relay::BalancerDialer;
+use synod_jobs_relay::{BalancerDialer, ContainerDialer, RelayKeys, balancer_secret};
 use synod_monitor_config::{Http, Tls};
 
 const REDIRECTS_MAX: usize = 10;
@@ -33,9 +33,28 @@ pub struct Client {
     oauth: Option<OAuth>,
 }
 
+pub(crate) enum RelayDialer {
+    /// Leads to the port that the container serves to balancers.
+    Served(BalancerDialer),
+    /// Leads to a port that only containers and monitors may reach.
+    Unpublished(ContainerDialer, u16),
+}
+
+impl RelayDialer {
+    pub fn new(relay_secret: &str, id: &str, port: Option<u16>) -> std::io::Result<RelayDialer> {
+        Ok(match port {
+            None => RelayDialer::Served(BalancerDialer::new(&balancer_secret(relay_secret), id)?),
+            Some(port) => {
+                let key = RelayKeys::for_containers(relay_secret, id);
+                RelayDialer::Unpublished(ContainerDialer::new(&key)?, port)
+            }
+        })
+    }
+}
+
 /// The relay of a container, which leads to a request's address by TLS.
 pub(crate) struct Relay<'a> {
-    pub dialer: BalancerDialer,
+    pub dialer: RelayDialer,
     pub address: &'a str,
 }
 
@@ -48,7 +67,10 @@ impl Relay<'_> {
         request.headers_mut().remove(PROXY_AUTHORIZATION);
         *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
 
-        let stream = Stream::new(self.dialer.connect(self.address).await?);
+        let stream = Stream::new(match &self.dialer {
+            RelayDialer::Served(dialer) => dialer.connect(self.address).await?,
+            RelayDialer::Unpublished(dialer, port) => dialer.connect(self.address, *port).await?,
+        });
         Ok(send_once(stream, request).await?)
     }
 }

@@ -76,6 +76,7 @@ impl Draft<'_> {
             steps().filter(|step| step.action != Action::Stop).map(|step| step.job.clone());
         Wanted {
             kind,
+            new_documents: BTreeMap::new(),
             route_source: RouteSource::Declared(BTreeSet::new()),
             covered: inherited.chain(selected.iter().cloned()).collect(),
             selected,
@@ -185,11 +186,15 @@ impl Draft<'_> {
             }
         }
 
+        let mut new_documents = BTreeMap::new();
+        content.monitoring = self.monitoring(deployment, &current.monitoring, &mut new_documents);
+
         self.plan_closure(deployment, &content)?;
         self.report_replaced(&content, &selected)?;
         let mut wanted = self.following(ReleaseKind::Deployment, content, selected);
         wanted.stop.extend(deployment.stop.iter().cloned());
         Ok(Wanted {
+            new_documents,
             route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
             replaced_volumes: deployment.replaced_volumes.clone(),
             major_change: deployment.major_change.clone(),

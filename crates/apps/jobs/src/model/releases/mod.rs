@@ -28,6 +28,7 @@ mod environments;
 mod expiry;
 mod finish;
 mod migrations;
+mod monitoring;
 mod operations;
 mod overwrites;
 mod plan;
@@ -71,8 +72,8 @@ pub use progress::{
     Aftermath, Failure, Progress, completion_progress, rollout_progress, runs_steadily,
 };
 pub use record::{
-    Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
-    Run, RunKind, RunState, Service, Step, StepState, Target,
+    Action, Content, Dependency, FailureAction, Monitoring, Outcome, Release, ReleaseKind, Route,
+    RouteOptions, Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
     Authority, ClusterAuthority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId,

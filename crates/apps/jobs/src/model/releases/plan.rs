@@ -409,7 +409,8 @@ impl Draft<'_> {
     }
 }
 
-/// Returns whether two releases run the same services and schedules, at the same hosts.
+/// Returns whether two releases run the same services and schedules, at the same hosts, and have
+/// the same rules and dashboards.
 pub(super) fn runs_the_same(one: &Content<Job>, other: &Content<Job>) -> bool {
     let lasting = |content: &Content<Job>| -> BTreeSet<_> {
         let specs = content.services.iter().map(|service| &service.spec);
@@ -418,5 +419,7 @@ pub(super) fn runs_the_same(one: &Content<Job>, other: &Content<Job>) -> bool {
             .map(|spec| (fingerprint(spec), size_of(spec)))
             .collect()
     };
-    one.routes == other.routes && lasting(one) == lasting(other)
+    one.routes == other.routes
+        && one.monitoring.documents == other.monitoring.documents
+        && lasting(one) == lasting(other)
 }

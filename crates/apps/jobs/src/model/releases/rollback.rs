@@ -155,6 +155,7 @@ impl Draft<'_> {
         Ok(Some(Wanted {
             kind: ReleaseKind::Rollback(to),
             content,
+            new_documents: BTreeMap::new(),
             route_source: RouteSource::Rollback { widen_access },
             selected: covered.clone(),
             covered,

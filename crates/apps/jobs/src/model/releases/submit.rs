@@ -31,6 +31,8 @@ const SPECS_BYTES_MAX: usize = 8 << 20;
 pub(super) struct Wanted {
     pub kind: ReleaseKind,
     pub content: Content<Job>,
+    /// The documents that are not stored yet, by key.
+    pub new_documents: BTreeMap<String, Bytes>,
     pub route_source: RouteSource,
     /// The jobs that get a step. The others are only recorded.
     pub covered: BTreeSet<String>,
@@ -255,6 +257,8 @@ impl<'a> Draft<'a> {
                 }
             }
 
+            content.monitoring = settled.monitoring;
+
             // The service of a failed release may have returned to the file's value.
             content.own_variables = settled.own_variables;
             if let Some(latest) = &self.latest {
@@ -373,7 +377,9 @@ impl<'a> Draft<'a> {
             && self.target.pending_point().is_some_and(|point| !point.names.is_empty());
 
         let has_drifted = self.has_drifted()?;
-        let mut specs = BTreeMap::new();
+        self.report_documents(&wanted.content.monitoring)?;
+
+        let mut specs = std::mem::take(&mut wanted.new_documents);
         let content = self.archive.store_specs(&wanted.content, &mut specs)?;
         let mut steps = self.plan_steps(&wanted, &content)?;
         self.report_overwrites(&wanted, &steps)?;
@@ -607,7 +613,7 @@ impl<'a> Draft<'a> {
         if specs.values().map(Bytes::len).sum::<usize>() > SPECS_BYTES_MAX {
             let limit = SPECS_BYTES_MAX >> 20;
             return Err(JobError::Invalid(format!(
-                "the services' settings are larger than {limit} MiB"
+                "the services' settings, rules and dashboards are larger than {limit} MiB"
             )));
         }
         let transactions = &mut self.submission.transactions;

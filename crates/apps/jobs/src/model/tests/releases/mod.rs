@@ -6,6 +6,7 @@ mod data;
 mod environments;
 mod history;
 mod majors;
+mod monitoring;
 mod ports;
 mod probes;
 mod removal;
