@@ -1,101 +1,120 @@
 // @ts-check
-// Firing and pending alerts of all nodes, and the detail page of a rule.
+// The one list of alerts and open incidents, and the detail page of a rule.
 
 import { cached, fetch_json } from "./api.js";
-import { abbreviate, bad, comma_list, definitions, duration, format_time, good, link_to, make, paginate, plural, quiet, section, title, warn } from "./base.js";
+import { abbreviate, bad, comma_list, definitions, duration, format_time, good, link_to, make, make_with, paginate, plural, quiet, section, sentence, title, warn } from "./base.js";
+import { new_alert_button } from "./document_dialogs.js";
+import { listing, path_of } from "./documents.js";
 import { charts } from "./graph.js";
-import { incident_links } from "./incident.js";
-import { all_applications } from "./parts.js";
-import { open_incidents } from "./service_health.js";
-import { receivers_section, silenced_note, silences_section } from "./silences.js";
+import { rule_groups, rule_state } from "./rules.js";
+import { receivers_section, silence_button, silenced_note, silences_section } from "./silences.js";
 
 /**
- * @typedef {{labels: Record<string, string>, annotations: Record<string, string>, state: string,
- *   activeAt?: string, nodes?: string[], silenced?: import("./silences.js").Muting}} Alert
- * @typedef {{name: string, type: string, query: string, duration?: number, lastError?: string}} Rule
+ * An alert, or an incident that no alert stands for. Those of the past have no `matchers`.
+ * @typedef {{state: string, cause: string, title: string, advice?: string, since_ms?: number, incident?: string | null, labels: Record<string, string>,
+ *   nodes?: string[], matchers?: Record<string, string | null>, silenced?: import("./silences.js").Muting | null}} Problem
  */
 
-const ORDER = ["critical", "warning", "info"];
-const RULES_EVERY_MS = 10_000;
+const SEVERITIES = ["critical", "warning", "info"];
+/** @type {Record<string, string>} */
+const STATE_WORDS = { open: "incident", unknown: "incident, state unknown" };
 const ALERTS_EVERY_MS = 3000;
 /** Maximum rules named in the summary line. */
 const NAMED = 3;
 
-/** @param {Alert} alert */
-const rank = (alert) => {
-  const index = ORDER.indexOf(alert.labels["severity"] ?? "");
-  return (alert.state === "firing" ? 0 : 10) + (index < 0 ? ORDER.length : index);
-};
+/** @param {Problem} problem */
+const is_alert = ({ state }) => state === "firing" || state === "pending";
 
-/** @param {Alert} alert */
-function item(alert) {
-  const { alertname = "", severity = "", ...labels } = alert.labels;
-  const { summary = alertname, description = "" } = alert.annotations;
-  const since = alert.activeAt && `since ${format_time(Date.parse(alert.activeAt))}`;
-  const state = `(${[alert.state, severity, since, silenced_note(alert.silenced)].filter(Boolean).join(", ")})`;
-  return make(
+/** Incidents come first, and what is silenced last. @param {Problem} problem */
+function rank(problem) {
+  const index = SEVERITIES.indexOf(problem.labels["severity"] ?? "");
+  const severity = is_alert(problem) ? 1 + (index < 0 ? SEVERITIES.length : index) : 0;
+  return (problem.silenced ? 100 : 0) + (problem.state === "pending" ? 10 : 0) + severity;
+}
+
+/** @param {Problem} problem */
+function item(problem) {
+  const { state, cause, advice = "", since_ms, incident, nodes = [], matchers, silenced } = problem;
+  const { alertname: _, severity = "", ...labels } = problem.labels;
+  const notes = [STATE_WORDS[state] ?? state, severity, since_ms && `since ${format_time(since_ms)}`, silenced_note(silenced ?? undefined)].filter(Boolean);
+
+  // A team's silence leaves the other receivers to someone else.
+  const button = matchers && (!silenced || silenced.team_only) ? silence_button(matchers) : "";
+  return make_with(
     "li",
-    make("h3", (alert.state === "firing" ? bad : warn)(abbreviate(summary)), " ", make("span.sure", state)),
+    { "data-cause": cause },
+    make("h3", (state === "firing" || state === "open" ? bad : warn)(abbreviate(problem.title)), " ", make("span.sure", `(${notes.join(", ")})`)),
     definitions([
-      ["Action", description],
-      ["Rule", link_to("alerts", alertname)],
+      ["Action", advice && (is_alert(problem) ? advice : sentence(advice))],
+      ["Rule", is_alert(problem) ? link_to("alerts", cause) : ""],
+      ["Incident", incident ? link_to("incidents", incident, incident, { at: "" }) : ""],
       ["Labels", Object.entries(labels).map(([name, value]) => `${name}=${value}`).join(", ")],
-      ["Seen by", comma_list([...(alert.nodes ?? [])].sort().map((name) => link_to("nodes", name)))],
+      ["Seen by", comma_list([...nodes].sort().map((name) => link_to("nodes", name)))],
     ]),
+    button && make("p.buttons", button),
   );
 }
 
 /**
- * Returns the alerts at a given time, and warnings about missing data.
+ * Returns what is wrong now, or the alerts of a time in the past, with warnings about missing data.
  * @param {number | null} at
- * @returns {Promise<[Alert[], string[]]>}
+ * @returns {Promise<{problems: Problem[], warnings: string[]}>}
  */
-async function alerts_at(at) {
-  if (at === null) {
-    const { data, warnings = [] } = await fetch_json("/api/v1/alerts?nodes=all");
-    return [data.alerts, warnings];
-  }
+async function problems_at(at) {
+  if (at === null) return fetch_json("/synod/problems");
+
   /** @type {{metric: Record<string, string>}[]} */
   const series = (await fetch_json(`/api/v1/query?query=ALERTS&time=${at / 1000}`)).data.result;
   const is_known = series.length > 0 || (await fetch_json(`/api/v1/query?query=count(up)&time=${at / 1000}`)).data.result.length > 0;
-  if (!is_known) return [[], ["This node has no data for that time."]];
-  return [series.map(({ metric: { alertstate = "", __name__: _, ...labels } }) => ({ labels, annotations: {}, state: alertstate })), []];
+  const problems = series.map(({ metric: { alertstate = "", alertname = "", __name__: _, ...labels } }) => ({ state: alertstate, cause: alertname, title: alertname, labels }));
+  return { problems, warnings: is_known ? [] : ["This node has no data for that time."] };
 }
 
 /** The alerts that fire, in one line; empty if there are none. @param {import("./base.js").Route} route */
 export function firing_line({ at }) {
-  const { value, why } = cached(`alerts ${at}`, ALERTS_EVERY_MS, () => alerts_at(at));
+  const { value, why } = cached(`alerts ${at}`, ALERTS_EVERY_MS, () => problems_at(at));
   if (why) return make("p", warn(`Cannot load alerts: ${why}`));
-  const firing = (value?.[0] ?? []).filter(({ state }) => state === "firing").sort((a, b) => rank(a) - rank(b));
-  const names = [...new Set(firing.map(({ labels }) => labels["alertname"] ?? ""))];
+  const firing = (value?.problems ?? []).filter(({ state }) => state === "firing").sort((a, b) => rank(a) - rank(b));
+  const names = [...new Set(firing.map(({ cause }) => cause))];
   const links = names.slice(0, NAMED).map((name) => link_to("alerts", name));
   if (names.length > NAMED) links.push(link_to("alerts", "", "and others"));
   return firing.length ? make("p", bad(`${plural(firing.length, "alert")} firing: `), comma_list(links)) : "";
 }
 
-/** @returns {{value?: {data: {groups: {name: string, file: string, rules: Rule[]}[]}}, why?: string}} */
-const rule_groups = () => cached("rules", RULES_EVERY_MS, () => fetch_json("/api/v1/rules"));
-
 /** This node's rules for alerts, each with its group and file. */
 function rules() {
   const groups = rule_groups().value?.data.groups ?? [];
-  return groups.flatMap(({ name, file, rules: all }) => all.filter(({ type }) => type === "alerting").map((rule) => ({ ...rule, where: `${name} of ${file}` })));
+  return groups.flatMap(({ name, file, rules: all }) => all.filter(({ type }) => type === "alerting").map((rule) => ({ ...rule, group: name, file })));
 }
 
 /** @param {import("./base.js").Route} route */
 function rule_parts(route) {
-  const rule = rules().find(({ name }) => name === route.subject);
+  const named = rules().filter(({ name }) => name === route.subject);
   /** @type {[string, string, "count"][]} */
   const wanted = [["Alerts of this rule", `count by (alertstate) (ALERTS{alertname=${JSON.stringify(route.subject)}})`, "count"]];
-  if (!rule) return [section("Rule", quiet(rule_groups().why ?? "This node has no such rule.")), charts(route, wanted)];
-  wanted.push(["Value while active", rule.query, "count"]);
-  const about = definitions([
-    ["Expression", make("pre", rule.query)],
-    ["For", rule.duration ? duration(rule.duration * 1000) : "0 s"],
-    ["Group", rule.where],
-    ["Last error", rule.lastError ? bad(rule.lastError) : ""],
-  ]);
-  return [section("Rule", about), charts(route, wanted, (metric) => metric["alertstate"] ?? metric["node"] ?? metric["instance"] ?? "")];
+  if (!named.length) return [section("Rule", quiet(rule_groups().why ?? "This node has no such rule.")), charts(route, wanted)];
+
+  const { value: all, why } = listing();
+  const sections = named.map((rule, i) => {
+    const stored = all?.documents.find((one) => path_of(one) === rule.file);
+    // The graph would not be limited to an application's data, as its rule is.
+    if (!i && (all || why) && (!stored || (stored.kind === "rules" && !stored.application))) wanted.push(["Value while active", rule.query, "count"]);
+
+    return section("Rule", definitions([
+      ["Expression", make("pre", rule.query)],
+      ["For", rule.duration ? duration(rule.duration * 1000) : "0 s"],
+      ["Group", make("span", `${rule.group} of `, stored ? link_to("rules", rule.file) : rule.file)],
+      ["State", rule_state(rule)],
+    ]));
+  });
+  return [...sections, charts(route, wanted, (metric) => metric["alertstate"] ?? metric["node"] ?? metric["instance"] ?? "")];
+}
+
+/** @param {Problem[]} all */
+function summary(all) {
+  const count = (/** @type {string} */ wanted) => all.filter(({ state }) => state === wanted).length;
+  const incidents = all.filter((problem) => !is_alert(problem)).length;
+  return `${incidents ? `${plural(incidents, "open incident")}, ` : ""}${count("firing")} firing, ${count("pending")} pending`;
 }
 
 /** @type {import("./base.js").Page} */
@@ -104,21 +123,20 @@ export const alerts = {
   every_ms: ALERTS_EVERY_MS,
   past: true,
   async show(route) {
-    const [found, missing] = await alerts_at(route.at);
-    const all = found.filter(({ labels }) => !route.subject || labels["alertname"] === route.subject).sort((a, b) => rank(a) - rank(b));
-    const firing = all.filter(({ state }) => state === "firing").length;
+    const { problems, warnings } = await problems_at(route.at);
+    const all = problems.filter(({ cause }) => !route.subject || cause === route.subject).sort((a, b) => rank(a) - rank(b));
     const [shown, pages] = paginate(route, all);
-    const open = route.at === null && !route.subject ? (open_incidents().value ?? []).filter(({ harms }) => !harms[0]?.startsWith("alert/")) : [];
+
+    const is_overview = route.at === null && !route.subject;
+    const calm = good(is_overview ? "No alerts are pending or firing, and no incident is open." : "No alerts are pending or firing.");
     const names = [...new Set(rules().map(({ name }) => name))].sort();
     const [{ why }, links] = [rule_groups(), make("p.buttons.rules", ...names.map((name) => link_to("alerts", name)))];
     return [
-      title(route.subject || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "No data." : good("No alerts are pending or firing.")),
-      // Whoever got a message looks here, also if it came from an incident and not from a rule.
-      open.length ? incident_links(open, all_applications().value ?? []) : "",
-      ...missing.map((reason) => make("p", warn(reason))),
+      title(route.subject || "Alerts", all.length ? summary(all) : warnings.length ? "No data." : calm, is_overview ? new_alert_button() : "", link_to("rules", "", "Rules")),
+      ...warnings.map((reason) => make("p", warn(reason))),
       all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
       route.at === null ? silences_section(route.subject) : "",
-      route.at === null && !route.subject ? receivers_section() : "",
+      is_overview ? receivers_section() : "",
       ...(route.subject ? rule_parts(route) : [why ? section("Rules", quiet(why)) : section(`${plural(names.length, "rule")} on this node`, links)]),
     ];
   },

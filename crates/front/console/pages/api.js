@@ -19,6 +19,8 @@ const PERMISSIONS = [
   ["/synod/console", "a valid user"],
   ["/synod/consul", "READ on the prefix synod/service/"],
   ["/synod/zookeeper", "READ on the prefix synod/zookeeper/"],
+  ["/synod/monitor/change", "the root role, or a grant of the rules' application"],
+  ["/synod/monitor/", "READ on synod/api/series or a grant of the application, and the root role for scrape targets"],
   ["/synod/node/log", "the root role"],
   ["/synod/notify", "the root role"],
   ["/synod/silences/", "a grant of the silence's application, or the root role"],
@@ -77,6 +79,9 @@ export async function log_in() {
   await new Promise(() => {});
 }
 
+/** The application whose dashboard is open, if one is. Its queries see only that application's series. */
+const dashboard_owner = () => /^#dashboards\/([\w.-]+)(%2F|\/)/i.exec(location.hash)?.[1] ?? "";
+
 /** The refusal to change a protected environment without a confirmation. */
 export class Unconfirmed extends Error {}
 /** The refusal of a request that does not fit the state of the cluster. */
@@ -88,6 +93,7 @@ export class Conflict extends Error {}
  * @param {{method?: string, body?: string, headers?: Record<string, string>, signal?: AbortSignal}} how
  */
 export async function fetch_text(path, how = {}) {
+  if (dashboard_owner() && path.startsWith("/api/v1/")) path += `${path.includes("?") ? "&" : "?"}for_application=${dashboard_owner()}`;
   const response = await fetch(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;
@@ -154,6 +160,7 @@ const cache = new Map();
  * @returns {{value?: T, why?: string}}
  */
 export function cached(key, every_ms, get) {
+  if (dashboard_owner()) key = `${dashboard_owner()}/${key}`;
   const known = cache.get(key) ?? { at: -Infinity };
   cache.delete(key);
   cache.set(key, known);

@@ -20,6 +20,7 @@ import { now } from "./now.js";
 import { objects } from "./objects.js";
 import { mark_scrolling, patch } from "./patch.js";
 import { query } from "./query.js";
+import { rules } from "./rules.js";
 import { services } from "./services.js";
 import { sessions } from "./sessions.js";
 import { is_time_change, load_retention, read_time, show_time } from "./time_picker.js";
@@ -28,10 +29,10 @@ import { zookeeper } from "./zookeeper.js";
 /** @type {Record<string, import("./base.js").Page>} */
 const PAGES = {
   ...{ applications, logs, explore, dashboards, query, alerts, incidents, machines, nodes: machines, workers: machines },
-  ...{ now, services, jobs, cells, keys, sessions, zookeeper, consul, objects, account },
+  ...{ now, services, jobs, cells, keys, sessions, zookeeper, consul, objects, account, rules },
 };
 /** The pages on which nothing depends on the time. */
-const TIMELESS = ["account", "zookeeper", "consul"];
+const TIMELESS = ["account", "rules", "zookeeper", "consul"];
 /** Debounce time for keystrokes and for background responses. */
 const DEBOUNCE_MS = 150;
 

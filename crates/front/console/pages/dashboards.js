@@ -5,6 +5,7 @@ import { error_message, fetch_json } from "./api.js";
 import { bad, link_to, make, make_with, plural, quiet, search, section, table, title, warn } from "./base.js";
 import { import_button, remove_button } from "./dashboard_dialogs.js";
 import { PANELS_MAX, read_stored, stored } from "./dashboard_store.js";
+import { read_released_dashboard, released_dashboards } from "./documents.js";
 import { COLUMNS, read_rows, text, with_inputs } from "./grafana.js";
 import { draw_panel, problem_of } from "./panels.js";
 import { expand_text, load_variables, variable_control } from "./variables.js";
@@ -48,6 +49,7 @@ const builtin = () => last_builtin("", () => fetch_json("/console/dashboards.jso
 
 /** @param {string} name */
 async function load_dashboard(name) {
+  if (name.includes("/")) return read_released_dashboard(name).then(with_inputs).then((json) => ({ json, rows: read_rows(json), is_builtin: true }));
   const is_builtin = (await builtin()).some((one) => one.name === name);
   const json = with_inputs(await (is_builtin ? fetch_json(`/console/dashboards/${name}.json`) : read_stored(name)));
   return { json, rows: read_rows(json), is_builtin };
@@ -138,6 +140,6 @@ export const dashboards = {
       return table(["Dashboard", "Name", "Panels"], rows, find ? "No matches." : "None yet.");
     };
     const hint = make("p.quiet", "Import one from Grafana with ", make("code", "synod monitor dashboard import"), ", or save a query from the ", link_to("query", "", "Query"), " page.");
-    return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", ...(typeof own === "string" ? [make("p.quiet", own.startsWith("You need a permission") ? own : bad(own))] : [list(own), hint])), section("Built in", list(shipped))];
+    return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", ...(typeof own === "string" ? [make("p.quiet", own.startsWith("You need a permission") ? own : bad(own))] : [list(own), hint])), released_dashboards(find), section("Built in", list(shipped))];
   },
 };

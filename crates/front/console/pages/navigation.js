@@ -17,7 +17,7 @@ const OWN_BUCKETS = ["synod-logs", "synod-images"];
 /** The pages under the entry Cluster. */
 const INTERNALS = ["services", "jobs", "cells", "keys", "sessions", "objects", "zookeeper", "consul"];
 /** Other names of a page. @type {Record<string, string>} */
-const ALIASES = { nodes: "machines", workers: "machines" };
+const ALIASES = { nodes: "machines", workers: "machines", rules: "alerts" };
 
 /** Finds out whether a client has used an API. @type {Record<string, () => Promise<boolean>>} */
 const PROBES = {

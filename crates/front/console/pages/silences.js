@@ -1,8 +1,9 @@
 // @ts-check
 // The silences and the receivers of notifications, on the Alerts page.
 
-import { cached, error_message, fetch_json } from "./api.js";
-import { bad, duration, element, escape_bidi, format_time, good, make, make_with, quiet, section, sentence, table } from "./base.js";
+import { cached, fetch_json } from "./api.js";
+import { bad, duration, element, format_time, good, make, quiet, section, sentence, table } from "./base.js";
+import { answer, ask, dialog_button, field, menu } from "./form_dialog.js";
 import { may_add_silence, may_end_silence } from "./rights.js";
 
 /**
@@ -15,28 +16,29 @@ const EVERY_MS = 5000;
 /** The fields of a silence's matchers, each with its label and an example. */
 const MATCHERS = { application: ["Application", "shop"], service: ["Service", "shop/web"], machine: ["Machine", "n2"], alert: ["Alert or cause", "crash loop"] };
 const DURATIONS = { 3600: "1 hour", 14400: "4 hours", 86400: "1 day", 604800: "1 week" };
-/** The number of changes made here. It is part of the cache's key, so that a change shows at once. */
-let changes = 0;
 
 /** @param {Silence} silence */
-const subject_of = ({ matchers }) => Object.entries(matchers).flatMap(([field, name]) => (name ? [`${field} ${name}`] : [])).join(", ");
+const subject_of = ({ matchers }) => Object.entries(matchers).flatMap(([kind, name]) => (name ? [`${kind} ${name}`] : [])).join(", ");
 
 /** The mark of an alert or an incident that a silence mutes; empty for others. @param {Muting | undefined} muting */
 export const silenced_note = (muting) => (muting ? `silenced${muting.team_only ? " for its team" : ""} until ${format_time(muting.until_ms)}` : "");
 
+/** The button that silences a row; empty if the user may not. @param {Record<string, string | null>} matchers */
+export const silence_button = (matchers) => (may_end_silence(matchers["application"]) ? dialog_button("Silence…", { "data-silence": JSON.stringify(matchers) }) : "");
+
 /** @param {string} alert the name that a new silence starts with */
 export function silences_section(alert) {
   /** @type {{value?: Silence[], why?: string}} */
-  const { value, why } = cached(`silences ${changes}`, EVERY_MS, () => fetch_json("/synod/silences"));
+  const { value, why } = cached("silences", EVERY_MS, () => fetch_json("/synod/silences"));
   const rows = (value ?? []).map((one) => [
     subject_of(one),
     `${format_time(one.until_ms)} (in ${duration(one.until_ms - Date.now())})`,
     one.author,
     one.comment,
-    may_end_silence(one.matchers["application"]) ? make_with("button", { type: "button", "aria-haspopup": "dialog", "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…") : "",
+    may_end_silence(one.matchers["application"]) ? dialog_button("End…", { "data-end-silence": one.id, "data-subject": subject_of(one) }) : "",
   ]);
   const list = table(["Silences", "Until", "Author", "Comment", ""], rows, why ?? (value ? "No notifications are silenced." : "Loading…"));
-  return section("Silences", list, may_add_silence() ? make("p.buttons", make_with("button", { type: "button", "aria-haspopup": "dialog", "data-add-silence": alert }, "Add a silence…")) : "");
+  return section("Silences", list, may_add_silence() ? make("p.buttons", dialog_button("Add a silence…", { "data-add-silence": alert })) : "");
 }
 
 /** Lists the receivers. Empty for a user who may not see them. */
@@ -49,50 +51,23 @@ export function receivers_section() {
   return section("Receivers", table(["Name", "Format", "Host", "Application", "Unresolved", "Delivery"], rows, ""));
 }
 
-/**
- * Opens the dialog for actions.
- * @param {{prompt: string, effect: string, do: string}} texts by the IDs of their elements
- * @param {HTMLElement[]} inputs
- * @param {(answer: (name: string) => string) => Promise<unknown>} submit
- */
-function ask(texts, inputs, submit) {
-  const [dialog, form, confirm] = /** @type {[HTMLDialogElement, HTMLFormElement, HTMLButtonElement]} */ (["question", "answer", "do"].map(element));
-  Object.entries({ ...texts, outcome: "" }).forEach(([id, text]) => element(id).replaceChildren(escape_bidi(text)));
-  element("inputs").replaceChildren(...inputs);
-  confirm.classList.remove("danger");
-  confirm.disabled = false;
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    confirm.disabled = true;
-    const done = () => {
-      changes++;
-      dialog.close();
-      dispatchEvent(new Event("loaded"));
-    };
-    submit((name) => String(new FormData(form).get(name) ?? "").trim()).then(done, (error) => {
-      element("outcome").replaceChildren(bad(error_message(error)));
-      confirm.disabled = false;
-    });
-  };
-  dialog.showModal();
-}
-
-/** @param {string} alert */
-function ask_to_add(alert) {
+/** @param {Record<string, string | null>} given the matchers that the form starts with */
+function ask_to_add(given) {
   const inputs = [
-    ...Object.entries(MATCHERS).map(([name, [label = "", example = ""]]) => make("label", label, make_with("input", { name, placeholder: `such as ${example}`, autocapitalize: "off", value: name === "alert" ? alert : "" }))),
-    make("label", "Duration", make_with("select", { name: "duration" }, ...Object.entries(DURATIONS).map(([value, text]) => make_with("option", { value }, text)))),
-    make("label", "Comment", make_with("input", { name: "comment", maxlength: "200" })),
+    ...Object.entries(MATCHERS).map(([name, [label = "", example = ""]]) => field(label, name, { placeholder: `such as ${example}`, value: given[name] ?? "" })),
+    menu("Duration", "duration", Object.entries(DURATIONS)),
+    field("Comment", "comment", { maxlength: "200" }),
   ];
   const effect = "Problems that match every filled field make no message. One that outlasts the silence is sent then.";
-  ask({ prompt: "Silence notifications?", effect, do: "Silence" }, inputs, (answer) => {
+  ask({ prompt: "Silence notifications?", effect, do: "Silence" }, inputs, () => {
     const matchers = Object.fromEntries(Object.keys(MATCHERS).map((name) => [name, answer(name) || null]));
     return fetch_json("/synod/silences/add", { matchers, duration_s: Number(answer("duration")), comment: answer("comment"), author: "console" });
   });
 }
 
 element("page").addEventListener("click", ({ target }) => {
-  const { addSilence: alert, endSilence: id, subject } = target instanceof HTMLElement ? target.dataset : {};
-  if (alert !== undefined) ask_to_add(alert);
+  const { addSilence: alert, silence: matchers, endSilence: id, subject } = target instanceof HTMLElement ? target.dataset : {};
+  if (alert !== undefined) ask_to_add({ alert });
+  if (matchers) ask_to_add(JSON.parse(matchers));
   if (id) ask({ prompt: `End the silence of ${subject}?`, effect: "The problems that it holds back are sent at once.", do: "End" }, [], () => fetch_json("/synod/silences/remove", { id }));
 });
