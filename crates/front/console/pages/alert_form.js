@@ -55,8 +55,9 @@ async function present_values() {
     return series.map(({ labels, points }) => ({ name: labels["service"] ?? "", value: Number(points.at(-1)?.[1]) }));
   }
 
-  const scope = answer("application") ? { for_application: answer("application") } : {};
-  const { resultType, result } = (await fetch_json(`/api/v1/query?${new URLSearchParams({ query: measure(), ...scope })}`)).data;
+  const params = new URLSearchParams({ query: measure() });
+  if (answer("application")) params.set("for_application", answer("application"));
+  const { resultType, result } = (await fetch_json(`/api/v1/query?${params}`)).data;
   if (resultType !== "vector") throw new Error(`The query must return one value for each series, and returns a ${resultType}.`);
   return result.map((/** @type {{metric: Record<string, string>, value?: [number, string]}} */ one) => ({ name: series_name(one.metric), value: Number(one.value?.[1]) }));
 }

@@ -41,6 +41,46 @@ pub(crate) struct Contents {
     pub unreadable_releases: BTreeMap<String, String>,
 }
 
+/// All documents in the keyspace, including those of applications that are gone.
+struct Reading {
+    stored: Vec<Stored>,
+    /// By application. It has every application with releases.
+    released: BTreeMap<String, Vec<Entry>>,
+    unreadable_releases: BTreeMap<String, String>,
+}
+
+impl Reading {
+    fn applications(&self) -> BTreeSet<&str> {
+        let stored = self.stored.iter().map(|one| &one.entry);
+        let entries = stored.chain(self.released.values().flatten());
+        entries.filter_map(|entry| entry.document.id.application.as_deref()).collect()
+    }
+
+    fn into_contents(self, owners: BTreeMap<String, Arc<Owner>>) -> Contents {
+        let mut entries = BTreeMap::new();
+        for Stored { entry, tenure_ms } in self.stored {
+            let is_present_owner = |name: &String| {
+                owners
+                    .get(name)
+                    .is_some_and(|now| tenure_ms.is_none_or(|then| then >= now.since_ms))
+            };
+            if entry.document.id.application.as_ref().is_none_or(is_present_owner) {
+                entries.insert(entry.document.id.clone(), entry);
+            }
+        }
+
+        let mut shadowed = Vec::new();
+        for entry in self.released.into_values().flatten() {
+            if let Some(Entry { document, .. }) = entries.insert(entry.document.id.clone(), entry) {
+                let error =
+                    Some("the release has a file of this name, which applies instead".into());
+                shadowed.push(Document { error, ..document });
+            }
+        }
+        Contents { entries, shadowed, owners, unreadable_releases: self.unreadable_releases }
+    }
+}
+
 /// The last readable state of each key, with its revision.
 #[derive(Default)]
 struct Cache {
@@ -53,21 +93,35 @@ pub(crate) struct Catalog(Mutex<Cache>);
 
 impl Service {
     pub(crate) async fn contents(self: &Arc<Self>) -> Result<Contents, Error> {
-        let (mut contents, tenures) = self.run_blocking(Service::read_contents).await?;
-        if tenures.is_empty() {
-            return Ok(contents);
-        }
+        let reading = self.run_blocking(Service::read_all).await?;
 
-        let jobs = self.config.viewers.owners().await;
-        let jobs = jobs.ok_or_else(|| unavailable("cannot read the jobs"))?;
-        for (application, since_ms) in tenures {
-            let own = jobs.iter().filter(|(_, owner)| **owner == application);
-            let jobs = own.map(|(job, _)| job.clone()).collect();
-            contents
-                .owners
-                .insert(application.clone(), Arc::new(Owner { application, jobs, since_ms }));
-        }
-        Ok(contents)
+        let jobs = match reading.applications().is_empty() {
+            true => BTreeMap::new(),
+            false => self
+                .config
+                .viewers
+                .owners()
+                .await
+                .ok_or_else(|| unavailable("cannot read the jobs"))?,
+        };
+
+        self.run_blocking(move |service| {
+            let mut owners = BTreeMap::new();
+            for name in reading.applications() {
+                let own = jobs.iter().filter(|(_, owner)| *owner == name);
+                let jobs = BTreeSet::from_iter(own.map(|(job, _)| job.clone()));
+
+                // The tenure of a removed application would be sought among all jobs.
+                if (!jobs.is_empty() || reading.released.contains_key(name))
+                    && let Some(since_ms) = service.tenure_ms(name)?
+                {
+                    let owner = Owner { application: name.to_owned(), jobs, since_ms };
+                    owners.insert(name.to_owned(), Arc::new(owner));
+                }
+            }
+            Ok(reading.into_contents(owners))
+        })
+        .await
     }
 
     /// Returns the time since which an application has had its name, or `None` if it does not exist.
@@ -90,37 +144,13 @@ impl Service {
         Ok(found.map_err(|error| unavailable(format!("{error:?}")))?.kvs)
     }
 
-    /// Returns the contents without their owners, and the tenure of each of those.
-    fn read_contents(&self) -> Result<(Contents, BTreeMap<String, u64>), Error> {
+    fn read_all(&self) -> Result<Reading, Error> {
         let mut cache = self.catalog.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut contents = Contents::default();
         let stored = self.read_stored(&mut cache)?;
-        let released = self.read_releases(&mut cache, &mut contents.unreadable_releases)?;
+        let unreadable_releases = self.read_releases(&mut cache)?;
 
-        let entries = || stored.iter().map(|one| &one.entry).chain(&released);
-        let names = entries().filter_map(|entry| entry.document.id.application.as_ref());
-        let mut tenures = BTreeMap::new();
-        for application in BTreeSet::from_iter(names) {
-            tenures.extend(self.tenure_ms(application)?.map(|ms| (application.clone(), ms)));
-        }
-
-        for Stored { entry, tenure_ms } in stored {
-            let owner = entry.document.id.application.as_ref();
-            let present = owner.map_or(Some(&0), |name| tenures.get(name));
-            if present.is_some_and(|present| tenure_ms.is_none_or(|own| own >= *present)) {
-                contents.entries.insert(entry.document.id.clone(), entry);
-            }
-        }
-        for entry in released {
-            if let Some(Entry { document, .. }) =
-                contents.entries.insert(entry.document.id.clone(), entry)
-            {
-                let error =
-                    Some("the release has a file of this name, which applies instead".into());
-                contents.shadowed.push(Document { error, ..document });
-            }
-        }
-        Ok((contents, tenures))
+        let released = cache.releases.iter().map(|(name, (_, all))| (name.clone(), all.clone()));
+        Ok(Reading { stored, released: released.collect(), unreadable_releases })
     }
 
     fn read_stored(&self, cache: &mut Cache) -> Result<Vec<Stored>, Error> {
@@ -161,11 +191,9 @@ impl Service {
         Ok(Some(Stored { entry, tenure_ms: Some(record.tenure_ms) }))
     }
 
-    fn read_releases(
-        &self,
-        cache: &mut Cache,
-        unreadable: &mut BTreeMap<String, String>,
-    ) -> Result<Vec<Entry>, Error> {
+    /// Updates the cache, and returns why the releases of some applications cannot be read.
+    fn read_releases(&self, cache: &mut Cache) -> Result<BTreeMap<String, String>, Error> {
+        let mut unreadable = BTreeMap::new();
         let keys = self.keys(JOB_TARGETS)?;
         let mut before = std::mem::take(&mut cache.releases);
 
@@ -185,7 +213,7 @@ impl Service {
             }
             cache.releases.extend(known.map(|known| (application, known)));
         }
-        Ok(cache.releases.values().flat_map(|(_, entries)| entries.iter().cloned()).collect())
+        Ok(unreadable)
     }
 
     fn read_release(&self, application: &str) -> Result<Vec<Entry>, JobError> {

@@ -11,7 +11,7 @@ use synod_api_records::monitoring::{
 };
 use synod_facts::{Error, ErrorKind};
 use synod_formats::format_bytes;
-use synod_kv_state::Txn;
+use synod_kv_state::TxnRequest;
 use synod_monitor::config::Job;
 use synod_monitor::{StoredRetention, parse_scrape_configs};
 use synod_promql::format_duration;
@@ -71,7 +71,11 @@ impl Service {
     }
 
     /// Returns the response, and the transaction if there is anything to write.
-    fn plan(&self, draft: &Draft, basis: &Basis) -> Result<(ChangeResponse, Option<Txn>), Error> {
+    fn plan(
+        &self,
+        draft: &Draft,
+        basis: &Basis,
+    ) -> Result<(ChangeResponse, Option<TxnRequest>), Error> {
         let ChangeRequest { id, action, seen, .. } = &*draft.request;
         let tenure_ms = match &id.application {
             None => 0,

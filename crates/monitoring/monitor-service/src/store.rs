@@ -17,7 +17,7 @@ use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{between, change_if, delete, put, single_key, unwritten_since};
 use synod_kv_services::Keyspace;
 use synod_kv_services::sealing::SealState;
-use synod_kv_state::{Command, KeyRange, KeyValue, Outcome, Txn};
+use synod_kv_state::{Command, KeyRange, KeyValue, Outcome, TxnRequest};
 
 const CURRENT: Table<Record> = Table::new(CURRENT_KEYS);
 const HISTORY: Table<Record> = Table::new("synod/keyring/monitor/history/");
@@ -98,7 +98,7 @@ pub(crate) struct Basis {
 impl Basis {
     /// Returns the transaction that stores a change. It also deletes the oldest change, and the documents
     /// of an earlier application with this name.
-    pub fn transaction(&self, record: &Record) -> Txn {
+    pub fn transaction(&self, record: &Record) -> TxnRequest {
         let history = history_prefix(record.id.application.as_deref());
         let entry_key = |version: u64| format!("{history}{version:020}");
         let json = serde_json::json!(record).to_string();
@@ -159,7 +159,7 @@ impl Store {
     }
 
     /// Returns whether the conditions held.
-    pub async fn commit(&self, txn: Txn) -> Result<bool, Error> {
+    pub async fn commit(&self, txn: TxnRequest) -> Result<bool, Error> {
         let in_doubt = |error| {
             unavailable(format!("{error}; the history shows whether the change was stored"))
         };

@@ -63,20 +63,20 @@ struct PeerBackoff {
 }
 
 impl PeerBackoffs {
-    fn record(&self, url: &str, reason: Option<&str>) {
+    fn record(&self, key: &str, reason: Option<&str>) {
         let mut backoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(reason) = reason else {
-            backoffs.remove(url);
+            backoffs.remove(key);
             return;
         };
-        let delay = backoffs.get(url).map_or(BACKOFF_MIN, |s| (s.delay * 2).min(BACKOFF_MAX));
+        let delay = backoffs.get(key).map_or(BACKOFF_MIN, |s| (s.delay * 2).min(BACKOFF_MAX));
         let backoff = PeerBackoff { since: Instant::now(), delay, reason: reason.to_owned() };
-        backoffs.insert(url.to_owned(), backoff);
+        backoffs.insert(key.to_owned(), backoff);
     }
 
-    fn reason(&self, url: &str) -> Option<String> {
+    fn reason(&self, key: &str) -> Option<String> {
         let backoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let backoff = backoffs.get(url)?;
+        let backoff = backoffs.get(key)?;
         (backoff.since.elapsed() < backoff.delay).then(|| backoff.reason.clone())
     }
 }
@@ -103,6 +103,8 @@ pub(crate) struct Fanout<'a> {
     scope: SeriesScope,
     /// Where the selected series came from, if a rule needs to know.
     reading: Option<Mutex<Reading>>,
+    /// Sources with the same caller share their backoffs.
+    caller: String,
 }
 
 impl<'a> Fanout<'a> {
@@ -115,9 +117,9 @@ impl<'a> Fanout<'a> {
         deadline: Instant,
     ) -> Fanout<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
-        let (warnings, memory, scope) = Default::default();
+        let (warnings, memory, scope, caller) = Default::default();
         let cancel = cancel.clone();
-        Fanout { monitor, peers, deadline, cancel, warnings, memory, scope, reading: None }
+        Fanout { monitor, peers, deadline, cancel, warnings, memory, scope, reading: None, caller }
     }
 
     /// Limits the series that this source selects.
@@ -125,9 +127,15 @@ impl<'a> Fanout<'a> {
         Fanout { scope: scope.clone(), ..self }
     }
 
-    /// Makes it note which node has each series.
-    pub fn with_reading(self) -> Fanout<'a> {
-        Fanout { reading: Some(Mutex::default()), ..self }
+    /// Makes it a source for the rules of an application or of the cluster, which notes where each series
+    /// came from. It has its own backoffs, so that a costly query cannot blind another owner's rules.
+    pub fn for_rules(self, application: Option<&str>) -> Fanout<'a> {
+        let caller = format!("rules/{}", application.unwrap_or_default());
+        Fanout { reading: Some(Mutex::default()), caller, ..self }
+    }
+
+    fn backoff_key(&self, peer: &Peer) -> String {
+        format!("{} {}", self.caller, peer.url)
     }
 
     pub fn take_reading(&self) -> Reading {
@@ -186,7 +194,7 @@ impl<'a> Fanout<'a> {
         let runtime = tokio::runtime::Handle::current();
         let timeout = PEER_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()));
         for (i, peer) in self.peers.iter().enumerate() {
-            if let Some(reason) = self.monitor.peer_backoffs().reason(&peer.url) {
+            if let Some(reason) = self.monitor.peer_backoffs().reason(&self.backoff_key(peer)) {
                 self.warn(peer, &reason);
                 continue;
             }
@@ -217,15 +225,15 @@ impl<'a> Fanout<'a> {
             while let Some(done) = requests.join_next().await {
                 // The panic has already been reported.
                 let Ok((i, response)) = done else { continue };
-                let url = &self.peers[i].url;
+                let key = &self.backoff_key(&self.peers[i]);
                 match response {
                     Ok(response) => {
-                        self.monitor.peer_backoffs().record(url, None);
+                        self.monitor.peer_backoffs().record(key, None);
                         responses.push((i, response));
                     }
                     Err(PeerError { reason, unreachable }) => {
                         if unreachable {
-                            self.monitor.peer_backoffs().record(url, Some(&reason));
+                            self.monitor.peer_backoffs().record(key, Some(&reason));
                         }
                         self.warn(&self.peers[i], &reason);
                     }

@@ -65,7 +65,7 @@ impl Monitor {
         let services = owner.as_ref().map(|owner| owner.jobs.clone());
         let source = Fanout::new(self, *reach == Reach::Node, &CancelFlag::default(), deadline)
             .within(&SeriesScope { services, ..SeriesScope::default() })
-            .with_reading();
+            .for_rules(reach.application());
 
         RuleStore { monitor: self, source, owner, deadline, lacks_events_of: RefCell::default() }
     }

@@ -79,8 +79,9 @@ def series_are_apart(node: str) -> None:
     assert "red" in federated and "blue" not in federated and "green" not in federated
     assert fetch("ann", "/synod/usage", node, service="blog-web")[0] == 403
     get("ann", "/synod/usage", node, service="shop-web")
-    for endpoint in ("targets", "rules", "metadata", "metrics", "query_exemplars", "traces", "status/tsdb"):
+    for endpoint in ("targets", "metadata", "metrics", "query_exemplars", "traces", "status/tsdb"):
         assert fetch("ann", f"/api/v1/{endpoint}", node)[0] == 403, endpoint
+    assert json.loads(get("ann", "/api/v1/rules", node))["data"]["groups"] == []
     assert fetch("ann", "/api/v1/write", node, "POST")[0] == 403
 
 

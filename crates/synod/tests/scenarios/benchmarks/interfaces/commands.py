@@ -311,6 +311,18 @@ def configuration_files(terminal: Terminal) -> None:
 
 
 @script
+def stored_configuration(terminal: Terminal) -> None:
+    Path("rules.yml").write_text(json.dumps({"groups": [{"name": "all", "rules": [{"record": "up:sum", "expr": "sum(up)"}]}]}))
+    Path("scrape.yml").write_text(json.dumps({"scrape_configs": [{"job_name": "none"}]}))
+
+    for noun, listing in (("rules", "files"), ("scrape", "list")):
+        for words in (f"set NEW {noun}.yml", listing, "show NEW", "history", "remove NEW"):
+            terminal.cluster(f"monitor {noun} {words}")
+    for words in ("set 90d", "show", "history", "remove --yes"):
+        terminal.cluster(f"monitor retention {words}")
+
+
+@script
 def receivers(terminal: Terminal) -> None:
     terminal.names["URL"] = WEBHOOK
     terminal.cluster("notify add NEW URL")
