@@ -35,7 +35,7 @@ function measure() {
 const literal = (text) => text.replaceAll("{{", '{{ "{{" }}');
 
 function default_summary() {
-  if (is_about_logs()) return `{{ $labels.service }} has logged {{ $value }} lines with ${literal(quote(answer("text")))} within ${answer("window")}`;
+  if (is_about_logs()) return `{{ $labels.service }} has logged “${literal(answer("text"))}” (lines within ${answer("window")}: {{ $value }})`;
   return `${literal(answer("query"))} is {{ $value | humanize }}, which is ${COMPARISONS[comparison()]?.[0]} ${limit()}`;
 }
 

@@ -2,7 +2,7 @@
 
 use crate::alert_messages::{Webhook, push, wait_for_line, wait_until};
 use crate::common::Cluster;
-use crate::common::http::{http, http_with};
+use crate::common::http::{http, http_with, try_http};
 use crate::common::shell::{fails_with, run, succeeds, text};
 use crate::console::scenario;
 use serde_json::{Value, json};
@@ -29,16 +29,20 @@ fn log(cluster: &Cluster, node: usize, line: &str) {
     let body = json!({"streams": [stream]}).to_string();
     let header = "Content-Type: application/json\r\n";
     let (status, refusal) =
-        http_with(&cluster.endpoint(node), "POST", "/loki/api/v1/push", header, body.as_bytes());
+        http_with(&cluster.endpoint(node), "POST", "/loki/api/v1/push", header, &body);
     assert_eq!(status, 204, "{refusal}");
+}
+
+/// Fails while the node is starting.
+fn get(endpoint: &str, path: &str) -> Result<String, String> {
+    try_http(endpoint, "GET", path, "", b"").map(|(_, body)| body).map_err(|e| e.to_string())
 }
 
 /// Waits until a node's own rule has this state, and lacks the data of these nodes.
 #[track_caller]
 fn wait_for_rule(cluster: &Cluster, node: usize, (name, state): (&str, &str), missing: Value) {
     wait_until(|| {
-        let (_, body) =
-            http(&cluster.endpoint(node), "GET", &format!("/api/v1/rules?rule_name[]={name}"), "");
+        let body = get(&cluster.endpoint(node), &format!("/api/v1/rules?rule_name[]={name}"))?;
         let rule = &serde_json::from_str::<Value>(&body).unwrap_or_default()["data"]["groups"][0]["rules"]
             [0];
 
@@ -87,7 +91,7 @@ fn rules_see_all_nodes_and_alert_without_a_quorum() {
     }
     wait_for_rule(&cluster, 0, ("TestLate", "inactive"), Value::Null);
 
-    // The survivors load the rules from their own disks, and one of them tells.
+    // The last survivor tells, and after a restart has the rules from its own disk.
     cluster.kill(1);
     push(&cluster, 0, "late", 1);
     expected.insert(1, "firing TestLate");
@@ -133,7 +137,7 @@ fn documents_have_a_history_reach_all_nodes_and_survive_a_restore() {
     wait_for_line(&second, "targets", &["own", "up"]);
 
     succeeds(&first, "retention set 90d --size 2GB", &[]);
-    wait_for_line(&first, "retention show", &[&cluster.nodes[1].name, "90d", "2.0 GiB"]);
+    wait_for_line(&first, "retention show", &[&cluster.nodes[1].name, "90d", "2 GiB"]);
     fails_with(&first, "retention set 30d --size 2GB", &[], "--yes");
     let unconfirmed = json!({"id": {"kind": "retention", "name": "series"}, "action": "remove"});
     assert_eq!(http(&first, "POST", "/synod/monitor/change", &unconfirmed.to_string()).0, 428);
@@ -163,7 +167,7 @@ fn longer_retention_keeps_old_samples_across_a_restart() {
     wait_for_line(&endpoint, "retention show", &["1d"]);
 
     let count = || {
-        let (_, body) = http(&endpoint, "GET", "/api/v1/query?query=count_over_time(up[1h])", "");
+        let body = get(&endpoint, "/api/v1/query?query=count_over_time(up[1h])")?;
         let value = &serde_json::from_str::<Value>(&body).unwrap_or_default()["data"]["result"][0]
             ["value"][1];
         value.as_str().and_then(|text| text.parse::<u32>().ok()).ok_or(body)
@@ -172,7 +176,7 @@ fn longer_retention_keeps_old_samples_across_a_restart() {
         count().and_then(|found| if found > 100 { Ok(()) } else { Err(found.to_string()) })
     });
 
-    cluster.signal(0, "TERM");
+    cluster.signal(0, "-TERM");
     assert!(cluster.wait_end(0, Duration::from_secs(60)));
     cluster.spawn(0);
     let before = wait_until(count);
@@ -188,6 +192,7 @@ fn longer_retention_keeps_old_samples_across_a_restart() {
 
 #[test]
 fn rules_of_a_team_see_and_touch_only_its_application() {
+    crate::console::require_browser();
     let cluster = Cluster::with_settings(1, &["--jobs", "--bcrypt-cost", "4"]);
     println!("{}", scenario(&cluster, "team_rules.py", &[]));
 }

@@ -47,7 +47,7 @@ with Browser() as browser:
 
     browser.open("#alerts")
     assert "open_orders is 3, which is below 5" in browser.expect("li[data-cause=FewOrders]", "firing", 60)
-    assert "1 lines with" in browser.expect("li[data-cause=Declined]", "<img src=x> {{", 60)
+    assert "(lines within 5m: 1)" in browser.expect("li[data-cause=Declined]", "<img src=x> {{", 60)
     browser.click("li[data-cause=FewOrders] [data-silence]")
     save(browser)
     browser.expect("li[data-cause=FewOrders]", "silenced until")

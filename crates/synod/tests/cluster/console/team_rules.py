@@ -9,12 +9,12 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from browser import NODE, synod, wait_for
+from browser import NODE, Browser, synod, wait_for
 from two_teams import SECRETS, add_user, add_users, deploy
 
 QUEUES = {"shop": 3, "blog": 40}
 SERIES: list[dict[str, object]] = [
-    {"record": "queue:sum", "expr": "sum(queue_length)", "labels": {"service": "web"}},
+    {"record": "queue:sum", "expr": "max(queue_length)", "labels": {"service": "web"}},
     {"record": "forged", "expr": "vector(1)", "labels": {"service": "blog-web"}},
     {"alert": "Queue", "expr": "sum(queue:sum)", "annotations": {"summary": '{{ $value }} {{ query "count(up)" | first | value }}'}},
     {"alert": "Forged", "expr": "vector(1)", "labels": {"service": "blog-web", "application": "blog"}},
@@ -27,14 +27,30 @@ def attempt(user: str, *args: str, rules: list[dict[str, object]] | None = None)
     return subprocess.run([os.environ["SYNOD"], *args, f"--user={user}:{user}"], input=text, text=True, capture_output=True, check=False)
 
 
-def get(user: str, path: str) -> Any:
+def get(user: str, path: str, body: object = None) -> Any:
+    """With a body, the request is a POST."""
+    data = None if body is None else json.dumps(body).encode()
     login = base64.b64encode(f"{user}:{user}".encode()).decode()
-    with urllib.request.urlopen(urllib.request.Request(NODE + path, headers={"Authorization": f"Basic {login}"})) as response:
+    with urllib.request.urlopen(urllib.request.Request(NODE + path, data, headers={"Authorization": f"Basic {login}"})) as response:
         return json.load(response)
 
 
 def problems(user: str) -> dict[str, Any]:
     return {one["cause"]: one for one in get(user, "/synod/problems")["problems"]}
+
+
+def check_dashboard() -> None:
+    """Even for root, a release's dashboard shows only its application."""
+    dashboard = {"title": "Sales", "panels": [{"type": "stat", "title": "Queue", "targets": [{"expr": "100 * max(queue_length)"}]}]}
+    deployment = {"monitoring": {"documents": {"dashboard/sales": json.dumps(dashboard)}}}
+    get("ann", "/synod/v1/job/release", {"application": "shop", "id": 7, "intent": {"deploy": deployment}})
+    wait_for("the dashboard", lambda: "sales" in json.dumps(get("ann", "/synod/monitor/documents")), 90)
+    assert "sales" not in json.dumps(get("bob", "/synod/monitor/documents"))
+
+    with Browser(password=("root", "root")) as browser:
+        browser.open("#dashboards")
+        browser.click("a[href*=sales]")
+        browser.expect(".panels", "300")
 
 
 def check(directory: Path) -> None:
@@ -65,6 +81,8 @@ def check(directory: Path) -> None:
     assert "Forged" not in problems("bob") and "Forged" not in json.dumps(get("bob", "/api/v1/alerts"))
     assert get("mon", "/api/v1/query?query=forged")["data"]["result"] == []
     assert [one["value"][1] for one in get("mon", "/api/v1/query?query=queue:sum&for_application=shop")["data"]["result"]] == ["3"]
+
+    check_dashboard()
 
     synod("application", "remove", "shop", "--volumes", "--yes")
     deploy("shop", directory, 1)
