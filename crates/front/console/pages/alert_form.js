@@ -28,7 +28,7 @@ const limit = () => Number(answer(is_about_logs() ? "lines" : "limit"));
 function measure() {
   if (!is_about_logs()) return answer("query");
   const labels = Object.entries({ kind: "log", application: answer("application"), service: answer("service") }).filter(([, value]) => value);
-  return `sum by (service) (count_over_time({${labels.map(([name, value]) => `${name}=${quote(value)}`).join(", ")}} |= ${quote(answer("text"))} [${answer("window")}]))`;
+  return `sum by (application, service) (count_over_time({${labels.map(([name, value]) => `${name}=${quote(value)}`).join(", ")}} |= ${quote(answer("text"))} [${answer("window")}]))`;
 }
 
 /** Keeps text from being read as a template. @param {string} text */

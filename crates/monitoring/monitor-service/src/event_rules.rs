@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
+use synod_diagnose_collector::viewer::Viewers;
 use synod_event_service::Events;
-use synod_events::{Error, Gap, Plan, Request, nanos};
+use synod_events::{Error, Gap, Plan, Request, label, nanos};
+use synod_jobs_records::DEFAULT_APPLICATION;
 use synod_kv_coordination::Principal;
 use synod_kv_services::access::run_as;
 use synod_monitor::{EventAnswer, EventQuery, EventSource};
@@ -27,19 +29,38 @@ impl Outages {
     }
 }
 
-pub(crate) fn source(events: Events) -> EventSource {
+/// Renames the label `service` of a result from one application's events if it names another's job. Whoever
+/// pushes events chooses that label, and it decides which team hears of an alert.
+///
+/// `named` is the only application that the query reads, and `jobs` has the application of each job.
+fn disown(labels: Labels, named: Option<&str>, jobs: &BTreeMap<String, String>) -> Labels {
+    let service = labels.get(label::SERVICE);
+    let origin = named.unwrap_or(labels.get(label::APPLICATION));
+
+    // Only an administrator can push events that belong to no application.
+    let is_team = !["", DEFAULT_APPLICATION].contains(&origin);
+    match jobs.get(service) {
+        Some(owner) if is_team && owner != origin => {
+            labels.with(label::SERVICE, "").with("exported_service", service)
+        }
+        _ => labels,
+    }
+}
+
+pub(crate) fn source(events: Events, viewers: Viewers) -> EventSource {
     let outages = Arc::<Mutex<Outages>>::default();
 
     Box::new(move |query| {
-        let (events, outages) = (events.clone(), outages.clone());
+        let (events, viewers, outages) = (events.clone(), viewers.clone(), outages.clone());
         synod_task::boxed(run_as(Principal::Member, async move {
-            answer(&events, &outages, query).await.map_err(|error| error.to_string())
+            answer(&events, &viewers, &outages, query).await.map_err(|error| error.to_string())
         }))
     })
 }
 
 async fn answer(
     events: &Events,
+    viewers: &Viewers,
     outages: &Mutex<Outages>,
     EventQuery { query, at_ms, owner }: EventQuery,
 ) -> Result<EventAnswer, Error> {
@@ -53,6 +74,14 @@ async fn answer(
         Some(own) => events.query_application(&own.application, own.since_ms, request).await?,
         None => events.query(&Principal::Member, request).await?,
     };
+
+    // An application's rule is confined later, whatever its labels are.
+    let jobs = match owner {
+        Some(_) => BTreeMap::new(),
+        None => viewers.owners().await.ok_or(Error::Unavailable("cannot read the jobs".into()))?,
+    };
+    let named = BTreeSet::from_iter(plan.scans().map(|scan| plan.named_application(scan)));
+    let named = named.first().copied().flatten().filter(|_| named.len() == 1);
 
     let mut silent = BTreeSet::new();
     let mut is_unreadable = false;
@@ -70,13 +99,34 @@ async fn answer(
     missing_nodes.extend(is_unreadable.then(|| STORE.to_owned()));
 
     let series = answer.series.into_iter().flatten();
-    let samples = series.filter_map(|one| Some((Labels::new(one.labels), one.points.last()?.1)));
+    let samples = series.filter_map(|one| {
+        Some((disown(Labels::new(one.labels), named, &jobs), one.points.last()?.1))
+    });
     Ok(EventAnswer { samples: samples.collect(), missing_nodes })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn events_of_one_team_raise_no_alert_in_anothers_name() {
+        let jobs = [("blog-web".to_owned(), "blog".to_owned())].into();
+
+        for (named, application, is_kept) in [
+            (None, "shop", false),
+            (Some("shop"), "", false),
+            (None, "blog", true),
+            (None, "", true),
+        ] {
+            let labels = Labels::new([("service", "blog-web"), ("application", application)]);
+            assert_eq!(
+                disown(labels.clone(), named, &jobs) == labels,
+                is_kept,
+                "{named:?} {labels}"
+            );
+        }
+    }
 
     #[test]
     fn dead_node_matters_until_the_range_has_passed_its_death() {

@@ -59,7 +59,8 @@ pub fn start(router: &mut Router, keyspace: &Keyspace, config: Config) {
     routes::route(router, service.clone());
 
     if let Some(monitor) = service.config.monitor.clone() {
-        monitor.set_event_source(event_rules::source(service.config.events.clone()));
+        let Config { events, viewers, .. } = &service.config;
+        monitor.set_event_source(event_rules::source(events.clone(), viewers.clone()));
         synod_kv_services::access::spawn_as_member(loader::run(service, monitor));
     }
 }
