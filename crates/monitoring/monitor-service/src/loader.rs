@@ -135,8 +135,8 @@ pub(crate) async fn run(service: Arc<Service>, monitor: Monitor) {
                 Err(error) => [("all".to_owned(), error.to_string())].into(),
             };
 
-            for (document, error) in outcome.iter().filter(|it| !failures.contains_key(it.0)) {
-                tracing::warn!(document, error, "cannot load the monitor's stored configuration");
+            for (file, error) in outcome.iter().filter(|it| !failures.contains_key(it.0)) {
+                tracing::warn!(file, error, "cannot load the monitor's stored configuration");
             }
             failures = outcome;
         }

@@ -69,7 +69,7 @@ pub(super) async fn run(connect: &ConnectArgs) -> CliResult {
         fetch_with_warnings(connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
     warnings.iter().for_each(|warning| note(warning));
 
-    // The alerts come from Prometheus's API, which scripts and older nodes know.
+    // The alerts come from Prometheus's API, whose JSON scripts rely on.
     let listed = get_json::<Problems>(connect, PROBLEMS_PATH).await;
     let listed = listed.inspect_err(|error| note(&format!("open incidents are missing: {error}")));
     if let Ok(listed) = &listed {
