@@ -18,9 +18,11 @@ use bytes::Bytes;
 use http::{Request, header};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_kv_runtime::memory::{Exhausted, Reservation};
+use synod_monitor_rules::Reading;
 use synod_promql::{
     Histogram, HistogramSample, Labels, Matcher, ResetHint, Sample, Series, SeriesSource,
 };
@@ -61,20 +63,20 @@ struct PeerBackoff {
 }
 
 impl PeerBackoffs {
-    fn record(&self, url: &str, reason: Option<&str>) {
+    fn record(&self, key: &str, reason: Option<&str>) {
         let mut backoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(reason) = reason else {
-            backoffs.remove(url);
+            backoffs.remove(key);
             return;
         };
-        let delay = backoffs.get(url).map_or(BACKOFF_MIN, |s| (s.delay * 2).min(BACKOFF_MAX));
+        let delay = backoffs.get(key).map_or(BACKOFF_MIN, |s| (s.delay * 2).min(BACKOFF_MAX));
         let backoff = PeerBackoff { since: Instant::now(), delay, reason: reason.to_owned() };
-        backoffs.insert(url.to_owned(), backoff);
+        backoffs.insert(key.to_owned(), backoff);
     }
 
-    fn reason(&self, url: &str) -> Option<String> {
+    fn reason(&self, key: &str) -> Option<String> {
         let backoffs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let backoff = backoffs.get(url)?;
+        let backoff = backoffs.get(key)?;
         (backoff.since.elapsed() < backoff.delay).then(|| backoff.reason.clone())
     }
 }
@@ -99,6 +101,10 @@ pub(crate) struct Fanout<'a> {
     warnings: Mutex<BTreeSet<String>>,
     memory: Mutex<Reservation>,
     scope: SeriesScope,
+    /// Where the selected series came from, if a rule needs to know.
+    reading: Option<Mutex<Reading>>,
+    /// Sources with the same caller share their backoffs.
+    caller: String,
 }
 
 impl<'a> Fanout<'a> {
@@ -111,13 +117,36 @@ impl<'a> Fanout<'a> {
         deadline: Instant,
     ) -> Fanout<'a> {
         let peers = if local { Vec::new() } else { monitor.peers() };
-        let (warnings, memory, scope) = Default::default();
-        Fanout { monitor, peers, deadline, cancel: cancel.clone(), warnings, memory, scope }
+        let (warnings, memory, scope, caller) = Default::default();
+        let cancel = cancel.clone();
+        Fanout { monitor, peers, deadline, cancel, warnings, memory, scope, reading: None, caller }
     }
 
     /// Limits the series that this source selects.
     pub fn within(self, scope: &SeriesScope) -> Fanout<'a> {
         Fanout { scope: scope.clone(), ..self }
+    }
+
+    /// Makes it a source for the rules of an application or of the cluster, which notes where each series
+    /// came from. It has its own backoffs, so that a costly query cannot blind another owner's rules.
+    pub fn for_rules(self, application: Option<&str>) -> Fanout<'a> {
+        let caller = format!("rules/{}", application.unwrap_or_default());
+        Fanout { reading: Some(Mutex::default()), caller, ..self }
+    }
+
+    fn backoff_key(&self, peer: &Peer) -> String {
+        format!("{} {}", self.caller, peer.url)
+    }
+
+    pub fn take_reading(&self) -> Reading {
+        let take = |reading| std::mem::take(&mut *lock_ignoring_poison(reading));
+        self.reading.as_ref().map(take).unwrap_or_default()
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Reading)) {
+        if let Some(reading) = &self.reading {
+            change(&mut lock_ignoring_poison(reading));
+        }
     }
 
     /// Reserves more memory until this source is dropped.
@@ -137,6 +166,7 @@ impl<'a> Fanout<'a> {
     }
 
     fn warn(&self, peer: &Peer, reason: &str) {
+        self.note(|reading| reading.silent.extend([peer.name.clone()]));
         self.add_warning(format!("node {} ({}) did not respond: {reason}", peer.name, peer.url));
     }
 
@@ -151,11 +181,20 @@ impl<'a> Fanout<'a> {
         request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
         parse_body: fn(&[u8]) -> Result<T, String>,
     ) -> Vec<T> {
+        self.ask_peers(request, parse_body).into_iter().map(|(_, response)| response).collect()
+    }
+
+    /// Like [`Fanout::broadcast`], with the peer that has sent each response.
+    fn ask_peers<T: Send + 'static>(
+        &self,
+        request: impl Fn(&Peer) -> Result<Request<Bytes>, http::Error>,
+        parse_body: fn(&[u8]) -> Result<T, String>,
+    ) -> Vec<(&Peer, T)> {
         let mut requests: JoinSet<(usize, Result<T, PeerError>)> = JoinSet::new();
         let runtime = tokio::runtime::Handle::current();
         let timeout = PEER_TIMEOUT.min(self.deadline.saturating_duration_since(Instant::now()));
         for (i, peer) in self.peers.iter().enumerate() {
-            if let Some(reason) = self.monitor.peer_backoffs().reason(&peer.url) {
+            if let Some(reason) = self.monitor.peer_backoffs().reason(&self.backoff_key(peer)) {
                 self.warn(peer, &reason);
                 continue;
             }
@@ -186,15 +225,15 @@ impl<'a> Fanout<'a> {
             while let Some(done) = requests.join_next().await {
                 // The panic has already been reported.
                 let Ok((i, response)) = done else { continue };
-                let url = &self.peers[i].url;
+                let key = &self.backoff_key(&self.peers[i]);
                 match response {
                     Ok(response) => {
-                        self.monitor.peer_backoffs().record(url, None);
+                        self.monitor.peer_backoffs().record(key, None);
                         responses.push((i, response));
                     }
                     Err(PeerError { reason, unreachable }) => {
                         if unreachable {
-                            self.monitor.peer_backoffs().record(url, Some(&reason));
+                            self.monitor.peer_backoffs().record(key, Some(&reason));
                         }
                         self.warn(&self.peers[i], &reason);
                     }
@@ -202,10 +241,10 @@ impl<'a> Fanout<'a> {
             }
         });
         responses.sort_by_key(|(i, _)| *i);
-        responses.into_iter().map(|(_, response)| response).collect()
+        responses.into_iter().map(|(i, response)| (&self.peers[i], response)).collect()
     }
 
-    fn select_peers(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<PeerSeries> {
+    fn select_peers(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<(&Peer, PeerSeries)> {
         let query = ReadQuery {
             start_timestamp_ms: from,
             end_timestamp_ms: to,
@@ -219,7 +258,7 @@ impl<'a> Fanout<'a> {
                 .header(header::CONTENT_ENCODING, "snappy")
                 .body(body.clone())
         };
-        self.broadcast(request, |body| {
+        self.ask_peers(request, |body| {
             let length = snap::raw::decompress_len(body).map_err(|e| e.to_string())?;
             if length > DECODED_BYTES_MAX {
                 return Err(format!(
@@ -253,8 +292,10 @@ impl<'a> Fanout<'a> {
         if self.peers.is_empty() {
             return Ok(local);
         }
+        self.note(|reading| reading.local.extend(local.iter().map(identify)));
+
         let mut results = vec![local];
-        for response in self.select_peers(matchers, from, to) {
+        for (peer, response) in self.select_peers(matchers, from, to) {
             let (series, decoding) = response.map_err(|bytes| {
                 let mut memory = lock_ignoring_poison(&self.memory);
                 let total = memory.bytes() + bytes;
@@ -262,6 +303,10 @@ impl<'a> Fanout<'a> {
             })?;
             drop(decoding);
             self.reserve_bytes(selected_bytes(&series))?;
+            self.note(|reading| {
+                let own = reading.remote.entry(peer.name.clone()).or_default();
+                own.extend(series.iter().map(identify));
+            });
             results.push(series);
         }
         Ok(merge_series(results))
@@ -288,6 +333,12 @@ impl SeriesSource for Fanout<'_> {
     fn is_cancelled(&self) -> bool {
         self.cancel.is_cancelled() || Instant::now() > self.deadline
     }
+}
+
+fn identify(series: &Series) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    series.labels.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn encode_matcher(matcher: &Matcher) -> LabelMatcher {
