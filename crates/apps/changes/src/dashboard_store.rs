@@ -1,14 +1,16 @@
 //! Stores dashboards in the keyspace, for `synod dashboard` and the console.
 //!
-//! **Invariant**: a dashboard's JSON and its index entry are written in one transaction. They are
-//! ordinary keys, so the caller's key permissions apply. The console's `dashboard_store.js` imports and
-//! removes dashboards in the same way.
+//! **Invariants**
+//! - A dashboard's JSON and its index entry are written in one transaction. They are ordinary keys, so
+//!   the caller's key permissions apply.
+//! - A dashboard's revision is that of its index entry, or 0 while it does not exist. Every write
+//!   requires the revision that its author has seen, and else fails with [`ErrorKind::Conflict`].
 
 use synod_api_records::dashboard::{
-    BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name,
+    BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, Edit, builtin_summaries, check_dashboard_name,
 };
 use synod_client::{Change, Client, Condition};
-use synod_facts::Error;
+use synod_facts::{Error, ErrorKind};
 
 /// Maximum stored dashboards.
 const DASHBOARDS_MAX: usize = 200;
@@ -20,6 +22,11 @@ const ATTEMPTS_MAX: usize = 5;
 
 fn not_found(name: &str) -> String {
     format!("dashboard {name:?} not found; `synod monitor dashboard list` shows the names")
+}
+
+fn changed(name: &str) -> Error {
+    let message = format!("the dashboard {name} was changed concurrently; try again");
+    Error::new(ErrorKind::Conflict, message)
 }
 
 /// Returns the stored dashboards, followed by the built-in ones.
@@ -61,22 +68,22 @@ async fn revision(client: &Client, name: &str) -> Result<i64, Error> {
     }
 }
 
-/// Writes a dashboard, and returns `false` if it has changed since revision `seen`.
-async fn write(
-    client: &Client,
-    name: &str,
-    dashboard: &Dashboard,
-    seen: i64,
-) -> Result<bool, Error> {
+/// Makes changes, unless the dashboard has changed since revision `seen`.
+async fn commit(client: &Client, name: &str, seen: i64, changes: Vec<Change>) -> Result<(), Error> {
+    let unchanged = vec![Condition::Modified(format!("{INDEX}{name}"), seen)];
+    let written = client.write_if(unchanged, changes, None).await?;
+    written.map(drop).ok_or_else(|| changed(name))
+}
+
+async fn write(client: &Client, name: &str, dashboard: &Dashboard, seen: i64) -> Result<(), Error> {
     let text = dashboard.encode().map_err(|e| e.to_string())?;
     let summary = serde_json::to_vec(&dashboard.summary(name)).map_err(|e| e.to_string())?;
-    let unchanged = vec![Condition::Modified(format!("{INDEX}{name}"), seen)];
+
     let changes = vec![
         Change::Put(format!("{JSON}{name}"), text.into(), 0),
         Change::Put(format!("{INDEX}{name}"), summary.into(), 0),
     ];
-    let written = client.write_if(unchanged, changes, None).await?;
-    Ok(written.is_some())
+    commit(client, name, seen, changes).await
 }
 
 /// Stores a dashboard. Fails if the name is taken, unless `replace` is set.
@@ -92,20 +99,44 @@ pub async fn import(
             format!("the dashboard {name} exists; pass --replace, or another --name").into()
         );
     }
-    if write(client, name, dashboard, seen).await? {
-        Ok(())
-    } else {
-        Err(format!("the dashboard {name} was changed concurrently; try again").into())
-    }
+    write(client, name, dashboard, seen).await
 }
 
-/// Deletes a stored dashboard.
-pub async fn remove(client: &Client, name: &str) -> Result<(), Error> {
+/// Stores a dashboard in place of its revision `seen`.
+pub async fn save(
+    client: &Client,
+    name: &str,
+    dashboard: &Dashboard,
+    seen: i64,
+) -> Result<(), Error> {
+    // This checks the name, and the number of dashboards.
+    revision(client, name).await?;
+    write(client, name, dashboard, seen).await
+}
+
+/// Applies an edit to a dashboard's revision `seen`. A dashboard that does not exist is created.
+pub async fn edit(client: &Client, name: &str, edit: Edit, seen: i64) -> Result<(), Error> {
+    // The pointers of a stale edit would give a misleading error.
+    if revision(client, name).await? != seen {
+        return Err(changed(name));
+    }
+
+    let mut dashboard = if seen == 0 { Dashboard::new(name) } else { get(client, name).await? };
+    dashboard.apply(edit).map_err(|e| e.to_string())?;
+    write(client, name, &dashboard, seen).await
+}
+
+/// Deletes a stored dashboard: its revision `seen`, or else any.
+pub async fn remove(client: &Client, name: &str, seen: Option<i64>) -> Result<(), Error> {
     check_dashboard_name(name).map_err(|e| e.to_string())?;
     let keys = [INDEX, JSON].map(|prefix| format!("{prefix}{name}"));
     client.get(&keys[0]).await?.ok_or_else(|| not_found(name))?;
-    let deleted = client.write_if(Vec::new(), keys.map(Change::Delete).into(), None).await;
-    deleted.map(drop).map_err(Error::from)
+
+    let changes = keys.map(Change::Delete).into();
+    match seen {
+        Some(seen) => commit(client, name, seen, changes).await,
+        None => client.write_if(Vec::new(), changes, None).await.map(drop).map_err(Error::from),
+    }
 }
 
 /// Adds a panel for a query to a dashboard, which is created if necessary.
@@ -117,14 +148,13 @@ pub async fn add_panel(
     unit: &str,
 ) -> Result<(), Error> {
     synod_promql::parse(query).map_err(|e| format!("invalid query: {e}"))?;
+
     for _ in 0..ATTEMPTS_MAX {
         let seen = revision(client, name).await?;
-        let mut dashboard =
-            if seen == 0 { Dashboard::new(name) } else { get(client, name).await? };
-        dashboard.add_panel(title, query, unit);
-        if write(client, name, &dashboard, seen).await? {
-            return Ok(());
+        match edit(client, name, Edit::add_graph(title, query, unit), seen).await {
+            Err(error) if error.kind == ErrorKind::Conflict => {}
+            outcome => return outcome,
         }
     }
-    Err(format!("the dashboard {name} was changed concurrently; try again").into())
+    Err(changed(name))
 }

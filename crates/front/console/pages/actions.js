@@ -1,14 +1,12 @@
 // @ts-check
 // Buttons that change the cluster itself. Those of applications are in the files `action_*.js`.
 
-import { define, send } from "./action_dialog.js";
+import { define } from "./action_dialog.js";
 import { fetch_text } from "./api.js";
 import { address } from "./base.js";
+import { COMMON_UNITS } from "./units.js";
 
 export { button } from "./action_dialog.js";
-
-/** @type {[string, string][]} */
-const PANEL_UNITS = [["short", "number"], ["s", "seconds"], ["bytes", "bytes"], ["percentunit", "share of 1"], ["reqps", "requests per second"]];
 
 define({
   lead: {
@@ -38,10 +36,10 @@ define({
     inputs: () => [
       ["name", "Dashboard", { value: "", required: "", pattern: "[a-z0-9\\-]{1,64}", placeholder: "my-dashboard", title: "Lowercase letters, digits and hyphens" }],
       ["title", "Panel title", { required: "", maxlength: "200" }],
-      ["unit", "Unit", PANEL_UNITS],
+      ["query", "Query", { required: "", rows: "2" }],
+      ["unit", "Unit", COMMON_UNITS],
     ],
     commands: () => [],
-    send: (params, query) => send("save-panel", { ...params, query }),
     destination: ({ name }) => address("dashboards", name),
   },
   compact: {

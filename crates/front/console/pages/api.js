@@ -81,6 +81,8 @@ export async function log_in() {
 export class Unconfirmed extends Error {}
 /** The refusal of a request that does not fit the state of the cluster. */
 export class Conflict extends Error {}
+/** The refusal of a change to something that has been changed since the user saw it. */
+export class Stale extends Error {}
 
 /**
  * Returns the response body, or throws with the node's error message.
@@ -102,6 +104,7 @@ export async function fetch_text(path, how = {}) {
     // The body is plain text.
   }
   if (response.status === 428) throw new Unconfirmed(why);
+  if (response.status === 412) throw new Stale(why);
   throw new (response.status === 409 ? Conflict : Error)(`${why} (HTTP status ${response.status})`);
 }
 

@@ -10,6 +10,7 @@ import { escape_regex, escape_string } from "./variables.js";
  * `label`, `operator`, `quote`: for a value, its matcher so far.
  * @typedef {{kind: "name" | "label" | "value", start: number, typed: string, matchers: string[], label?: string, operator?: string, quote?: string}} Context
  * @typedef {{name: string, kind: string, insert: string}} Suggestion
+ * @typedef {HTMLInputElement | HTMLTextAreaElement} Field
  */
 
 const FUNCTIONS = `
@@ -28,7 +29,7 @@ const KEYWORDS = [...GROUPINGS, "and", "or", "unless", "offset", "bool"];
 const [NAMES_MAX, SHOWN_MAX, KEPT_MAX] = [2000, 50, 50];
 const KEEP_MS = 60_000;
 const DEBOUNCE_MS = 120;
-const FIELD = "input[aria-controls=suggestions]";
+const FIELD = ":is(input, textarea)[aria-controls=suggestions]";
 /** A string that may lack its end, a comment, a word, a matcher's operator, or any other character. */
 const TOKEN = /"(?:[^"\\]|\\.?)*"?|'(?:[^'\\]|\\.?)*'?|`[^`]*`?|#.*|[\w:]+|[=!]~|!=|\S/gs;
 const CLOSED_STRING = /^(?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`)$/s;
@@ -133,7 +134,7 @@ const options = make_with("ul", { id: "suggestions", role: "listbox", "aria-labe
 const remark = make_with("p.quiet", { role: "status" });
 const popup = make_with("div.suggestions", { hidden: "" }, options, remark);
 document.body.append(popup);
-/** @type {{field: HTMLInputElement, context: Context, all: Suggestion[], active: number} | undefined} */
+/** @type {{field: Field, context: Context, all: Suggestion[], active: number} | undefined} */
 let shown;
 let [turn, timer] = [0, 0];
 
@@ -144,8 +145,15 @@ function describe(field) {
 }
 
 function place() {
-  const box = shown?.field.getBoundingClientRect();
-  if (box) styled(popup, { left: `${box.left + scrollX}px`, top: `${box.bottom + scrollY + 4}px` });
+  if (!shown) return;
+  // A modal dialog covers everything outside it.
+  const dialog = shown.field.closest("dialog");
+  const parent = dialog ?? document.body;
+  if (popup.parentElement !== parent) parent.append(popup);
+
+  const box = shown.field.getBoundingClientRect();
+  const [left, top] = dialog ? [0, 0] : [scrollX, scrollY];
+  styled(popup, { position: dialog ? "fixed" : "absolute", left: `${box.left + left}px`, top: `${box.bottom + top + 4}px` });
 }
 
 function close() {
@@ -157,7 +165,7 @@ function close() {
 }
 
 /**
- * @param {HTMLInputElement} field
+ * @param {Field} field
  * @param {boolean} is_asked whether to list metrics even before their first letter
  */
 async function suggest(field, is_asked = false) {
@@ -188,6 +196,7 @@ function accept(index) {
   // The rest of the word or value goes too, and so does a closing character that the suggestion brings along.
   const rest = context.quote ? new RegExp(`^[^"',{}]*${context.quote}`) : chosen.kind === "function" ? /^[\w:]*\(?/ : /^[\w:]*/;
   field.setRangeText(chosen.insert, context.start, cursor + (rest.exec(field.value.slice(cursor))?.[0].length ?? 0), "end");
+  field.dispatchEvent(new Event("input", { bubbles: true }));
   close();
 }
 
@@ -201,7 +210,7 @@ function move(step) {
 }
 
 /** @param {Event} event */
-const field_of = ({ target }) => (target instanceof HTMLInputElement && target.matches(FIELD) ? target : undefined);
+const field_of = ({ target }) => (target instanceof Element && target.matches(FIELD) ? /** @type {Field} */ (target) : undefined);
 
 addEventListener("input", (event) => {
   const field = field_of(event);
@@ -213,7 +222,7 @@ addEventListener("input", (event) => {
 addEventListener("keydown", (event) => {
   const [field, { key }] = [field_of(event), event];
   if (!field || event.isComposing) return;
-  if ((key === " " && event.ctrlKey) || (key === "ArrowDown" && !shown)) void suggest(field, true);
+  if ((key === " " && event.ctrlKey) || (key === "ArrowDown" && !shown && field instanceof HTMLInputElement)) void suggest(field, true);
   else if (shown && (key === "ArrowDown" || key === "ArrowUp")) move(key === "ArrowDown" ? 1 : -1);
   else if (shown && key === "Escape") close();
   else if (shown?.all.length && ((key === "Tab" && !event.shiftKey) || (key === "Enter" && shown.active >= 0))) accept(Math.max(0, shown.active));
@@ -227,16 +236,16 @@ for (const kind of ["focusout", "pointerdown"]) addEventListener(kind, (event) =
 for (const kind of ["submit", "hashchange"]) addEventListener(kind, close);
 addEventListener("resize", place);
 
-/**
- * Makes the field of a search form complete PromQL, with the names of the route's time range.
- * @param {HTMLElement} form
- * @param {import("./base.js").Route} route
- */
-export function with_completion(form, route) {
+/** Makes a field complete PromQL, with the names of the route's time range. @type {(field: Field, route: import("./base.js").Route) => void} */
+export function complete_promql(field, route) {
   time = route;
-  for (const field of form.querySelectorAll("input")) {
-    for (const [name, value] of Object.entries({ role: "combobox", "aria-autocomplete": "list", "aria-controls": "suggestions", autocapitalize: "off" })) field.setAttribute(name, value);
-    describe(field);
-  }
+  const attributes = { ...(field instanceof HTMLInputElement && { role: "combobox" }), "aria-autocomplete": "list", "aria-controls": "suggestions", autocapitalize: "off" };
+  for (const [name, value] of Object.entries(attributes)) field.setAttribute(name, value);
+  describe(field);
+}
+
+/** Makes the field of a search form complete PromQL. @type {(form: HTMLElement, route: import("./base.js").Route) => HTMLElement} */
+export function with_completion(form, route) {
+  for (const field of form.querySelectorAll("input")) complete_promql(field, route);
   return form;
 }

@@ -1,27 +1,40 @@
 // @ts-check
-// The dialogs that import and remove a dashboard.
+// The dialogs that create, import, rename and remove a dashboard.
 
-import { error_message } from "./api.js";
+import { Stale, error_message } from "./api.js";
 import { abbreviate, address, element, escape_bidi, make, make_with, plural } from "./base.js";
-import { default_name, parse_dashboard, prepare_import, read_text, remove_stored } from "./dashboard_store.js";
-import { may_store_dashboards } from "./rights.js";
+import { ABSENT, edit_dashboard, find_stored, name_for, parse_dashboard, read_text, reload_dashboard, remove_dashboard, save_dashboard } from "./dashboard_store.js";
+import { text } from "./grafana.js";
+import { may } from "./rights.js";
 
-export const import_button = () => (may_store_dashboards() ? make_with("button", { type: "button", "aria-haspopup": "dialog", id: "import-dashboard" }, "Import…") : "");
+/** @typedef {import("./dashboard_store.js").Dashboard} Dashboard */
 
-/** @param {string} name */
-export const remove_button = (name) => (may_store_dashboards() ? make_with("button", { type: "button", "aria-haspopup": "dialog", id: "remove-dashboard", "data-name": name }, "Remove…") : "");
+const TITLE_CHARS_MAX = 200;
+/** The version of Grafana's format that a new dashboard declares. */
+const SCHEMA_VERSION = 39;
+export const CHANGED = "Nothing was saved, because the dashboard has been changed since you opened it.";
+
+/** @type {(id: string, label: string) => HTMLElement} */
+export const dialog_button = (id, label) => make_with("button", { type: "button", "aria-haspopup": "dialog", id }, `${label}…`);
+
+export const list_buttons = () => (may("save-dashboard") ? [dialog_button("new-dashboard", "New"), dialog_button("import-dashboard", "Import")] : []);
+
+/** @type {(name: string, attributes?: Record<string, string>) => HTMLInputElement} */
+export const text_input = (name, attributes) =>
+  /** @type {HTMLInputElement} */ (make_with("input", { name, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes }));
 
 /**
- * Opens a dialog, which stays open until `submit` returns the page to go to.
+ * Opens a dialog, which stays open until `submit` returns true, or the page to go to.
  * @param {string} heading
  * @param {HTMLElement} confirm
  * @param {Node[]} inside
- * @param {() => Promise<string | undefined>} submit
+ * @param {() => Promise<string | boolean>} submit
  */
-function open_dialog(heading, confirm, inside, submit) {
+export function open_dialog(heading, confirm, inside, submit) {
   const [outcome, cancel] = [make_with("p.bad", { role: "status" }), make_with("button", { type: "button" }, "Cancel")];
   const form = make("form", make("h2", heading), ...inside, outcome, make("p.buttons", cancel, confirm));
   const dialog = /** @type {HTMLDialogElement} */ (make_with("dialog.dashboard", { "aria-label": heading }, form));
+
   let is_busy = false;
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
@@ -29,37 +42,71 @@ function open_dialog(heading, confirm, inside, submit) {
     [is_busy, outcome.textContent] = [true, ""];
     try {
       const next = await submit();
-      if (next) {
-        dialog.close();
-        location.hash = next;
-      }
+      if (typeof next === "string" && dialog.open) location.hash = next;
+      if (next) dialog.close();
     } catch (error) {
       outcome.textContent = escape_bidi(`✕ ${error_message(error)}`);
+      outcome.scrollIntoView({ block: "center" });
     }
     is_busy = false;
   });
+
   // The second click of a double click must not answer a question that the first has raised.
   confirm.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
   form.addEventListener("input", () => (outcome.textContent = ""));
   cancel.addEventListener("click", () => dialog.close());
   dialog.addEventListener("close", () => dialog.remove());
-  // Keys that are typed here are no shortcuts of the page.
-  dialog.addEventListener("keydown", (event) => event.stopPropagation());
   document.body.append(dialog);
   dialog.showModal();
+  return dialog;
+}
+
+/** Opens a dialog that only informs. @type {(heading: string, ...inside: Node[]) => void} */
+export function open_notice(heading, ...inside) {
+  open_dialog(heading, make("button", "Close"), inside, async () => true).querySelector("[type=button]")?.remove();
+}
+
+/** Explains the refusal of a stale change. @param {string} advice */
+export const if_stale = (advice) => (/** @type {unknown} */ error) => {
+  throw error instanceof Stale ? new Error(`${CHANGED} ${advice}`) : error;
+};
+export const LOOK_AGAIN = "Close this dialog, and look at it again.";
+
+const name_input = () => text_input("name", { placeholder: "from its title" });
+/** @param {string} value */
+const title_input = (value) => text_input("title", { value, required: "", maxlength: String(TITLE_CHARS_MAX) });
+
+/** Asks for the title and the name under which to store some contents. @type {(heading: string, suggestion: string, contents: object) => void} */
+function ask_create(heading, suggestion, contents) {
+  const [title, name] = [title_input(suggestion), name_input()];
+  open_dialog(heading, make("button", "Create"), [make("label", "Title", title), make("label", "Name in its address", name)], async () => {
+    const dashboard = { ...contents, title: title.value.trim() };
+    const id = name_for(name.value, dashboard);
+
+    await save_dashboard(id, dashboard, ABSENT).catch((error) => {
+      throw error instanceof Stale ? new Error(`The dashboard ${id} exists. Enter another name.`) : error;
+    });
+    return address("dashboards", id, { edit: "1" });
+  });
 }
 
 function ask_import() {
   const file = /** @type {HTMLInputElement} */ (make_with("input", { type: "file", accept: ".json,.txt,application/json" }));
   const pasted = /** @type {HTMLTextAreaElement} */ (make_with("textarea", { rows: "6", spellcheck: "false" }));
-  const name = /** @type {HTMLInputElement} */ (make_with("input", { name: "name", placeholder: "from its title", autocapitalize: "off", spellcheck: "false" }));
-  const [question, confirm] = [make_with("p.warn", { role: "status" }), make("button", "Import")];
-  /** Stores the dashboard that the user has been asked about. @type {(() => Promise<string>) | undefined} */
-  let replace;
+  const name = name_input();
+  const fields = make("div", make("label", "A file in Grafana's JSON format", file), make("label", "Or paste its JSON", pasted), make("label", "Name", name));
+  const [question, confirm] = [make_with("p.warn", { role: "status", tabindex: "-1" }), make("button", "Import")];
+
+  /** What the button does, once the user has been asked or told something. @type {(() => Promise<string | boolean>) | undefined} */
+  let next_step;
   let edits = 0;
-  const ask = (words = "", /** @type {typeof replace} */ action = undefined) => {
-    [question.textContent, confirm.textContent, confirm.className, replace] = [escape_bidi(words), action ? "Replace" : "Import", action ? "danger" : "", action];
+  const ask = (words = "", label = "Import", /** @type {typeof next_step} */ step = undefined) => {
+    [question.textContent, confirm.textContent, confirm.className, next_step] = [escape_bidi(words), label, label === "Replace" ? "danger" : "", step];
+    // A repeated Enter must not answer the question.
+    if (step) question.focus();
+    return false;
   };
+
   for (const field of [file, pasted, name]) {
     field.addEventListener("input", () => {
       // The last source counts, and a changed form needs a new question.
@@ -68,34 +115,58 @@ function ask_import() {
       ask();
     });
   }
-  const fields = [make("label", "A file in Grafana's JSON format", file), make("label", "Or paste its JSON", pasted), make("label", "Name", name)];
-  open_dialog("Import a dashboard", confirm, [...fields, question], async () => {
-    const [confirmed, chosen, seen] = [replace, file.files?.[0], edits];
+
+  /** @type {(id: string, dashboard: unknown, seen: string) => Promise<string | boolean>} */
+  const store = async (id, dashboard, seen) => {
+    const unsupported = await save_dashboard(id, dashboard, seen);
+    if (!unsupported.length) return address("dashboards", id);
+
+    fields.remove();
+    question.after(make("ul.unsupported", ...unsupported.map((line) => make("li", line))));
+    confirm.previousElementSibling?.replaceChildren("Close");
+    return ask(`! ${id} is imported, but ${plural(unsupported.length, "panel")} cannot be drawn:`, "Open it", async () => address("dashboards", id));
+  };
+
+  open_dialog("Import a dashboard", confirm, [fields, question], async () => {
+    const [step, chosen, seen] = [next_step, file.files?.[0], edits];
     ask();
-    if (confirmed) return confirmed();
+    if (step) return step();
     if (!chosen && !pasted.value.trim()) throw new Error("Choose a file, or paste a dashboard's JSON.");
+
     const dashboard = parse_dashboard(chosen ? await read_text(chosen) : pasted.value);
-    const id = name.value.trim() || default_name(dashboard);
-    const { replaced, store } = await prepare_import(id, dashboard);
-    const finish = () => store().then(() => address("dashboards", id));
-    if (seen !== edits || !confirm.isConnected) return undefined;
-    if (!replaced) return finish();
-    ask(`! The dashboard ${id} exists: "${abbreviate(replaced.title)}", with ${plural(replaced.panels, "panel")}. Replace it, or enter another name?`, finish);
-    // A repeated Enter must not answer the question.
-    question.tabIndex = -1;
-    question.focus();
-    return undefined;
+    const id = name_for(name.value, dashboard);
+    const old = await find_stored(id);
+    if (seen !== edits || !confirm.isConnected) return false;
+    if (!old) return store(id, dashboard, ABSENT);
+
+    const words = `! The dashboard ${id} exists: "${abbreviate(old.title)}", with ${plural(old.panels, "panel")}. Replace it, or enter another name?`;
+    return ask(words, "Replace", () => store(id, dashboard, old.revision));
   });
 }
 
-/** @param {string} name */
-function ask_remove(name) {
+/** @param {Dashboard} dashboard */
+export function ask_rename(dashboard) {
+  const title = title_input(text(dashboard.stored.title));
+  const rename = () => edit_dashboard(dashboard, { kind: "retitle", title: title.value.trim() }).then(() => true, if_stale(LOOK_AGAIN));
+  open_dialog("Rename the dashboard", make("button", "Save"), [make("label", "Title", title)], rename);
+}
+
+/** The copy has no IDs, since in Grafana it would replace the original. @param {Dashboard} dashboard */
+export const ask_copy = ({ stored }) => ask_create("Copy the dashboard", `${text(stored.title)} copy`, { ...stored, uid: undefined, id: undefined });
+
+/** @param {Dashboard} dashboard */
+export function ask_remove(dashboard) {
+  const { name } = dashboard;
   const effect = make("p", "It is deleted for all users. To keep a copy, run ", make("code", `synod monitor dashboard export ${name}`), " first.");
-  open_dialog(`Remove ${name}?`, make("button.danger", "Remove"), [effect], () => remove_stored(name).then(() => address("dashboards")));
+  open_dialog(`Remove ${name}?`, make("button.danger", "Remove"), [effect], () =>
+    remove_dashboard(dashboard).then(() => address("dashboards"), async (error) => {
+      if (error instanceof Stale) await reload_dashboard(name);
+      return if_stale(LOOK_AGAIN)(error);
+    }));
 }
 
 element("page").addEventListener("click", ({ target }) => {
   if (!(target instanceof HTMLElement)) return;
+  if (target.id === "new-dashboard") ask_create("New dashboard", "", { schemaVersion: SCHEMA_VERSION, panels: [] });
   if (target.id === "import-dashboard") ask_import();
-  if (target.id === "remove-dashboard") ask_remove(target.dataset["name"] ?? "");
 });

@@ -1,17 +1,52 @@
 // @ts-check
-// Stores dashboards as `synod dashboard` does (`dashboard_store.rs` of `synod-changes`). They are ordinary keys, so the user's key permissions apply.
+// Reads dashboards, which are ordinary keys, and changes them through the node's actions. Every change names the revision that the user has seen.
 
+import { send } from "./action_dialog.js";
 import { base64_of, error_message, fetch_json, keys_with_prefix, text_of } from "./api.js";
-import { list } from "./grafana.js";
+import { read_rows, text, with_inputs } from "./grafana.js";
 
-/** @typedef {{name: string, title: string, panels: number, builtin?: boolean}} Summary */
+/**
+ * @typedef {{name: string, title: string, panels: number, builtin?: boolean}} Summary
+ * `stored`: the JSON as it is stored, and `json` with its inputs filled in. `revision`: empty if it cannot be changed.
+ * @typedef {{name: string, stored: any, json: any, rows: import("./grafana.js").Row[], revision: string}} Dashboard
+ * `at`, `to`: JSON pointers to panels. See `Edit` in the node's code.
+ * @typedef {{kind: "add" | "replace" | "move" | "remove" | "retitle", at?: string, to?: string, panel?: object, title?: string}} Edit
+ */
 
 const [JSON_PREFIX, INDEX_PREFIX] = ["synod/dashboard/json/", "synod/dashboard/index/"];
 const DASHBOARDS_MAX = 200;
 export const PANELS_MAX = 500;
 /** Maximum size of a file, and of its dashboard without white space. */
 const [FILE_BYTES_MAX, DASHBOARD_BYTES_MAX] = [16 << 20, 1 << 20];
-const [NAME_BYTES_MAX, TITLE_CHARS_MAX] = [64, 200];
+const NAME_BYTES_MAX = 64;
+/** The revision of a dashboard that does not exist. */
+export const ABSENT = "0";
+/** How long a dashboard and the options of its variables are reused. */
+const RELOAD_MS = 60_000;
+
+/**
+ * Returns a function that reuses its last result while the key stays the same.
+ * @template T
+ */
+export function last_result() {
+  /** @type {{key: string, at: number, result: Promise<T>} | undefined} */
+  let last;
+  addEventListener("hashchange", () => (last = undefined));
+  return (/** @type {string} */ key, /** @type {() => Promise<T>} */ get, age_max_ms = RELOAD_MS) => {
+    if (last?.key !== key || performance.now() - last.at >= age_max_ms) {
+      last = { key, at: performance.now(), result: get() };
+      last.result.catch(() => (last = undefined));
+    }
+    return last.result;
+  };
+}
+
+/** @type {ReturnType<typeof last_result<Dashboard>>} */
+const last_dashboard = last_result();
+/** @type {ReturnType<typeof last_result<Summary[]>>} */
+const last_builtin = last_result();
+
+export const builtin = () => last_builtin("", () => fetch_json("/console/dashboards.json"));
 
 /** @returns {Promise<Summary[]>} */
 export async function stored() {
@@ -19,12 +54,37 @@ export async function stored() {
   return kvs.map(({ value }) => JSON.parse(text_of(value)));
 }
 
-/** @param {string} name */
-export async function read_stored(name) {
-  const { kvs = [] } = await fetch_json("/v3/kv/range", { key: base64_of(JSON_PREFIX + name), serializable: true });
-  if (!kvs.length) throw new Error(`There is no dashboard ${name}.`);
-  return JSON.parse(text_of(kvs[0].value));
+/** @type {(key: string, serializable: boolean) => Promise<import("./api.js").Pair | undefined>} */
+const read_key = async (key, serializable) => (await fetch_json("/v3/kv/range", { key: base64_of(key), serializable })).kvs?.[0];
+
+/** Returns the summary and the revision of a stored dashboard, if there is one. @param {string} name */
+export async function find_stored(name) {
+  const entry = await read_key(INDEX_PREFIX + name, false);
+  return entry && { .../** @type {Summary} */ (JSON.parse(text_of(entry.value))), revision: entry.mod_revision ?? "" };
 }
+
+/** @type {(name: string, serializable: boolean) => Promise<[any, string]>} */
+async function read_stored(name, serializable) {
+  // The revision is read first, so that a write in between fails the next edit. Without it, the dashboard can only be viewed.
+  const entry = await read_key(INDEX_PREFIX + name, serializable).catch(() => undefined);
+  const found = await read_key(JSON_PREFIX + name, serializable);
+  if (!found) throw new Error(`There is no dashboard ${name}.`);
+  return [JSON.parse(text_of(found.value)), entry?.mod_revision ?? ""];
+}
+
+/** @type {(name: string, serializable: boolean) => Promise<Dashboard>} */
+async function load_dashboard(name, serializable) {
+  const is_builtin = (await builtin()).some((one) => one.name === name);
+  const [source, revision] = is_builtin ? [await fetch_json(`/console/dashboards/${name}.json`), ""] : await read_stored(name, serializable);
+  const json = with_inputs(source);
+  return { name, stored: source, json, rows: read_rows(json), revision };
+}
+
+/** Returns a dashboard from this node's replica, which needs no quorum. @param {string} name */
+export const open_dashboard = (name) => last_dashboard(name, () => load_dashboard(name, true));
+
+/** Reads the cluster's latest revision of a dashboard, and has the page show it. @param {string} name */
+export const reload_dashboard = (name) => last_dashboard(name, () => load_dashboard(name, false), 0).finally(() => dispatchEvent(new Event("loaded")));
 
 /** Decodes a file as UTF-8 with an optional byte order mark, or as UTF-16 with one. @param {Blob} file */
 export async function read_text(file) {
@@ -39,79 +99,41 @@ export async function read_text(file) {
   }
 }
 
-/** @param {unknown} value */
-const is_object = (value) => Boolean(value) && typeof value === "object" && !Array.isArray(value);
-
-/** Parses an exported dashboard, or a resource or response of Grafana's API that wraps one. @param {string} source */
+/** The node checks the rest. @param {string} source */
 export function parse_dashboard(source) {
-  let json;
   try {
-    json = JSON.parse(source.replace(/^\ufeff/, ""));
+    return JSON.parse(source.replace(/^\ufeff/, ""));
   } catch (error) {
     throw new Error(`The dashboard is not valid JSON: ${error_message(error)}.`);
   }
-  if (is_object(json?.dashboard)) json = json.dashboard;
-  if (typeof json?.apiVersion === "string" && is_object(json.spec)) json = json.spec;
-  if (Array.isArray(json?.panels) || Array.isArray(json?.rows)) return json;
-  if (is_object(json?.elements) && is_object(json.layout)) throw new Error("The dashboard has Grafana's schema v2, which is not supported: export it again with the model Classic or V1 Resource.");
-  throw new Error("This is not a Grafana dashboard in the classic format: it has no panels.");
 }
 
-/** Derives a name from the title. It is empty if the title has no ASCII letters or digits. @param {any} dashboard */
-export const default_name = ({ title }) => (typeof title === "string" ? (title.match(/[a-zA-Z0-9]+/g) ?? []) : []).join("-").toLowerCase().slice(0, NAME_BYTES_MAX);
+/**
+ * Returns the name that the user has entered, or derives one from the title of a dashboard, which Grafana's API may have wrapped.
+ * @type {(entered: string, dashboard: any) => string}
+ */
+export function name_for(entered, dashboard) {
+  const title = text(dashboard?.dashboard?.title ?? dashboard?.spec?.title ?? dashboard?.title);
+  const name = entered.trim() || (title.match(/[a-zA-Z0-9]+/g) ?? []).join("-").toLowerCase().slice(0, NAME_BYTES_MAX);
+  if (!name) throw new Error(`Give the dashboard a name of 1 to ${NAME_BYTES_MAX} lowercase letters, digits and hyphens.`);
+  return name;
+}
 
 /**
- * Returns the values of a dashboard's two keys. Throws if it may not be stored.
- * @param {string} name
- * @param {any} dashboard
+ * Stores a dashboard in place of its revision `seen`. Returns a line for each panel that cannot be drawn.
+ * @type {(name: string, dashboard: unknown, seen: string) => Promise<string[]>}
  */
-async function encode(name, dashboard) {
-  if (!/^[a-z0-9-]+$/.test(name) || name.length > NAME_BYTES_MAX) throw new Error(`Give the dashboard a name of 1 to ${NAME_BYTES_MAX} lowercase letters, digits and hyphens.`);
-  if (list(await fetch_json("/console/dashboards.json")).some((one) => one.name === name)) throw new Error(`The dashboard ${name} is built in and cannot be changed; use another name.`);
-  const nested = [...list(dashboard.panels), ...list(dashboard.rows)].flatMap((row) => list(row?.panels));
-  const panels = [...list(dashboard.panels), ...nested].filter((panel) => panel?.type !== "row").length;
-  const json = JSON.stringify(dashboard);
-  const bytes = new Blob([json]).size;
+export async function save_dashboard(name, dashboard, seen) {
+  const value = JSON.stringify(dashboard);
+  const bytes = new Blob([value]).size;
   if (bytes > DASHBOARD_BYTES_MAX) throw new Error(`The dashboard has ${bytes} bytes; the limit is ${DASHBOARD_BYTES_MAX}.`);
-  if (panels > PANELS_MAX) throw new Error(`The dashboard has ${panels} panels; the limit is ${PANELS_MAX}.`);
-  const title = [...(typeof dashboard.title === "string" ? dashboard.title : name)].slice(0, TITLE_CHARS_MAX).join("");
-  return { json, summary: JSON.stringify({ name, title, panels, builtin: false }) };
+  return (await send("save-dashboard", { name, seen, value })).notices ?? [];
 }
 
-/**
- * Runs a transaction, and returns whether its conditions held.
- * @param {object[]} compare
- * @param {object[]} success
- */
-async function write(compare, success) {
-  try {
-    return Boolean((await fetch_json("/v3/kv/txn", { compare, success })).succeeded);
-  } catch (error) {
-    throw error_message(error).includes("permission") ? new Error("You need a permission to do this: read and write permission on the prefix synod/dashboard/.") : error;
-  }
-}
+/** Whatever the outcome, the page then shows the latest revision. @type {(dashboard: Dashboard, edit: Edit) => Promise<unknown>} */
+export const edit_dashboard = ({ name, revision }, edit) =>
+  // The page reports a read that fails.
+  send("edit-dashboard", { name, seen: revision, value: JSON.stringify(edit) }).finally(() => reload_dashboard(name).catch(() => {}));
 
-/**
- * Checks a dashboard, and returns the one that it would replace, if any, and a function that stores it. That fails if the name has been written meanwhile.
- * @param {string} name
- * @param {any} dashboard
- */
-export async function prepare_import(name, dashboard) {
-  const { json, summary } = await encode(name, dashboard);
-  const key = base64_of(INDEX_PREFIX + name);
-  const { kvs = [] } = await keys_with_prefix(INDEX_PREFIX, null, { limit: DASHBOARDS_MAX });
-  /** @type {import("./api.js").Pair | undefined} */
-  const old = (await fetch_json("/v3/kv/range", { key })).kvs?.[0];
-  if (!old && kvs.length >= DASHBOARDS_MAX) throw new Error(`The limit of ${DASHBOARDS_MAX} dashboards is reached; remove one first.`);
-  const store = async () => {
-    const unchanged = { key, target: "MOD", result: "EQUAL", mod_revision: old?.mod_revision ?? "0" };
-    const puts = [{ key: base64_of(JSON_PREFIX + name), value: base64_of(json) }, { key, value: base64_of(summary) }];
-    if (!(await write([unchanged], puts.map((request_put) => ({ request_put }))))) throw new Error(`The dashboard ${name} was changed concurrently; try again.`);
-  };
-  return { replaced: old && /** @type {Summary} */ (JSON.parse(text_of(old.value))), store };
-}
-
-/** @param {string} name */
-export async function remove_stored(name) {
-  await write([], [INDEX_PREFIX, JSON_PREFIX].map((prefix) => ({ request_delete_range: { key: base64_of(prefix + name) } })));
-}
+/** @param {Dashboard} dashboard */
+export const remove_dashboard = ({ name, revision }) => send("remove-dashboard", { name, seen: revision });

@@ -1,11 +1,13 @@
 // @ts-check
 // The list of dashboards, and one dashboard.
 
-import { error_message, fetch_json } from "./api.js";
+import { release_annotations } from "./annotations.js";
+import { error_message } from "./api.js";
 import { bad, link_to, make, make_with, plural, quiet, search, section, table, title, warn } from "./base.js";
-import { import_button, remove_button } from "./dashboard_dialogs.js";
-import { PANELS_MAX, read_stored, stored } from "./dashboard_store.js";
-import { COLUMNS, read_rows, text, with_inputs } from "./grafana.js";
+import { list_buttons } from "./dashboard_dialogs.js";
+import { editor_buttons, is_editing, panel_tools } from "./dashboard_editor.js";
+import { PANELS_MAX, builtin, last_result, open_dashboard, stored } from "./dashboard_store.js";
+import { COLUMNS, text } from "./grafana.js";
 import { draw_panel, problem_of } from "./panels.js";
 import { expand_text, load_variables, variable_control } from "./variables.js";
 
@@ -18,40 +20,9 @@ import { expand_text, load_variables, variable_control } from "./variables.js";
 /** Maximum copies of a repeated panel or row. */
 const COPIES_MAX = 24;
 const COPIES_PER_LINE = 4;
-/** How long a dashboard and the options of its variables are reused. */
-const RELOAD_MS = 60_000;
 
-/**
- * Returns a function that reuses its last result while the key stays the same.
- * @template T
- */
-function last_result() {
-  /** @type {{key: string, at: number, result: Promise<T>} | undefined} */
-  let last;
-  addEventListener("hashchange", () => (last = undefined));
-  return (/** @type {string} */ key, /** @type {() => Promise<T>} */ get) => {
-    if (last?.key !== key || performance.now() - last.at > RELOAD_MS) {
-      last = { key, at: performance.now(), result: get() };
-      last.result.catch(() => (last = undefined));
-    }
-    return last.result;
-  };
-}
-
-/** @type {ReturnType<typeof last_result<Awaited<ReturnType<typeof load_dashboard>>>>} */
-const last_dashboard = last_result();
 /** @type {ReturnType<typeof last_result<Map<string, import("./variables.js").Variable>>>} */
 const last_variables = last_result();
-/** @type {ReturnType<typeof last_result<Summary[]>>} */
-const last_builtin = last_result();
-const builtin = () => last_builtin("", () => fetch_json("/console/dashboards.json"));
-
-/** @param {string} name */
-async function load_dashboard(name) {
-  const is_builtin = (await builtin()).some((one) => one.name === name);
-  const json = with_inputs(await (is_builtin ? fetch_json(`/console/dashboards/${name}.json`) : read_stored(name)));
-  return { json, rows: read_rows(json), is_builtin };
-}
 
 /**
  * Returns a scope for each copy of something that repeats over a variable.
@@ -79,13 +50,18 @@ function repeat_panel(panel, outer) {
 
 /**
  * Draws the rows. The parameter `rows` lists those that the user has opened or closed, or is `all`.
- * @param {import("./grafana.js").Row[]} rows
- * @param {Scope} variables
- * @param {Route} route
+ * @param {import("./dashboard_editor.js").View} view
+ * @param {import("./graph.js").Mark[]} marks
  */
-function draw_rows(rows, variables, route) {
-  const all = rows.flatMap((row) => copies(row.repeat, variables).map((scope) => ({ ...row, scope })));
-  const param = route.params.get("rows") ?? "";
+function draw_rows(view, marks) {
+  const { dashboard, scope: variables, route } = view;
+  const editing = is_editing(view);
+  const draw = (/** @type {{panel: import("./grafana.js").Panel, scope: Scope}} */ { panel, scope }) =>
+    draw_panel(panel, scope, route, { marks, tools: editing ? panel_tools(dashboard, panel) : "" });
+
+  const all = dashboard.rows.flatMap((row) => copies(row.repeat, variables).map((scope) => ({ ...row, scope })));
+  // A panel that is added or moved must not vanish into a closed row.
+  const param = route.params.get("rows") ?? (editing ? "all" : "");
   const toggled = param === "all" ? all.flatMap(({ collapsed }, i) => (collapsed ? [String(i)] : [])) : param.split(".").filter(Boolean);
   let room = PANELS_MAX;
   return all.map(({ title: heading, collapsed, panels, scope }, i) => {
@@ -98,28 +74,34 @@ function draw_rows(rows, variables, route) {
     const shown = wanted.slice(0, room);
     room -= shown.length;
     const cut = wanted.length > shown.length ? quiet(`At most ${PANELS_MAX} panels are drawn at a time. Close another row to see the rest.`) : "";
-    return make("div.stack", toggle, shown.length ? make("div.panels", ...shown.map((one) => draw_panel(one.panel, one.scope, route))) : "", cut);
+    return make("div.stack", toggle, shown.length ? make("div.panels", ...shown.map(draw)) : "", cut);
   });
 }
 
 /** @param {Route} route */
 async function one_dashboard(route) {
   const name = route.subject;
-  const { json, rows, is_builtin } = await last_dashboard(name, () => load_dashboard(name));
+  const dashboard = await open_dashboard(name);
+  const { json, rows } = dashboard;
   const selection = [...route.params].filter(([key]) => key.startsWith("var-"));
-  const variables = await last_variables(JSON.stringify([name, selection, route.at, route.range_s]), () => load_variables(json, route));
+  const variables = await last_variables(JSON.stringify([name, json.templating, selection, route.at, route.range_s]), () => load_variables(json, route));
   const controls = [...variables.values()].filter(({ hidden }) => !hidden).map(variable_control);
   const failed = [...variables.values()].filter(({ error }) => error).map(({ label, error }) => make("p", bad(`The variable ${label} failed: ${error}`)));
   const panels = rows.flatMap((row) => row.panels);
   const unsupported = panels.filter(problem_of).map((panel) => make("li", `${panel.title || "Untitled"}: ${problem_of(panel)}`));
   const summary = make("summary", warn(`${unsupported.length} of ${plural(panels.length, "panel")} cannot be drawn`));
-  const open_all = route.params.get("rows") !== "all" && rows.some(({ collapsed }) => collapsed) ? make_with("button", { type: "button", "data-param": "rows", value: "all" }, "Open all rows") : "";
+
+  const view = { dashboard, scope: variables, route };
+  const { marks, control, note } = release_annotations(route);
+  const open_all = !is_editing(view) && route.params.get("rows") !== "all" && rows.some(({ collapsed }) => collapsed) ? make_with("button", { type: "button", "data-param": "rows", value: "all" }, "Open all rows") : "";
   return [
-    title(text(json.title) || name, "", open_all, is_builtin ? "" : remove_button(name)),
-    controls.length ? make("div.variables", ...controls) : "",
+    title(text(json.title) || name, is_editing(view) ? "Each change is saved at once, for all users." : "", open_all, ...editor_buttons(view)),
+    controls.length || control ? make("div.variables", ...controls, control) : "",
+    note,
     ...failed,
     unsupported.length ? make("details.unsupported", summary, make("ul", ...unsupported)) : "",
-    ...draw_rows(rows, variables, route),
+    panels.length ? "" : section("", quiet("This dashboard has no panels yet.")),
+    ...draw_rows(view, marks),
   ];
 }
 
@@ -137,7 +119,7 @@ export const dashboards = {
       const rows = matching.map((one) => [link_to("dashboards", one.name, one.title || one.name), one.name, String(one.panels)]);
       return table(["Dashboard", "Name", "Panels"], rows, find ? "No matches." : "None yet.");
     };
-    const hint = make("p.quiet", "Import one from Grafana with ", make("code", "synod monitor dashboard import"), ", or save a query from the ", link_to("query", "", "Query"), " page.");
-    return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", ...(typeof own === "string" ? [make("p.quiet", own.startsWith("You need a permission") ? own : bad(own))] : [list(own), hint])), section("Built in", list(shipped))];
+    const hint = make("p.quiet", "Create one, import one from Grafana, or save a query from the ", link_to("query", "", "Query"), " page.");
+    return [title("Dashboards", "", ...list_buttons()), search(route, "Search by title"), section("Your dashboards", ...(typeof own === "string" ? [make("p.quiet", own.startsWith("You need a permission") ? own : bad(own))] : [list(own), hint])), section("Built in", list(shipped))];
   },
 };

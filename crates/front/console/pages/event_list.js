@@ -33,7 +33,7 @@ export const shortened = (text, max) => plain(text.slice(0, max).replace(/[\n\r\
 export const service_of = ({ fields }) => short_name(fields.get("application") ?? "", fields.get("service") ?? "");
 
 /** @param {StoredEvent} event */
-function summary_of({ kind, line, fields }) {
+export function summary_of({ kind, line, fields }) {
   const field = (/** @type {string} */ name) => fields.get(name) ?? "";
   const took = fields.has("ms") ? UNITS.seconds(Number(field("ms")) / 1000) : "";
 

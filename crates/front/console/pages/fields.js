@@ -101,7 +101,7 @@ function css_color(color) {
  * @param {number | string | undefined} value
  * @returns {{text?: string, color?: string} | undefined}
  */
-function mapping_of({ mappings }, value) {
+export function mapping_of({ mappings }, value) {
   const is_within = (/** @type {any} */ { from, to } = {}) => typeof value === "number" && value >= (finite(from) ?? -Infinity) && value <= (finite(to) ?? Infinity);
   for (const one of objects(mappings)) {
     const { type, options } = one;

@@ -24,6 +24,14 @@ export const is_named = (column, name) => name === title_of(column) || name === 
 /** @param {Frame} frame */
 export const time_of = ({ columns }) => columns.find(({ type }) => type === "time");
 
+/** Returns a column's numbers with their times in seconds, oldest first. @type {(frame: Frame, column: Column) => [number, number][]} */
+export function points_of(frame, { values }) {
+  const times = time_of(frame)?.values ?? [];
+  /** @type {[number, number][]} */
+  const points = values.flatMap((value, row) => (typeof value === "number" && typeof times[row] === "number" ? [[times[row] / 1000, value]] : []));
+  return points.sort((a, b) => a[0] - b[0]);
+}
+
 /** The indexes of a frame's rows. @param {Frame} frame */
 export const rows_of = ({ columns }) => [...(columns[0]?.values.keys() ?? [])];
 

@@ -7,19 +7,36 @@
  *   prefix?: string, suffix?: string, mappings?: any[], color?: {mode?: string, fixedColor?: string},
  *   thresholds?: {mode?: string, steps?: {value?: number | null, color?: string}[]}, custom?: any}} Field
  * @typedef {{matcher?: {id?: string, options?: any}, properties?: {id: string, value?: any}[]}} Override
- * @typedef {{id: string, expr: string, legend: string, instant: boolean, is_table: boolean, interval: string}} Target
+ * @typedef {{id: string, expr: string, legend: string, instant: boolean, is_table: boolean, is_histogram: boolean, is_logql: boolean,
+ *   interval: string}} Target
  * @typedef {{id: string, options?: any, filter?: {id?: string, options?: any}}} Transformation
  * `problem`: why it cannot be drawn; empty if it can. `differences`: its options that change what Grafana shows, and are not obeyed.
- * @typedef {{kind: string, title: string, description: string, problem: string, differences: string[], x: number, y: number, w: number, h: number,
+ * `pointer`: where it is in the dashboard's JSON. `is_logql`: whether its first query is in LogQL.
+ * @typedef {{pointer: string, is_logql: boolean, kind: string, title: string, description: string, problem: string, differences: string[], x: number, y: number, w: number, h: number,
  *   targets: Target[], field: Field, overrides: Override[], options: any, transformations: Transformation[], repeat: string}} Panel
  * @typedef {{title: string, collapsed: boolean, repeat: string, panels: Panel[]}} Row
  */
 
 export const COLUMNS = 24;
-const HEIGHT_MAX = 40;
+export const HEIGHT_MAX = 40;
 /** The height of a grid unit in Grafana, in pixels. */
 const UNIT_PX = 38;
-const KINDS = ["timeseries", "stat", "gauge", "bargauge", "table", "text"];
+/** The types of panels that are drawn, with their names in the editor. @type {Record<string, string>} */
+export const KINDS = {
+  timeseries: "Time series",
+  stat: "Stat",
+  gauge: "Gauge",
+  bargauge: "Bar gauge",
+  barchart: "Bar chart",
+  table: "Table",
+  heatmap: "Heatmap",
+  "state-timeline": "State timeline",
+  "status-history": "Status history",
+  logs: "Logs",
+  text: "Text",
+};
+/** The types whose queries always cover the whole time range. */
+const OVER_TIME = ["timeseries", "heatmap", "state-timeline", "status-history"];
 /** The transformations that stand for a legacy table's `transform`. @type {Record<string, string>} */
 const LEGACY_TRANSFORMS = { table: "merge", timeseries_to_rows: "seriesToRows", timeseries_to_columns: "joinByField", timeseries_aggregations: "reduce" };
 /** @type {Record<string, string>} */
@@ -118,8 +135,15 @@ function from_old_table(raw) {
   return { type: "table", fieldConfig: { overrides }, options: {}, transformations: [...objects(raw.transformations), ...own] };
 }
 
+/** Returns whether a panel keeps its unit and its thresholds outside `fieldConfig`. @param {any} raw */
+export const is_legacy = (raw) =>
+  ["graph", "singlestat", "table-old", "grafana-piechart-panel"].includes(raw.type) || Boolean(raw.type === "table" ? raw.styles : raw.options?.fieldOptions && !raw.fieldConfig);
+
 /** Converts a legacy panel's options to the current form. @param {any} raw */
-function upgrade(raw) {
+export function upgrade(raw) {
+  if (raw.type === "heatmap" && raw.dataFormat && raw.options?.calculate === undefined) {
+    return { ...raw, options: { calculate: raw.dataFormat !== "tsbuckets", yAxis: { unit: raw.yAxis?.format }, ...raw.options } };
+  }
   if (raw.type === "graph") return { ...raw, ...from_graph(raw) };
   if (raw.type === "singlestat") return { ...raw, ...from_singlestat(raw) };
   if (raw.type === "table-old" || (raw.type === "table" && raw.styles)) return { ...raw, ...from_old_table(raw) };
@@ -142,12 +166,12 @@ function upgrade(raw) {
  */
 function problem_of(raw, targets) {
   if (raw.libraryPanel && !raw.type) return "library panels are not supported";
-  if (!KINDS.includes(raw.type)) return `the panel type ${text(raw.type) || "(none)"} is not supported`;
+  if (!Object.hasOwn(KINDS, raw.type)) return `the panel type ${text(raw.type) || "(none)"} is not supported`;
   if (raw.type === "text") return "";
   const sources = [raw, ...targets].map(({ datasource }) => text(datasource?.type));
-  const foreign = sources.find((type) => type && !/prometheus|victoria|^datasource$|^\$/.test(type));
+  const foreign = sources.find((type) => type && !/prometheus|victoria|^loki$|^datasource$|^\$/.test(type));
   if (foreign) return `the data source ${foreign} is not supported`;
-  return targets.some(({ expr }) => text(expr).trim()) ? "" : "it has no PromQL query";
+  return targets.some(({ expr }) => text(expr).trim()) ? "" : "it has no query";
 }
 
 /**
@@ -155,29 +179,37 @@ function problem_of(raw, targets) {
  * @param {any[]} targets
  */
 function differences_of(raw, targets) {
-  const is_graph = raw.type === "timeseries";
+  const is_graph = OVER_TIME.includes(raw.type);
   const all = [
     raw.timeFrom && `its own time range of ${text(raw.timeFrom)} is ignored`,
     raw.timeShift && `its time shift of ${text(raw.timeShift)} is ignored`,
-    targets.some(({ format }) => format === "heatmap") && "its buckets are cumulative, since the format heatmap is ignored",
     is_graph && targets.some(({ instant, range }) => instant && !range) && "an instant query is drawn for the whole range",
     raw.type === "table" && (raw.options?.footer?.show || raw.fieldConfig?.defaults?.custom?.footer?.reducers?.length) && "its footer is not calculated",
   ];
   return raw.type === "text" ? [] : all.filter((one) => typeof one === "string" && one !== "");
 }
 
+/** Returns whether a query is in LogQL. Old dashboards give only the name of a data source. @type {(raw: any, target: any) => boolean} */
+function is_logql(raw, target) {
+  const source = target?.datasource ?? raw.datasource;
+  return raw.type === "logs" || text(source?.type ?? source).toLowerCase() === "loki";
+}
+
 /**
  * @param {any} source
  * @param {any} position
+ * @param {string} pointer
  * @returns {Panel}
  */
-function read_panel(source, position) {
+function read_panel(source, position, pointer) {
   const raw = upgrade(source);
   const targets = objects(raw.targets).filter(({ hide }) => !hide);
   const transformations = objects(raw.transformations).filter(({ disabled, topic }) => !disabled && (topic ?? "series") === "series");
   const within = (/** @type {unknown} */ value, /** @type {number} */ low, /** @type {number} */ high) => Math.min(high, Math.max(low, Math.round(finite(value) ?? low)));
   const w = within(position?.w ?? COLUMNS / 2, 1, COLUMNS);
   return {
+    pointer,
+    is_logql: is_logql(raw, targets[0]),
     kind: text(raw.type),
     title: text(raw.title ?? raw.libraryPanel?.name),
     description: text(raw.description),
@@ -191,8 +223,10 @@ function read_panel(source, position) {
       id: text(target.refId) || String.fromCharCode(65 + i),
       expr: text(target.expr),
       legend: target.legendFormat === "__auto" ? "" : text(target.legendFormat),
-      instant: Boolean(target.instant) && !target.range && raw.type !== "timeseries",
+      instant: (target.queryType === "instant" || (Boolean(target.instant) && !target.range)) && !OVER_TIME.includes(raw.type),
       is_table: target.format === "table",
+      is_histogram: target.format === "heatmap",
+      is_logql: is_logql(raw, target),
       interval: text(target.interval) || text(raw.interval),
     })),
     field: raw.fieldConfig?.defaults ?? {},
@@ -203,31 +237,38 @@ function read_panel(source, position) {
   };
 }
 
-/** Reads a row from before Grafana 5, whose panels flow in twelve columns. @param {any} row @returns {Row} */
-function read_legacy_row(row) {
+/** Returns the objects in an array, each with its JSON pointer. @type {(all: unknown, pointer: string) => {raw: any, pointer: string}[]} */
+const located = (all, pointer) => list(all).flatMap((raw, i) => (raw && typeof raw === "object" ? [{ raw, pointer: `${pointer}/${i}` }] : []));
+
+/** Reads a row from before Grafana 5, whose panels flow in twelve columns. @type {(found: {raw: any, pointer: string}) => Row} */
+function read_legacy_row({ raw: row, pointer: row_pointer }) {
   let used = 0;
-  const panels = objects(row.panels).map((raw) => {
+  const panels = located(row.panels, `${row_pointer}/panels`).map(({ raw, pointer }) => {
     const w = Math.min(COLUMNS, Math.round(2 * (finite(raw.span) ?? 6)));
     if ((used % COLUMNS) + w > COLUMNS) used += COLUMNS - (used % COLUMNS);
     const position = { x: used % COLUMNS, y: Math.floor(used / COLUMNS), w, h: (parseInt(text(raw.height ?? row.height)) || 250) / UNIT_PX };
     used += w;
-    return read_panel(raw, position);
+    return read_panel(raw, position, pointer);
   });
   return { title: row.showTitle || row.collapse ? text(row.title) || "Row" : "", collapsed: Boolean(row.collapse), repeat: text(row.repeat), panels };
 }
 
 /**
  * Fills in the `__inputs` of a dashboard that was exported for sharing, with the values that Grafana would suggest.
+ * A data source that an input or a variable stands for gets its type.
  * @param {any} dashboard
  */
 export function with_inputs(dashboard) {
   const inputs = new Map(objects(dashboard.__inputs).map((input) => [`\${${text(input.name)}}`, input]));
   const constant = (/** @type {string} */ reference) => (inputs.get(reference)?.type === "constant" ? text(inputs.get(reference).value) : reference);
+  const sources = objects(dashboard.templating?.list).filter(({ type }) => type === "datasource");
+  const plugins = new Map([...sources.map(({ name, query }) => [name, query]), ...[...inputs.values()].map(({ name, pluginId }) => [name, pluginId])].map(([name, plugin]) => [text(name), text(plugin)]));
   const fill = (/** @type {string} */ key, /** @type {unknown} */ value) => {
     if (typeof value !== "string") return value;
-    return key === "datasource" && inputs.has(value) ? { type: inputs.get(value).pluginId } : value.replace(/\$\{[\w-]+\}/g, constant);
+    const plugin = key === "datasource" && value.startsWith("$") && plugins.get(value.replace(/[${}]/g, ""));
+    return plugin ? { type: plugin } : value.replace(/\$\{[\w-]+\}/g, constant);
   };
-  return inputs.size ? JSON.parse(JSON.stringify(dashboard), fill) : dashboard;
+  return plugins.size ? JSON.parse(JSON.stringify(dashboard), fill) : dashboard;
 }
 
 /**
@@ -239,13 +280,17 @@ export function read_rows(dashboard) {
   /** @type {Row[]} */
   const rows = [{ title: "", collapsed: false, repeat: "", panels: [] }];
   // Grafana saves the copies of a repeated panel too.
-  const in_order = (/** @type {unknown} */ all) => {
-    const originals = objects(all).filter((raw) => !raw.repeatPanelId);
-    return originals.sort((a, b) => (a.gridPos?.y ?? 0) - (b.gridPos?.y ?? 0) || (a.gridPos?.x ?? 0) - (b.gridPos?.x ?? 0));
+  const in_order = (/** @type {any} */ parent, at = "") => {
+    const originals = located(parent.panels, `${at}/panels`).filter(({ raw }) => !raw.repeatPanelId);
+    return originals.sort(({ raw: a }, { raw: b }) => (a.gridPos?.y ?? 0) - (b.gridPos?.y ?? 0) || (a.gridPos?.x ?? 0) - (b.gridPos?.x ?? 0));
   };
-  for (const raw of in_order(dashboard.panels)) {
-    if (raw.type !== "row") rows.at(-1)?.panels.push(read_panel(raw, raw.gridPos));
-    else rows.push({ title: text(raw.title) || "Row", collapsed: Boolean(raw.collapsed), repeat: text(raw.repeat), panels: in_order(raw.panels).map((one) => read_panel(one, one.gridPos)) });
+  for (const { raw, pointer } of in_order(dashboard)) {
+    if (raw.type !== "row") {
+      rows.at(-1)?.panels.push(read_panel(raw, raw.gridPos, pointer));
+      continue;
+    }
+    const panels = in_order(raw, pointer).map((one) => read_panel(one.raw, one.raw.gridPos, one.pointer));
+    rows.push({ title: text(raw.title) || "Row", collapsed: Boolean(raw.collapsed), repeat: text(raw.repeat), panels });
   }
-  return [...rows, ...objects(dashboard.rows).map(read_legacy_row)].filter(({ panels }) => panels.length);
+  return [...rows, ...located(dashboard.rows, "/rows").map(read_legacy_row)].filter(({ panels }) => panels.length);
 }

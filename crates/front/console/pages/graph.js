@@ -16,12 +16,13 @@ import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, 
  * `limits`: horizontal lines.
  * @typedef {{base?: number, min?: number, max?: number, flat_max?: number, limits?: {from: number, color: string}[], marks?: Mark[],
  *   lines_max?: number}} PlotOptions
- * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
- * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
+ * `buckets`: a line for each bucket of the native histograms, with its upper bound in the label `le`.
+ * @typedef {{lines: Line[], buckets?: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
+ * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string, color?: string}} Span
  */
 
 const SVG = "http://www.w3.org/2000/svg";
-const [WIDTH, HEIGHT] = [1000, 100];
+export const [WIDTH, HEIGHT] = [1000, 100];
 export const POINTS = 180;
 /** Number of hover regions in a graph, each with a tooltip. */
 const COLUMNS = 45;
@@ -69,7 +70,7 @@ export function svg(name, attributes, ...inside) {
  * @param {string} label
  * @param {Node[]} inside
  */
-const stretched_svg = (kind, label, inside) =>
+export const stretched_svg = (kind, label, inside) =>
   svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: kind === "lane" ? "group" : "img", "aria-label": label }, ...inside);
 
 /**
@@ -154,7 +155,7 @@ function unbroken(points, step) {
  * @param {(value: number) => string} unit
  * @param {(metric: Record<string, string>) => string} name_of
  */
-function tooltips({ lines, from, to }, unit, name_of) {
+export function tooltips({ lines, from, to }, unit, name_of) {
   const width = (to - from) / COLUMNS;
   /** @type {string[][]} */
   const texts = Array.from({ length: COLUMNS }, (_, i) => [format_time((from + (i + 1) * width) * 1000)]);
@@ -194,6 +195,10 @@ function draw_marks(marks, from, to) {
   return drawn;
 }
 
+/** Gives a chart its axes and its marks. @type {(axis: Node, chart: SVGElement, from: number, to: number, marks: Mark[]) => HTMLElement} */
+export const framed = (axis, chart, from, to, marks) =>
+  make("div.plot", axis, make("div.canvas", zoomable(chart, from * 1000, to * 1000), ...draw_marks(marks, from, to)), times(from * 1000, to * 1000));
+
 /**
  * Lines over time; where values are missing a line has a gap.
  * @param {Series} found
@@ -227,7 +232,7 @@ export function plot({ lines, from, to, step }, unit, name_of, { base = unit ===
   const chart = stretched_svg("", "Values over time; the last ones are below", [...backdrop, ...paths, ...tooltips({ lines: shown, from, to, step }, unit, name_of)]);
   Object.assign(chart.dataset, { least, most });
   const axis = make("div.values", ...ticks.map((value) => make("span", (is_share ? UNITS.part : unit)(value || 0))));
-  return make("div.plot", axis, make("div.canvas", zoomable(chart, from * 1000, to * 1000), ...draw_marks(marks, from, to)), times(from * 1000, to * 1000));
+  return framed(axis, chart, from, to, marks);
 }
 
 /**
@@ -290,6 +295,21 @@ function to_lines(result) {
 }
 
 /**
+ * @param {{metric: Record<string, string>, histograms?: [number, {buckets?: [number, string, string, string][]}][]}[]} result
+ * @returns {Line[]}
+ */
+function to_buckets(result) {
+  return result.flatMap(({ metric, histograms = [] }) => {
+    /** @type {Map<string, [number, number][]>} */
+    const by_bound = new Map();
+    for (const [at, { buckets = [] }] of histograms) {
+      for (const [, , le, count] of buckets) if (!by_bound.get(le)?.push([at, Number(count)])) by_bound.set(le, [[at, Number(count)]]);
+    }
+    return [...by_bound].map(([le, points]) => ({ metric: { ...metric, le }, points }));
+  });
+}
+
+/**
  * Runs an instant query. Each line has one point.
  * @param {string} query
  * @param {number | null} at Unix time in ms, or `null` for now
@@ -310,7 +330,7 @@ export async function series(promql, { at, range_s }, step = Math.max(1, Math.ro
   // The last step falls on the end of the range.
   const start = to - Math.floor(range_s / step) * step;
   const { result } = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
-  return { lines: to_lines(result), from: to - range_s, to, step };
+  return { lines: to_lines(result), buckets: to_buckets(result), from: to - range_s, to, step };
 }
 
 /**
@@ -344,21 +364,23 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
 
 /**
  * States over time, with one lane per item. Unknown periods stay empty.
- * @param {Route} route
+ * @param {Pick<Route, "at" | "range_s">} route
  * @param {[import("./base.js").Part, Span[]][]} all
+ * @param {Mark[]} marks
  */
-export function lanes({ at, range_s }, all) {
+export function lanes({ at, range_s }, all, marks = []) {
   const to_ms = at ?? Date.now();
   const from_ms = to_ms - range_s * 1000;
   const x = (/** @type {number} */ ms) => Math.round(Math.min(1, Math.max(0, (ms - from_ms) / (to_ms - from_ms))) * (WIDTH - 1));
-  const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href }) => {
+  const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href, color = "" }) => {
     const where = { x: x(begin), width: Math.max(0.5, x(until_ms) - x(begin)), height: HEIGHT, class: kind };
-    const made = svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`));
+    const made = styled(svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`)), { color });
     return href ? svg("a", { href, tabindex: -1, "aria-label": `${format_time(begin)} ${words}` }, made) : made;
   };
   const rows = all.flatMap(([name, spans]) => {
     const within = spans.filter((one) => one.until_ms >= from_ms && one.from_ms <= to_ms);
     return [make("span.name", name), zoomable(stretched_svg("lane", "States over time; the lists on this page have the same data", within.map(span)), from_ms, to_ms)];
   });
-  return make("div.plot", ...rows, times(from_ms, to_ms));
+  const notches = draw_marks(marks, from_ms / 1000, to_ms / 1000);
+  return make("div.plot.lanes", ...(notches.length ? [make("span"), make("div.canvas", ...notches)] : []), ...rows, times(from_ms, to_ms));
 }

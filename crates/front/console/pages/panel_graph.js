@@ -2,7 +2,7 @@
 // The time series panel.
 
 import { display, shown_columns, thresholds_of } from "./fields.js";
-import { highest_of, time_of } from "./frames.js";
+import { highest_of, points_of, time_of } from "./frames.js";
 import { text } from "./grafana.js";
 import { LINES, legend, plot } from "./graph.js";
 import { formatter, is_binary } from "./units.js";
@@ -40,15 +40,12 @@ function stack_of({ unit, min, max, custom }, points) {
  * @returns {Styled[]}
  */
 function lines_of(panel, frame, differences) {
-  const times = time_of(frame)?.values;
-  if (!times) return [];
+  if (!time_of(frame)) return [];
   return shown_columns(panel, frame, differences).filter(({ column }) => column.type === "number").map(({ column, field, name }) => {
     const { transform, scaleDistribution } = field.custom;
     if (transform && transform !== "negative-Y" && transform !== "constant") differences.add(`the transform ${text(transform)} is ignored`);
     if ((scaleDistribution?.type ?? "linear") !== "linear") differences.add("its axis is linear, not logarithmic");
-    /** @type {[number, number][]} */
-    const samples = column.values.flatMap((value, row) => (typeof value === "number" ? [[Number(times[row]) / 1000, value]] : []));
-    samples.sort((a, b) => a[0] - b[0]);
+    const samples = points_of(frame, column);
     /** @type {[number, number][]} */
     const points = transform === "constant" ? samples.map(([at]) => [at, samples[0]?.[1] ?? 0]) : samples;
     return { metric: { name }, name, field, points, stack: stack_of(field, points), negative: transform === "negative-Y" };
@@ -73,7 +70,7 @@ function sum_stacks(rest) {
 }
 
 /** Draws one graph for each unit, where Grafana would use several axes. @type {import("./panels.js").Draw} */
-export function graph_panel(panel, { frames, from, to, step }, differences) {
+export function graph_panel(panel, { frames, from, to, step, marks }, differences) {
   if (!frames.some(time_of)) throw new Error("its data has no time field");
   const all = frames.flatMap((frame) => lines_of(panel, frame, differences));
   const lines = [...all.slice(0, LINES).map((line, color) => ({ ...line, color })), ...sum_stacks(all.slice(LINES))];
@@ -85,7 +82,7 @@ export function graph_panel(panel, { frames, from, to, step }, differences) {
     const limits = (custom.thresholdsStyle?.mode ?? "off") === "off" ? [] : thresholds_of({ ...field, unit }, highest);
     // Series with other limits have an axis of their own in Grafana, and must not be cut off here.
     const shared = (/** @type {"min" | "max"} */ end) => (own.every((line) => line.field[end] === field[end]) ? field[end] : undefined);
-    const options = { base: is_binary(unit) ? 1024 : 1000, min: shared("min"), max: shared("max"), flat_max: unit === "percentunit" ? 0.02 : 2, limits, lines_max: Infinity };
+    const options = { base: is_binary(unit) ? 1024 : 1000, min: shared("min"), max: shared("max"), flat_max: unit === "percentunit" ? 0.02 : 2, limits, marks, lines_max: Infinity };
     return plot({ lines: own, from, to, step }, (value) => formatter(unit)(value), ({ name = "" }) => name, options);
   });
   const entries = lines.filter(({ field }) => !field.custom.hideFrom?.legend).map(({ name, field, points, color }) => ({ name, color, value: display(field, points.at(-1)?.[1]) }));

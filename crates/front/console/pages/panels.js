@@ -1,17 +1,21 @@
 // @ts-check
-// Loads and draws the panels of a dashboard.
+// Draws the panels of a dashboard.
 
 import { cached, error_message } from "./api.js";
 import { bad, link_to, make, make_with, quiet, styled, warn } from "./base.js";
 import { color_of, display, range_of, shown_columns, thresholds_of } from "./fields.js";
 import { calculation, highest_of, rows_of, time_of, to_frames } from "./frames.js";
 import { finite, objects, pattern, text } from "./grafana.js";
-import { POINTS, instant, series, series_name, svg } from "./graph.js";
+import { POINTS, svg } from "./graph.js";
+import { load, queries_of } from "./panel_data.js";
 import { graph_panel } from "./panel_graph.js";
+import { heatmap_panel } from "./panel_heatmap.js";
+import { logs_panel } from "./panel_logs.js";
+import { states_panel } from "./panel_states.js";
 import { table_panel } from "./panel_table.js";
 import { match, with_patterns } from "./patterns.js";
 import { transform, transformation_problem } from "./transformations.js";
-import { expand_query, expand_text, with_time } from "./variables.js";
+import { expand_text } from "./variables.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
@@ -19,9 +23,10 @@ import { expand_query, expand_text, with_time } from "./variables.js";
  * @typedef {import("./grafana.js").Field} Field
  * @typedef {import("./variables.js").Scope} Scope
  * @typedef {import("./frames.js").Frame} Frame
- * @typedef {{results: import("./frames.js").Result[], from: number, to: number, step: number}} Data
+ * @typedef {import("./panel_data.js").Data} Data
+ * @typedef {import("./graph.js").Mark} Mark
  * Draws the frames that the transformations have left, and adds to `differences` what it shows differently from Grafana.
- * @typedef {(panel: Panel, data: Data & {frames: Frame[]}, differences: Set<string>) => Node[]} Draw
+ * @typedef {(panel: Panel, data: Data & {frames: Frame[], marks: Mark[]}, differences: Set<string>) => Node[]} Draw
  * `values`: what the value was reduced from.
  * @typedef {{name: string, field: Field, value: number | string | undefined, values: import("./frames.js").Value[]}} Reduced
  */
@@ -31,42 +36,6 @@ const REFRESH_MS = 10_000;
 const VALUES_MAX = 50;
 /** How many rows they show with the option `values`, unless it has a limit. */
 const ROWS_DEFAULT = 25;
-/** @type {Record<string, number>} */
-const UNIT_S = { s: 1, m: 60, h: 3600, d: 86_400 };
-
-/**
- * Returns the queries of a panel with their variables expanded, and their steps in seconds.
- * @param {Panel} panel
- * @param {Scope} scope
- * @param {Route} route
- */
-function queries_of({ targets }, scope, { range_s }) {
-  return targets.map((target) => {
-    const [, count = 0, unit = "s"] = /^>?(\d+)([smhd])$/.exec(expand_text(target.interval, scope)) ?? [];
-    const step = Math.max(1, Math.round(range_s / POINTS), Number(count) * (UNIT_S[unit] ?? 1));
-    return { target, step, promql: expand_query(target.expr, with_time(scope, range_s, step)) };
-  });
-}
-
-/**
- * @param {ReturnType<typeof queries_of>} queries
- * @param {Scope} scope
- * @param {Route} route
- * @returns {Promise<Data>}
- */
-async function load(queries, scope, route) {
-  const to = Math.floor((route.at ?? Date.now()) / 1000);
-  const run = async (/** @type {typeof queries[number]} */ { target, step, promql }) => {
-    const lines = target.instant ? await instant(promql, route.at) : (await series(promql, { ...route, at: to * 1000 }, step)).lines;
-    return lines.map((line) => {
-      const named = expand_text(target.legend, scope).replace(/\{\{\s*(.+?)\s*\}\}/g, (_, label) => text(line.metric[label]));
-      // All instant queries get the same time, by which transformations match their rows.
-      const points = target.instant ? line.points.map(([, value]) => /** @type {[number, number]} */ ([to, value])) : line.points;
-      return { ...line, points, target, name: named.trim() || series_name(line.metric) || promql };
-    });
-  };
-  return { results: (await Promise.all(queries.map(run))).flat(), from: to - route.range_s, to, step: Math.max(...queries.map(({ step }) => step)) };
-}
 
 /**
  * Returns the values that a stat, gauge or bar gauge shows for a frame: one for each column, or with `values` for each row.
@@ -178,16 +147,36 @@ function bar_gauge(panel, { frames }, differences) {
   return [make("div.bars", ...all.map(one))];
 }
 
+/** Draws categories as horizontal bars, and samples over time as a graph. @type {Draw} */
+function bar_chart(panel, data, differences) {
+  const has_categories = data.frames.some(({ columns }) => columns.some(({ type }) => type === "string"));
+  if (!has_categories && data.frames.some((frame) => time_of(frame) && rows_of(frame).length > 1)) return graph_panel(panel, data, differences);
+
+  const reduceOptions = { values: true, limit: Number.MAX_SAFE_INTEGER };
+  return bar_gauge({ ...panel, options: { reduceOptions } }, data, differences);
+}
+
 /** @type {Record<string, Draw>} */
-const DRAW = { timeseries: graph_panel, stat, gauge, bargauge: bar_gauge, table: table_panel };
+const DRAW = {
+  ...{ timeseries: graph_panel, stat, gauge, bargauge: bar_gauge, barchart: bar_chart, table: table_panel },
+  ...{ heatmap: heatmap_panel, "state-timeline": states_panel, "status-history": states_panel },
+};
 /** What was drawn from each result, since the page is rendered again whenever another one arrives. @type {WeakMap<Data, ReturnType<typeof draw>>} */
 const drawings = new WeakMap();
 
 /**
  * @param {Panel} panel
  * @param {Data} data
+ * @param {Mark[]} marks
  */
-function draw(panel, data) {
+function draw(panel, data, marks) {
+  const inputs = { options: panel.options, marks: JSON.stringify(marks) };
+  if (panel.kind === "logs" && data.results.length) throw new Error("its query counts lines, so it needs a type such as time series");
+  if (data.events.length) {
+    if (!["logs", "table"].includes(panel.kind)) throw new Error("its query returns log lines, so it needs the type logs");
+    return { ...inputs, nodes: logs_panel(panel, data), differences: panel.transformations.length ? ["its transformations are ignored"] : [] };
+  }
+
   /** @type {Set<string>} */
   const differences = new Set();
   let { results } = data;
@@ -198,7 +187,7 @@ function draw(panel, data) {
   }
   const frames = transform(panel, to_frames(results, panel.targets));
   const has_data = frames.some((frame) => rows_of(frame).length);
-  return { options: panel.options, nodes: has_data ? DRAW[panel.kind]?.(panel, { ...data, frames }, differences) : undefined, differences: [...differences] };
+  return { ...inputs, nodes: has_data ? DRAW[panel.kind]?.(panel, { ...data, frames, marks }, differences) : undefined, differences: [...differences] };
 }
 
 /** Returns why a panel cannot be drawn, whatever its data, or nothing. @param {Panel} panel */
@@ -209,9 +198,10 @@ export const problem_of = (panel) => panel.problem || (panel.kind === "text" ? "
  * @param {Panel} panel
  * @param {Scope} scope
  * @param {Route} route
+ * @param {Mark[]} marks
  * @returns {[string, Node[], string[]?]}
  */
-function contents(panel, scope, route) {
+function contents(panel, scope, route, marks) {
   if (problem_of(panel)) return ["unsupported", [make("p", warn(`Cannot be drawn: ${problem_of(panel)}.`))]];
   // Markup is not interpreted.
   if (panel.kind === "text") return ["drawn", [make("p.text", expand_text(text(panel.options.content), scope).replace(/<[^<>]*>/g, "").trim())]];
@@ -222,14 +212,15 @@ function contents(panel, scope, route) {
   try {
     const known = drawings.get(value);
     // Copies of a repeated panel are new objects, but share their options.
-    const drawn = known?.options === panel.options ? known : with_patterns(() => draw(panel, value));
+    const drawn = known && known.options === panel.options && known.marks === JSON.stringify(marks) ? known : with_patterns(() => draw(panel, value, marks));
     if (!drawn) return ["loading", [quiet("…")]];
     drawings.set(value, drawn);
     const rules = JSON.stringify([panel.transformations, panel.overrides.map(({ matcher }) => matcher)]);
     const unexpanded = expand_text(rules, scope) === rules ? [] : ["variables in its transformations and overrides are not expanded"];
     const differences = [...panel.differences, ...unexpanded, ...drawn.differences];
-    if (drawn.nodes) return ["drawn", drawn.nodes.map((node) => node.cloneNode(true)), differences];
-    return ["empty", [quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")], differences];
+    const warnings = value.warnings.map((one) => make("p", warn(one)));
+    if (drawn.nodes) return ["drawn", [...warnings, ...drawn.nodes.map((node) => node.cloneNode(true))], differences];
+    return ["empty", [...warnings, quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")], differences];
   } catch (error) {
     return ["failed", [make("p", warn(`Cannot be drawn: ${error_message(error)}.`))]];
   }
@@ -240,14 +231,15 @@ function contents(panel, scope, route) {
  * @param {Panel} panel
  * @param {Scope} scope
  * @param {Route} route
+ * @param {{marks?: Mark[], tools?: import("./base.js").Part}} additions
  */
-export function draw_panel(panel, scope, route) {
-  const [state, inside, differences = []] = contents(panel, scope, route);
+export function draw_panel(panel, scope, route, { marks = [], tools = "" } = {}) {
+  const [state, inside, differences = []] = contents(panel, scope, route, marks);
   const [first] = panel.problem ? [] : queries_of(panel, scope, route);
   const title = expand_text(panel.title, scope);
-  const heading = make_with("h3", { title: panel.description || title }, first && title ? link_to("query", "", title, { find: first.promql }) : title);
+  const heading = make_with("h3", { title: panel.description || title }, first && title ? link_to(first.target.is_logql ? "explore" : "query", "", title, { find: first.query }) : title);
   const is_small = ["stat", "gauge"].includes(panel.kind) && panel.w <= 6;
   const mark = differences.length ? make("details.differs", make("summary", warn("Differs from Grafana")), make("ul", ...differences.map((one) => make("li", one)))) : "";
-  const shown = make_with(is_small ? "section.panel.small" : "section.panel", { "data-state": state, "data-kind": panel.kind }, heading, make("div.contents", ...inside), mark);
+  const shown = make_with(is_small ? "section.panel.small" : "section.panel", { "data-state": state, "data-kind": panel.kind }, heading, make("div.contents", ...inside), mark, tools);
   return styled(shown, { "--x": String(panel.x + 1), "--w": String(panel.w), "--h": String(panel.h) });
 }

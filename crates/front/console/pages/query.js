@@ -3,7 +3,7 @@
 
 import { button } from "./actions.js";
 import { error_message } from "./api.js";
-import { bad, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
+import { bad, element, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
 import { with_completion } from "./completion.js";
 import { LINES, plot, series, series_name, short } from "./graph.js";
 
@@ -32,6 +32,14 @@ function shared(lines) {
   return Object.fromEntries(labels.filter(([key, value]) => lines.every(({ metric }) => metric[key] === value)));
 }
 
+const save_button = () => button("save-panel", "");
+
+// The dialog gets the text in the field, which may not have been run yet.
+element("page").addEventListener("click", ({ target }) => {
+  if (!(target instanceof HTMLElement) || target.dataset["action"] !== "save-panel") return;
+  target.dataset["params"] = JSON.stringify({ query: element("page").querySelector("input")?.value ?? "" });
+}, { capture: true });
+
 /** @type {import("./base.js").Page} */
 export const query = {
   title: "Query",
@@ -41,10 +49,10 @@ export const query = {
     const [promql, field] = [route.params.get("find"), with_completion(search(route, "PromQL", make("button", "Run")), route)];
     if (!promql) {
       const examples = EXAMPLES.map((find) => make("li", link_to("query", "", find, { find })));
-      return [title("Query", "The series of all nodes"), field, section("For example", make("ul.list", ...examples))];
+      return [title("Query", "The series of all nodes", save_button()), field, section("For example", make("ul.list", ...examples))];
     }
     const found = await series(promql, route).catch(error_message);
-    if (typeof found === "string") return [title("Query", bad(found)), field];
+    if (typeof found === "string") return [title("Query", bad(found), save_button()), field];
     const same = shared(found.lines);
     const lines = (found.lines.length > LINES ? by_peak(found.lines) : found.lines).map(({ metric, points }) => {
       return { metric: Object.fromEntries(Object.entries(metric).filter(([key]) => !Object.hasOwn(same, key))), points };
@@ -55,7 +63,7 @@ export const query = {
     });
     const [shown, pages] = paginate(route, rows);
     return [
-      title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : ""), button("save-panel", promql)),
+      title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : ""), save_button()),
       field,
       make("section.tall", plot({ ...found, lines }, short, name_of)),
       section("", of_all, table(["Series", "Last value"], shown, "No data in this time range."), pages),

@@ -1,7 +1,7 @@
 // @ts-check
 // What the user may do. The node checks each action again.
 
-import { cached, fetch_json, identity } from "./api.js";
+import { cached, fetch_json } from "./api.js";
 
 /**
  * The response of `/synod/rights`. `everywhere`: the actions that the user may take on any subject.
@@ -33,6 +33,3 @@ export function may_end_silence(application) {
   // The rights list only the applications that have a job.
   return Object.hasOwn(rights()?.applications ?? {}, application) ? may("stop", application) : may_add_silence();
 }
-
-/** Importing and removing write through etcd's API, which the public host does not forward. */
-export const may_store_dashboards = () => !identity().public_host && may("save-panel");

@@ -205,6 +205,20 @@ function series_to_rows(frames) {
   return [sort_rows({ query: "", columns: [time, new_column("Metric", samples.map(({ name }) => name)), new_column("Value", samples.map(({ value }) => value))] }, time, true)];
 }
 
+/** Makes a table of each query, with a row for each series: its labels, and a calculation over its samples. @type {Transformation} */
+function time_series_table(frames, options) {
+  const is_series = (/** @type {Frame} */ frame) => Boolean(time_of(frame)) && frame.columns.some(({ labels }) => labels);
+  const tables = [...new Set(frames.filter(is_series).map(({ query }) => query))].map((query) => {
+    const all = frames.filter((frame) => frame.query === query && is_series(frame)).flatMap(({ columns }) => columns.filter(({ type }) => type === "number"));
+    const names = [...new Set(all.flatMap(({ labels }) => Object.keys(labels ?? {})))];
+    const { of } = calculation(text(entry(options, query)?.stat) || "lastNotNull");
+
+    const labels = names.map((name) => new_column(name, all.map((column) => column.labels?.[name] ?? "")));
+    return { query, columns: [...labels, new_column(`Trend #${query}`, all.map(({ values }) => of(values)))] };
+  });
+  return [...frames.filter((frame) => !is_series(frame)), ...tables];
+}
+
 /** @type {Record<string, (a: number, b: number) => number>} */
 const OPERATORS = { "+": (a, b) => a + b, "-": (a, b) => a - b, "*": (a, b) => a * b, "/": (a, b) => a / b };
 
@@ -297,6 +311,7 @@ const TRANSFORMATIONS = {
   seriesToColumns: join,
   seriesToRows: series_to_rows,
   sortBy: (frames, { sort }) => frames.map((frame) => sort_rows(frame, column_named(frame, sort?.[0]?.field), Boolean(sort?.[0]?.desc))),
+  timeSeriesTable: time_series_table,
 };
 
 /** Returns why a panel's transformations cannot be applied to any data, or nothing. @param {import("./grafana.js").Panel} panel */

@@ -16,6 +16,12 @@ const PHYSICAL = { hertz: "Hz", rothz: "Hz", watt: "W", volt: "V", amp: "A", jou
 /** Units that are only appended. @type {Record<string, string>} */
 const SUFFIXES = { percent: "%", celsius: "°C", fahrenheit: "°F", rotrpm: "rpm", dB: "dB", dBm: "dBm", humidity: "%" };
 
+/** The units that dialogs offer, with their labels. @type {[string, string][]} */
+export const COMMON_UNITS = [
+  ["short", "number"], ["s", "seconds"], ["ms", "milliseconds"], ["bytes", "bytes"], ["binBps", "bytes per second"],
+  ["percentunit", "share of 1"], ["percent", "percent"], ["reqps", "requests per second"],
+];
+
 /** @type {Formatter} */
 function number(value, decimals) {
   if (decimals !== undefined) return value.toFixed(Math.min(10, Math.max(0, decimals)));

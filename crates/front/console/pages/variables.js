@@ -70,7 +70,7 @@ export function expand_text(template, scope) {
  */
 export function with_time(scope, range_s, step_s) {
   const rate_s = Math.max(step_s + SCRAPE_S, 4 * SCRAPE_S);
-  const own = { __interval: `${step_s}s`, __interval_ms: step_s * 1000, __rate_interval: `${rate_s}s`, __rate_interval_ms: rate_s * 1000, __range: `${range_s}s`, __range_s: range_s, __range_ms: range_s * 1000 };
+  const own = { __auto: `${step_s}s`, __interval: `${step_s}s`, __interval_ms: step_s * 1000, __rate_interval: `${rate_s}s`, __rate_interval_ms: rate_s * 1000, __range: `${range_s}s`, __range_s: range_s, __range_ms: range_s * 1000 };
   const all = new Map(scope);
   for (const [name, value] of Object.entries(own)) all.set(name, constant(String(value)));
   // An interval that is set to `auto`, and the name that Grafana once had for the step.

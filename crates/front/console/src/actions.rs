@@ -14,6 +14,7 @@
 mod backups;
 mod call;
 mod cluster;
+mod dashboards;
 mod once;
 mod plan;
 mod releases;
@@ -33,6 +34,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use synod_api_records::dashboard::DASHBOARD_BYTES_MAX;
 use synod_client::{Access, Client};
 use synod_http::{BodyError, Caller, InProcess, Request, Router, read_body, respond};
 use synod_jobs_client::{JobClient, confirmation};
@@ -46,8 +48,8 @@ use table::{ACTIONS, Action, HARMLESS, PLANNED, Subject};
 const PATH_PREFIX: &str = "/synod/action/";
 const PLAN_PREFIX: &str = "plan/";
 const CSRF_HEADER: &str = "synod-action";
-/// It leaves room for the escapes in the largest secret.
-const BODY_BYTES_MAX: usize = 1 << 20;
+/// It leaves room for the escapes in the largest secret, and in the largest dashboard.
+const BODY_BYTES_MAX: usize = 3 * DASHBOARD_BYTES_MAX;
 /// How long a request waits for its action.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a restart may continue after its request. It exceeds a task's longest grace period.

@@ -9,9 +9,9 @@
 //! - `../pages/`: the HTML, JavaScript and CSS, which `pages.rs` serves.
 //! - `actions.rs`: what the buttons call.
 //! - `host/`: the console's public host, and its sessions.
-//! - Grafana's dashboards are stored by the module `dashboard_store` of `synod-changes`, read
-//!   by `../pages/grafana.js`, transformed by `../pages/transformations.js` and drawn by
-//!   `../pages/panels.js`.
+//! - Grafana's dashboards are stored by the module `dashboard_store` of `synod-changes`, edited
+//!   through `actions/dashboards.rs`, read by `../pages/grafana.js`, transformed by
+//!   `../pages/transformations.js` and drawn by `../pages/panels.js`.
 //!
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
@@ -25,7 +25,6 @@ use http::{HeaderValue, Response, StatusCode, header};
 pub use instances::check_output;
 pub use pages::{RootRedirect, is_root};
 use synod_api_records::dashboard::{BUILTIN_DASHBOARDS, builtin_summaries};
-use synod_changes::dashboard_store;
 use synod_diagnose::Audience;
 use synod_diagnose_collector::viewer::{self, Viewers};
 use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_PATH};

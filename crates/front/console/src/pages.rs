@@ -76,6 +76,7 @@ impl<A: Api> Api for RootRedirect<A> {
 
 #[cfg(test)]
 mod tests {
+    use synod_api_records::dashboard::support;
     use synod_diagnose::{Cause, ReportedCause};
 
     /// Returns the strings that `code` compares with a cause: directly, or through `includes` on
@@ -127,6 +128,26 @@ mod tests {
             assert_eq!(json, cause.as_str());
             assert_eq!(serde_json::from_value::<ReportedCause>(json).unwrap(), cause);
         }
+    }
+
+    /// Returns the keys of an object literal that has one entry on each line, in order.
+    fn keys_of(file: &str, constant: &str) -> Vec<&'static str> {
+        let (_, bytes) = super::FILES.iter().find(|(name, _)| *name == file).unwrap();
+        let code = std::str::from_utf8(bytes).unwrap();
+        let (_, rest) = code.split_once(&format!("const {constant} = {{\n")).unwrap();
+
+        let entries = rest.lines().take_while(|line| *line != "};");
+        let keys = entries.filter_map(|line| line.split([':', ',']).next());
+        let mut keys = Vec::from_iter(keys.map(|key| key.trim_matches([' ', '"'])));
+        keys.sort_unstable();
+        keys
+    }
+
+    #[test]
+    fn import_knows_what_the_scripts_draw() {
+        assert_eq!(keys_of("grafana.js", "KINDS"), support::PANEL_TYPES);
+        assert_eq!(keys_of("transformations.js", "TRANSFORMATIONS"), support::TRANSFORMATIONS);
+        assert_eq!(keys_of("frames.js", "CALCULATIONS"), support::CALCULATIONS);
     }
 
     #[test]

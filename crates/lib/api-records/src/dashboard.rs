@@ -1,6 +1,11 @@
-//! The parts of Grafana's dashboard format needed to store and extend a dashboard. The console's
+//! The parts of Grafana's dashboard format needed to store and edit a dashboard. The console's
 //! pages interpret the panels.
 
+mod edit;
+mod layout;
+pub mod support;
+
+pub use edit::Edit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -10,9 +15,6 @@ pub const DASHBOARD_BYTES_MAX: usize = 1 << 20;
 pub const PANELS_MAX: usize = 500;
 const NAME_BYTES_MAX: usize = 64;
 const TITLE_CHARS_MAX: usize = 200;
-/// The size of a saved query's panel, in Grafana's grid of 24 columns.
-const PANEL_WIDTH: u64 = 12;
-const PANEL_HEIGHT: u64 = 8;
 
 macro_rules! builtin {
     ($($file:literal)*) => {
@@ -54,6 +56,15 @@ pub enum DashboardError {
     /// The name belongs to a built-in dashboard.
     #[error("the dashboard {0} is built in and cannot be changed; use another name")]
     Builtin(String),
+    /// An edit names a panel that does not exist. Holds its pointer.
+    #[error("the dashboard has no panel at {0:?}")]
+    NoSuchPanel(String),
+    /// An edit brings something that is no panel.
+    #[error("a panel needs a `type` other than row, and takes no `panels` or `repeatPanelId`")]
+    InvalidPanel,
+    /// An edit brings a title that is empty or too long.
+    #[error("a dashboard's title has 1 to {TITLE_CHARS_MAX} characters")]
+    InvalidTitle,
 }
 
 /// Checks that users may store a dashboard under this name.
@@ -151,43 +162,6 @@ impl Dashboard {
         name
     }
 
-    /// Appends a time series panel.
-    pub fn add_panel(&mut self, title: &str, query: &str, unit: &str) {
-        let existing_panels = self.panels();
-        let number = |value: &Value| value.as_u64().unwrap_or(0).min(u32::MAX.into());
-        let grid = |panel: &Value, field: &str| number(&panel["gridPos"][field]);
-        let id = existing_panels.iter().map(|panel| number(&panel["id"])).max().unwrap_or(0) + 1;
-        let bottom = existing_panels
-            .iter()
-            .map(|existing| grid(existing, "y") + grid(existing, "h"))
-            .max()
-            .unwrap_or(0);
-        let has_room_beside = items(&self.0, "panels").last().is_some_and(|last| {
-            let corner = (grid(last, "x") + grid(last, "w"), grid(last, "y") + PANEL_HEIGHT);
-            corner == (PANEL_WIDTH, bottom)
-        });
-        let (x, y) =
-            if has_room_beside { (PANEL_WIDTH, bottom - PANEL_HEIGHT) } else { (0, bottom) };
-        let panel = json!({
-            "id": id,
-            "type": "timeseries",
-            "title": title,
-            "gridPos": {"x": x, "y": y, "w": PANEL_WIDTH, "h": PANEL_HEIGHT},
-            "fieldConfig": {"defaults": {"unit": unit}, "overrides": []},
-            "targets": [{"refId": "A", "expr": query}],
-        });
-        if let Some(panels) = self.0.get_mut("panels").and_then(Value::as_array_mut) {
-            // A panel after a collapsed row belongs to that row.
-            let row = panels.last_mut().filter(|last| last["collapsed"] == true);
-            match row.and_then(|row| row.get_mut("panels")?.as_array_mut()) {
-                Some(inside) => inside.push(panel),
-                None => panels.push(panel),
-            }
-        } else if let Some(rows) = self.0["rows"].as_array_mut() {
-            rows.push(json!({"panels": [panel]}));
-        }
-    }
-
     /// Serializes the dashboard for storage. Fails if it exceeds the limits.
     pub fn encode(&self) -> Result<String, DashboardError> {
         let text = self.0.to_string();
@@ -232,7 +206,7 @@ mod tests {
         ] {
             let mut dashboard = parse(json).unwrap();
             assert_eq!(dashboard.summary("a").panels, count);
-            dashboard.add_panel("Up", "up", "short");
+            dashboard.apply(Edit::add_graph("Up", "up", "short")).unwrap();
             assert_eq!(dashboard.summary("a").panels, count + 1);
         }
     }
@@ -246,15 +220,6 @@ mod tests {
         let v2 = json!({"apiVersion": "dashboard.grafana.app/v2beta1", "spec": spec});
         assert_eq!(parse(v2), Err(DashboardError::SchemaV2));
         assert_eq!(parse(spec), Err(DashboardError::SchemaV2));
-    }
-
-    #[test]
-    fn saved_panels_fill_two_columns() {
-        let mut dashboard = Dashboard::new("a");
-        (0..3).for_each(|_| dashboard.add_panel("Up", "up", "short"));
-        let position = |panel: &Value| json!([panel["gridPos"]["x"], panel["gridPos"]["y"]]);
-        let positions: Value = dashboard.panels().into_iter().map(position).collect();
-        assert_eq!(positions, json!([[0, 0], [12, 0], [0, 8]]));
     }
 
     #[test]

@@ -111,6 +111,12 @@ fn browser_draws_every_kind_of_panel_and_the_builtin_dashboards() {
 }
 
 #[test]
+fn browser_builds_and_edits_a_dashboard() {
+    require_browser();
+    scenario(&Cluster::with_settings(1, &["--jobs"]), "editor.py", &[]);
+}
+
+#[test]
 fn browser_picks_times_completes_queries_and_imports_dashboards() {
     require_browser();
     let days_40 = (40 * 86_400).to_string();
@@ -206,6 +212,21 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
     };
     // `bob:bob` and `ann:ann`.
     assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [403, 200]);
+    for (action, value) in [
+        ("save-dashboard", r#"{"panels": []}"#),
+        ("edit-dashboard", r#"{"kind": "remove", "at": "/panels/0"}"#),
+        ("remove-dashboard", ""),
+    ] {
+        let send = |credentials: &str, query: &str| {
+            let headers = format!("synod-action: 1\r\nAuthorization: Basic {credentials}\r\n");
+            let path = format!("/synod/action/{action}?name=all-panels{query}");
+            let body = serde_json::json!({ "value": value }).to_string();
+            http_with(&at, "POST", &path, &headers, &body).0
+        };
+        // Without the right, without a revision, and with a stale one.
+        let statuses = [("Ym9iOmJvYg==", "&seen=1"), ("YW5uOmFubg==", ""), ("YW5uOmFubg==", "&seen=1")];
+        assert_eq!(statuses.map(|(user, query)| send(user, query)), [403, 400, 412], "{action}");
+    }
     let listed = run_as("bob", &["list", "--output", "json"]).expect("bob may list");
     let first = parse(listed.lines().next().unwrap());
     assert!(first["name"] == "all-panels" && first["panels"] == 11, "{listed}");

@@ -8,6 +8,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use synod_api_records::dashboard::{Dashboard, DashboardSummary};
 use synod_changes::dashboard_store;
+use synod_cli_base::line;
 
 /// Maximum file size. Whitespace in the file does not count towards the size limit of a dashboard.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -23,7 +24,7 @@ pub struct DashboardArgs {
 
 #[derive(Subcommand)]
 enum DashboardCommand {
-    /// Store a dashboard in Grafana's JSON format
+    /// Store a dashboard in Grafana's JSON format, and list the panels that cannot be drawn
     Import {
         /// JSON file, or - for standard input
         file: PathBuf,
@@ -65,8 +66,7 @@ impl DashboardArgs {
                 connect
                     .in_time(dashboard_store::import(&client, &name, &dashboard, *replace))
                     .await?;
-                let text = format!("imported {name}; see /console#dashboards/{name}");
-                connect.print(json!(dashboard.summary(&name)), text);
+                print_imported(connect, &name, &dashboard);
             }
             DashboardCommand::List => {
                 let all = connect.in_time(dashboard_store::list(&connect.client().await?)).await?;
@@ -85,10 +85,25 @@ impl DashboardArgs {
                 );
             }
             DashboardCommand::Remove { name } => {
-                connect.in_time(dashboard_store::remove(&connect.client().await?, name)).await?;
+                let client = connect.client().await?;
+                connect.in_time(dashboard_store::remove(&client, name, None)).await?;
             }
         }
         Ok(())
+    }
+}
+
+/// Reports an import, with the panels that the console cannot draw.
+fn print_imported(connect: &ConnectArgs, name: &str, dashboard: &Dashboard) {
+    let (summary, unsupported) = (dashboard.summary(name), dashboard.unsupported_panels());
+
+    let mut json = json!(summary);
+    json["unsupported"] = json!(unsupported);
+    connect.print(json, format!("imported {name}; see /console#dashboards/{name}"));
+
+    if !unsupported.is_empty() && !connect.is_json() {
+        line!("{} of {} panels cannot be drawn:", unsupported.len(), summary.panels);
+        unsupported.iter().for_each(|panel| line!("  {panel}"));
     }
 }
 

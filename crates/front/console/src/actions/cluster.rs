@@ -2,7 +2,6 @@
 
 use super::ACTION_TIMEOUT;
 use super::call::{Call, Outcome, Receipt, Refusal};
-use crate::dashboard_store;
 use serde_json::json;
 use synod_jobs_records::Drain;
 
@@ -10,13 +9,6 @@ pub(super) async fn drain(call: Call, is_on: bool) -> Outcome {
     let leave_volumes = call.query.get("volumes").is_some_and(|choice| choice == "leave");
     let drain = Drain { leave_volumes, ..Drain::default() };
     call.jobs.drain(&call.name, is_on.then_some(drain)).await?;
-    Ok(Receipt::default())
-}
-
-pub(super) async fn save_panel(call: Call) -> Outcome {
-    let [title, query, unit] =
-        ["title", "query", "unit"].map(|name| call.query.get(name).cloned().unwrap_or_default());
-    dashboard_store::add_panel(&call.jobs.client(), &call.name, &title, &query, &unit).await?;
     Ok(Receipt::default())
 }
 

@@ -2,7 +2,7 @@
 
 use super::call::{Call, Outcome};
 use super::rights::Right::{self, Backups, Dashboards, Jobs, Nodes, Root, Routes, Secrets};
-use super::{backups, cluster, releases, services, settings};
+use super::{backups, cluster, dashboards, releases, services, settings};
 use Subject::{Application, Cluster, Job};
 use std::pin::Pin;
 
@@ -67,5 +67,8 @@ pub(super) static ACTIONS: &[Action] = &[
     action("drain", Cluster, Nodes, |call| Box::pin(cluster::drain(call, true))),
     action("undrain", Cluster, Nodes, |call| Box::pin(cluster::drain(call, false))),
     action("lead", Cluster, Root, |call| Box::pin(cluster::transfer_leadership(call))),
-    action("save-panel", Cluster, Dashboards, |call| Box::pin(cluster::save_panel(call))),
+    action("save-panel", Cluster, Dashboards, |call| Box::pin(dashboards::save_panel(call))),
+    action("save-dashboard", Cluster, Dashboards, |call| Box::pin(dashboards::save(call))),
+    action("edit-dashboard", Cluster, Dashboards, |call| Box::pin(dashboards::edit(call))),
+    action("remove-dashboard", Cluster, Dashboards, |call| Box::pin(dashboards::remove(call))),
 ];

@@ -38,7 +38,7 @@ def every_kind_of_panel_is_drawn(page: Browser) -> None:
         panels = page.texts(f".panel[data-kind={kind}][data-state=drawn]")
         assert any(one.startswith(title) and text in one for one in panels), (title, text, panels)
     assert page.run("document.querySelector('.gauge').style.getPropertyValue('--c')") == "#e0463a"
-    page.expect(".unsupported", "Heat: the panel type heatmap is not supported")
+    page.expect(".unsupported", "Map: the panel type geomap is not supported")
     page.expect("[data-state=failed]", "Typo")
     page.check_layouts("dashboard")
     page.fill("[data-param=var-queue]", "a.b")
@@ -104,7 +104,7 @@ def slow_regular_expressions_fail_alone(page: Browser) -> None:
 
 
 def count_panels(page: Browser, file: Path) -> None:
-    synod("dashboard", "import", str(file), "--name", "public")
+    named = json.loads(synod("dashboard", "import", str(file), "--name", "public", "-o", "json"))["unsupported"]
     dashboard = json.loads(synod("dashboard", "export", "public"))
     # Invented series would not satisfy the regular expression of a variable.
     for variable in dashboard.get("templating", {}).get("list", []):
@@ -117,7 +117,9 @@ def count_panels(page: Browser, file: Path) -> None:
         if panel.state != "drawn" or panel.marks:
             print(f"{file.name}: {panel.state}: {panel.title}: {'; '.join(panel.marks) or panel.text}", file=sys.stderr)
     page.check_layouts(file.stem)
-    counts = {"panels": len(panels), "marked": sum(bool(panel.marks) for panel in panels)}
+    # The page lists a repeated panel once, as the import does.
+    assert len(page.texts(".unsupported li")) <= len(named), named
+    counts = {"panels": len(panels), "named": len(named), "marked": sum(bool(panel.marks) for panel in panels)}
     print(json.dumps(counts | Counter(panel.state for panel in panels) | grafana_model.check(page, dashboard)))
 
 

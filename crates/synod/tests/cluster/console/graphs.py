@@ -22,7 +22,7 @@ FUNCTIONS = Path(__file__).parents[4] / "monitoring/promql/src/functions.rs"
 BOARD: dict[str, Any] = {
     "__inputs": [
         {"name": "DS", "type": "datasource", "pluginId": "prometheus"},
-        {"name": "LOGS", "type": "datasource", "pluginId": "loki"},
+        {"name": "LOGS", "type": "datasource", "pluginId": "influxdb"},
         {"name": "VAR_N", "type": "constant", "value": "42"},
     ],
     "title": "Café / Überblick 1",
@@ -232,23 +232,29 @@ def import_in_browser(page: Browser, source: bytes | str, name: str = "") -> Non
     press(page, "Enter")
 
 
+def open_imported(page: Browser) -> None:
+    page.expect("dialog .warn", "1 panel cannot be drawn")
+    page.click("dialog.dashboard .buttons :last-child")
+    page.expect(".stat", "42")
+
+
 def dashboards_are_imported(page: Browser) -> None:
     saved = json.dumps(BOARD, indent=2, ensure_ascii=False).replace("\n", "\r\n")
     resource = json.dumps({"apiVersion": "dashboard.grafana.app/v1beta1", "kind": "Dashboard", "spec": BOARD})
     sources: list[bytes | str] = [resource, json.dumps({"dashboard": BOARD}), *(f"\ufeff{saved}".encode(one) for one in ("utf-8", "utf-16-le", "utf-16-be"))]
     for number, source in enumerate(sources):
         import_in_browser(page, source, f"board-{number}")
-        page.expect(".stat", "42")
+        open_imported(page)
         assert json.loads(synod("dashboard", "export", f"board-{number}")) == BOARD
-    assert "the data source loki is not supported" in show(page, "board-0")[1].text
+    assert "the data source influxdb is not supported" in show(page, "board-0")[1].text
 
     refused: list[tuple[bytes | str, str, str]] = [
         ("", "", "Choose a file"),
         (saved[:-1], "", "not valid JSON"),
-        ("null", "", "it has no panels"),
+        ("null", "a", "it has no `panels`"),
         (saved.encode("latin-1"), "", "not valid UTF-8"),
         (saved.encode("utf-16-le"), "", "NUL bytes"),
-        (json.dumps({"apiVersion": "dashboard.grafana.app/v2beta1", "spec": {"elements": {}, "layout": {}}}), "", "schema v2"),
+        (json.dumps({"apiVersion": "dashboard.grafana.app/v2beta1", "spec": {"elements": {}, "layout": {}}}), "a", "schema v2"),
         (json.dumps({"panels": [{}] * 501}), "a", "501 panels; the limit is 500"),
         (json.dumps({"panels": [], "title": "x" * 2**20}).encode(), "a", "the limit is 1048576"),
         (saved, "../a", "lowercase letters"),
@@ -278,8 +284,9 @@ def replacing_and_removing_ask_first(page: Browser) -> None:
     assert json.loads(synod("dashboard", "export", NAME)) == BOARD
     page.click("dialog.dashboard .buttons :last-child")
     page.click("dialog.dashboard .danger")
-    page.expect(".stat", "42")
+    open_imported(page)
     assert json.loads(synod("dashboard", "export", NAME)) == changed and entry() == by_command
+    page.click("#edit-dashboard")
     page.click("#remove-dashboard")
     page.click("dialog.dashboard .danger")
     assert NAME not in page.expect("section", "board-0")
@@ -296,17 +303,19 @@ def rights_are_the_readers() -> None:
     synod("user", "grant-role", "root", "root", check=False)
     synod("auth", "enable")
     with Browser(password=("viewer", "viewer")) as page:
-        for fragment in ("#dashboards", "#dashboards/board-0"):
+        for fragment in ("#dashboards", "#dashboards/board-0?edit=1"):
             page.open(fragment)
             page.expect("#page h1")
             wait_for("the rights", lambda: page.run("performance.getEntriesByName(`${origin}/synod/rights`).length"))
             page.run("new Promise((done) => setTimeout(done, 1000))")
-            assert not page.texts("#import-dashboard, #remove-dashboard")
+            assert not page.texts("#new-dashboard, #import-dashboard, #copy-dashboard, #edit-dashboard, #remove-dashboard, .tools")
         page.open("#query")
         assert suggestions(page, "s", "scalar") and not any("shop" in one for one in page.texts(".suggestions li"))
         page.expect(".suggestions p", "READ on synod/api/series")
     with Browser(password=("editor", "editor")) as page:
         import_in_browser(page, json.dumps(BOARD))
+        open_imported(page)
+        page.click("#edit-dashboard")
         page.click("#remove-dashboard")
         page.click("dialog.dashboard .danger")
         assert NAME not in page.expect("section", "board-0")

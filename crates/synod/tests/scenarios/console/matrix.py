@@ -1,5 +1,6 @@
 """Each action on the public host: refused to everybody else, and then taken by its owner with the same request."""
 
+import base64
 import json
 import traceback
 from typing import Any
@@ -167,8 +168,16 @@ class Matrix:
         self.refuse("/synod/silences/remove", body)
         self.take("/synod/silences/remove", body)
 
+    def revision(self, dashboard: str) -> str:
+        key = base64.b64encode(f"synod/dashboard/index/{dashboard}".encode()).decode()
+        _, text = self.send(ROOT, "/v3/kv/range", json.dumps({"key": key}))
+        return str(json.loads(text)["kvs"][0]["mod_revision"])
+
     def cluster(self) -> None:
         self.check("save-panel", "orders", ROOT, title="Threads", query="synod_task_threads", unit="short")
+        self.check("save-dashboard", "draft", ROOT, json.dumps({"panels": []}), seen=0)
+        self.check("edit-dashboard", "draft", ROOT, json.dumps({"kind": "retitle", "title": "Draft"}), seen=self.revision("draft"))
+        self.check("remove-dashboard", "draft", ROOT, seen=self.revision("draft"))
         status, text = self.send(ROOT, "/synod/action/drain?name=a&volumes=refuse", "{}")
         assert status == 409 and VOLUME in text, (status, text)
         self.check("drain", "a", ROOT, volumes="leave")

@@ -65,7 +65,7 @@ REQUESTS = [
     Request("restore", VOLUME | {"backup": "none", "confirm": "shop"}),
 ]
 #: A request for each action that no team may take.
-CLUSTER_REQUESTS = [Request(action, {"name": "n1"}) for action in ("drain", "undrain", "lead", "save-panel")]
+CLUSTER_REQUESTS = [Request(action, {"name": "n1"}) for action in ("drain", "undrain", "lead", "save-panel", "save-dashboard", "edit-dashboard", "remove-dashboard")]
 #: The actions that do not change the application. All others must leave an entry in its history.
 UNRECORDED = {"ignore-error", "unignore-error", "list-backups", "plan-restore"}
 TAKEN: set[str] = set()
