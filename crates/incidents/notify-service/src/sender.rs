@@ -312,6 +312,7 @@ impl Channel {
         }
         let clock = steady_clock();
         let mut outbox = Outbox::new(saved.clone(), clock());
+        outbox.pace_for(self.receiver.format);
         while observations.changed().await.is_ok() {
             let round = observations.borrow_and_update().clone();
             outbox.absorb(&lock(report).notes, self.stored.created, clock());

@@ -188,6 +188,7 @@ impl Service {
         else {
             return;
         };
+        outbox.pace_for(receiver.format);
         outbox.absorb(&lock(&self.report).notes, *created, clock());
         let live = mandate.select(round.findings(name, receiver), receiver.application.is_some());
         let findings = round.silence(live, receiver);

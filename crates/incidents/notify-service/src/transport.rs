@@ -10,9 +10,10 @@ use synod_http_client::{
     Body, Client, Dialer, Verify, brief_error_chain, read_response, system_roots,
     take_url_credentials,
 };
+use synod_jobs::now_ms;
 use synod_metrics::{Family, MetricsPage, counter};
 use synod_notify::api::SEND_TIMEOUT_S;
-use synod_notify::{Failure, Format, Message, Receiver};
+use synod_notify::{Failure, Format, Message, Post, Receiver};
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The idle timeout of pooled connections.
@@ -89,11 +90,10 @@ impl Transport {
                 _ => {}
             }
             for post in receiver.requests(message, console) {
-                let head =
-                    || Request::post(&post.url).header(header::CONTENT_TYPE, "application/json");
-                let (result, response) = self.request(receiver, head(), post.json.clone()).await;
-                match receiver.redirect(&post, &response).filter(|_| result.is_err()) {
-                    Some(json) => self.request(receiver, head(), json).await.0?,
+                let result = self.post(receiver, post).await;
+                let is_rejected = result.as_ref().is_err_and(|failure| failure.is_rejected);
+                match is_rejected.then(|| receiver.brief_request(message)).flatten() {
+                    Some(brief) => self.post(receiver, brief).await?,
                     None => result?,
                 }
             }
@@ -103,6 +103,17 @@ impl Transport {
         sent.unwrap_or_else(|_| {
             Err(receiver.failure(&format!("no response within {SEND_TIMEOUT_S} s")))
         })
+    }
+
+    async fn post(&self, receiver: &Receiver, post: Post) -> Result<(), Failure> {
+        let post = receiver.sign(post, now_ms());
+        let head = || Request::post(&post.url).header(header::CONTENT_TYPE, "application/json");
+
+        let (result, response) = self.request(receiver, head(), post.json.clone()).await;
+        match receiver.redirect(&post, &response).filter(|_| result.is_err()) {
+            Some(json) => self.request(receiver, head(), json).await.0,
+            None => result,
+        }
     }
 
     /// Returns the result of a request, and the body of its response.

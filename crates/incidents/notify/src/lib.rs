@@ -1,6 +1,6 @@
 //! Incidents (`incident`), the life of logged errors (`errors.rs`), and their notifications for chats, pagers and mail: what to send and when
 //! (`outbox.rs`, `silence.rs`), what is news (`signature.rs`), which findings share a message (`story.rs`), who sends without a quorum (`stand_in.rs`), in which format
-//! (`payload.rs`, `mail.rs`), and what a receiver's response means (`response.rs`).
+//! (`payload.rs`, `robot.rs`, `mail.rs`), and what a receiver's response means (`response.rs`).
 //! `builtin_alerts.rs` says which incidents report the problems of the built-in alerts. `weekly.rs` has the weekly report.
 //!
 //! **Invariants**
@@ -22,6 +22,7 @@ mod outbox;
 mod payload;
 mod receiver;
 mod response;
+mod robot;
 mod signature;
 mod silence;
 mod stand_in;

@@ -14,12 +14,12 @@ use crate::incident::RESOLVE_AFTER_MS;
 use crate::ledger::Reported;
 use crate::signature::NEWS_AFTER_MS;
 use crate::story::Story;
-use crate::{Ending, Endings, Failure, Finding, Ledger, Message, MessageKind, Notes, Presence};
+use crate::{
+    Ending, Endings, Failure, Finding, Format, Ledger, Message, MessageKind, Notes, Presence,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
-/// The least time between two messages. Slack and Telegram accept about one a second.
-const PACE_MS: u64 = 1_000;
 /// The initial and the maximum backoff after a failure.
 const BACKOFF_MS: (u64, u64) = (1_000, 60_000);
 /// The longest delay that a receiver can ask for.
@@ -163,6 +163,8 @@ pub struct Outbox {
     /// The number of consecutive failures.
     failures: u32,
     not_before_ms: u64,
+    /// The least time between two attempts.
+    pace_ms: u64,
 }
 
 impl Outbox {
@@ -181,7 +183,13 @@ impl Outbox {
             queue: VecDeque::new(),
             failures: 0,
             not_before_ms: 0,
+            pace_ms: Format::Webhook.pace_ms(),
         }
+    }
+
+    /// Keeps the messages within the rate that a kind of receiver takes.
+    pub fn pace_for(&mut self, format: Format) {
+        self.pace_ms = format.pace_ms();
     }
 
     pub fn ledger(&self) -> &Ledger {
@@ -395,13 +403,14 @@ impl Outbox {
     pub fn record(&mut self, result: Result<(), Failure>, now_ms: u64) {
         self.ledger.record(&result);
         if let Err(Failure { is_rejected: false, retry_after_ms, .. }) = result {
-            let backoff_ms = BACKOFF_MS.1.min(BACKOFF_MS.0 << self.failures.min(16));
+            let backoff_ms =
+                (BACKOFF_MS.0 << self.failures.min(16)).clamp(self.pace_ms, BACKOFF_MS.1);
             self.not_before_ms =
                 now_ms + backoff_ms.max(retry_after_ms.unwrap_or(0).min(RETRY_AFTER_MAX_MS));
             self.failures = self.failures.saturating_add(1);
             return;
         }
-        (self.failures, self.not_before_ms) = (0, now_ms + PACE_MS);
+        (self.failures, self.not_before_ms) = (0, now_ms + self.pace_ms);
 
         let Some(Queued { message, reported, events }) = self.queue.pop_front() else { return };
         if message.is_alarm() {
@@ -432,6 +441,23 @@ mod tests {
 
     fn finding(key: &str) -> Finding {
         Finding { key: key.into(), title: key.into(), ..Finding::default() }
+    }
+
+    #[test]
+    fn robot_gets_fewer_than_twenty_messages_a_minute() {
+        let findings = Vec::from_iter((0..40).map(|number| finding(&format!("job/{number}"))));
+        let mut outbox = Outbox::new(Ledger::default(), 0);
+        outbox.pace_for(Format::DingTalk);
+        outbox.observe(&findings, 0);
+
+        let mut sent = 0;
+        for now_ms in (0..=60_000).step_by(100) {
+            if outbox.due(now_ms).is_some() {
+                outbox.record(Ok(()), now_ms);
+                sent += 1;
+            }
+        }
+        assert_eq!(sent, 18);
     }
 
     fn failure(is_rejected: bool, retry_after_ms: Option<u64>) -> Result<(), Failure> {

@@ -1,8 +1,9 @@
 //! The requests that each kind of receiver takes.
 
 use crate::receiver::Url;
+use crate::robot::{Robot, public_url};
 use crate::text::{code_block, escape_entities, without_markdown, without_mentions};
-use crate::{Format, Message, MessageKind, Receiver};
+use crate::{Finding, Format, Message, MessageKind, Receiver};
 use serde_json::{Value, json};
 use synod_formats::format_timestamp;
 
@@ -34,7 +35,9 @@ impl Format {
     /// Returns a size of the whole request, in bytes, that keeps each text within the service's limit.
     fn request_bytes_max(self) -> usize {
         match self {
-            Format::Discord => 2_000,
+            Format::Discord | Format::WeCom => 2_000,
+            // A signature is added later.
+            Format::Feishu => 19_000,
             // Slack splits a longer text into several messages, even inside a code block.
             Format::Slack | Format::Telegram | Format::Ntfy => 4_000,
             _ => 20_000,
@@ -57,6 +60,17 @@ impl Receiver {
         posts
     }
 
+    /// Returns the request to send in place of one whose content a robot has rejected: a program's output
+    /// may have words or links that it forbids.
+    pub fn brief_request(&self, message: &Message) -> Option<Post> {
+        Robot::of(self.format)?;
+
+        let details = vec!["The chat has refused the details.".into()];
+        let Finding { key, cause, title, page, ending, .. } = message.finding.clone();
+        let finding = Finding { key, cause, title, page, ending, details, ..Finding::default() };
+        self.request(&Message { finding, ..message.clone() }, None)
+    }
+
     fn request(&self, message: &Message, console: Option<&str>) -> Option<Post> {
         let url = Url::parse(&self.url)?;
         let id = &self.id_of(message);
@@ -74,6 +88,9 @@ impl Receiver {
                 Format::Teams => teams(&content),
                 Format::Telegram => telegram(&content, &url),
                 Format::Ntfy => ntfy(&content, &url),
+                Format::DingTalk | Format::Feishu | Format::WeCom => {
+                    Robot::of(self.format)?.message(&content.title, &content.body, &content.link)
+                }
                 Format::PagerDuty if message.is_notice() => return None,
                 Format::PagerDuty => pagerduty(&content, &url),
                 Format::Webhook => webhook(&content, console.unwrap_or_default()),
@@ -91,6 +108,7 @@ impl Receiver {
                 format!("{}{}wait=true", self.url, if self.url.contains('?') { '&' } else { '?' })
             }
             Format::Telegram | Format::PagerDuty => format!("{}{}", url.origin, url.path),
+            Format::DingTalk | Format::Feishu => public_url(&url),
             // ntfy takes JSON only at its root.
             Format::Ntfy => {
                 let root = format!("{}{}/?{}", url.origin, url.topic()?.0, url.query);
@@ -258,7 +276,6 @@ fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &s
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Finding;
 
     const HOSTILE: &str = "<!channel> @everyone <@U1> ````` *b* [x](http://y) </pre> & \x1b[31mred";
 

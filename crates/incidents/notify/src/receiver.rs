@@ -1,5 +1,6 @@
 //! A receiver's settings, and the parts of its URL.
 
+use crate::robot::SECRET;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,6 +24,12 @@ pub enum Format {
     Teams,
     Telegram,
     Ntfy,
+    /// The custom robot of a DingTalk group.
+    DingTalk,
+    /// The custom bot of a group in Feishu or Lark.
+    Feishu,
+    /// The robot of a WeCom group.
+    WeCom,
     /// PagerDuty's Events API, version 2.
     PagerDuty,
     /// Alertmanager's webhook format, version 4.
@@ -34,9 +41,12 @@ pub enum Format {
 }
 
 impl Format {
-    pub const ALL: [Format; 9] = {
+    pub const ALL: [Format; 12] = {
         use Format::*;
-        [Slack, Discord, Teams, Telegram, Ntfy, PagerDuty, Webhook, Mail, Heartbeat]
+        [
+            Slack, Discord, Teams, Telegram, Ntfy, DingTalk, Feishu, WeCom, PagerDuty, Webhook,
+            Mail, Heartbeat,
+        ]
     };
 
     /// Returns the format that a URL's host is known to need, or else [`Format::Webhook`].
@@ -56,8 +66,21 @@ impl Format {
             }
             () if is_in(&["telegram.org"]) => Format::Telegram,
             () if is_in(&["ntfy.sh"]) => Format::Ntfy,
+            () if is_in(&["oapi.dingtalk.com"]) => Format::DingTalk,
+            () if is_in(&["open.feishu.cn", "open.larksuite.com"]) => Format::Feishu,
+            () if is_in(&["qyapi.weixin.qq.com"]) => Format::WeCom,
             () if is_in(&["pagerduty.com"]) => Format::PagerDuty,
             () => Format::Webhook,
+        }
+    }
+
+    /// Returns the least time between two messages, ms.
+    pub(crate) fn pace_ms(self) -> u64 {
+        match self {
+            // They take 20 a minute, which must leave room for a test and a weekly report.
+            Format::DingTalk | Format::WeCom => 3_500,
+            // Slack and Telegram accept about one a second.
+            _ => 1_000,
         }
     }
 }
@@ -229,6 +252,18 @@ impl Receiver {
                 "https://events.pagerduty.com/v2/enqueue?routing_key=KEY"
             }
             Format::Ntfy if url.topic().is_none() => "https://ntfy.sh/TOPIC",
+            Format::DingTalk
+                if url.parameter("access_token").is_none() || url.query.contains('?') =>
+            {
+                "https://oapi.dingtalk.com/robot/send?access_token=TOKEN&secret=SECRET"
+            }
+            // A secret that is appended with `&` would be sent as a part of the path.
+            Format::Feishu if !url.path.contains("/bot/v2/hook/") || url.path.contains('&') => {
+                "https://open.feishu.cn/open-apis/bot/v2/hook/TOKEN?secret=SECRET"
+            }
+            Format::WeCom if url.parameter("key").is_none() || url.parameter(SECRET).is_some() => {
+                "https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=KEY"
+            }
             _ => return Ok(()),
         };
         Err(format!("a URL for {} has the form {expected}", self.format))
@@ -300,6 +335,10 @@ mod tests {
             "https://api.telegram.org/bothush/sendMessage",
             "https://events.pagerduty.com/hush?routing_key=",
             "https://ntfy.sh/?auth=hush",
+            "https://oapi.dingtalk.com/robot/send?secret=hush",
+            "https://oapi.dingtalk.com/robot/send?access_token=t?secret=hush",
+            "https://open.feishu.cn/open-apis/bot/v2/hook/t&secret=hush",
+            "https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=k&secret=hush",
         ] {
             assert!(Receiver::at(url).validate().is_err_and(|e| !e.contains("hush")), "{url}");
         }

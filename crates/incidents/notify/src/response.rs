@@ -1,5 +1,6 @@
 //! Interprets a receiver's response.
 
+use crate::robot::{Robot, Verdict};
 use crate::text::head;
 use crate::{Format, Post, Receiver};
 use serde_json::Value;
@@ -36,6 +37,12 @@ impl Receiver {
         Some(json.to_string())
     }
 
+    fn robot_failure(&self, verdict: Verdict, code: i64, words: &str) -> Failure {
+        let reason = format!("error {code}: {}", self.failure(words).reason);
+        let retry_after_ms = if let Verdict::Throttled(ms) = verdict { Some(ms) } else { None };
+        Failure { reason, is_rejected: verdict == Verdict::Rejected, retry_after_ms }
+    }
+
     /// Checks a response, given its status, its `Retry-After` header and its body.
     pub fn check_response(
         &self,
@@ -43,10 +50,18 @@ impl Receiver {
         retry_after: Option<&str>,
         body: &str,
     ) -> Result<(), Failure> {
-        if (200..300).contains(&status) {
-            return Ok(());
-        }
+        let is_success = (200..300).contains(&status);
         let json: Value = serde_json::from_str(body).unwrap_or_default();
+
+        match Robot::of(self.format).map(|robot| (robot, robot.answer(&json))) {
+            None | Some((_, Some((0, _)))) if is_success => return Ok(()),
+            Some((robot, Some((code, words)))) if code != 0 => {
+                return Err(self.robot_failure(robot.verdict(code), code, words));
+            }
+            // A success without a code comes from something else, such as a proxy's login page.
+            _ => {}
+        }
+
         // Discord and Telegram give the delay in the body.
         let delays_s = [
             retry_after.and_then(|seconds| seconds.trim().parse().ok()),

@@ -51,6 +51,12 @@ pub(crate) fn without_mentions(text: &str) -> String {
     })
 }
 
+/// Breaks up `<at>`, `<@name>`, `@name` and `[text](url)`, which group robots interpret in plain text.
+pub(crate) fn without_tags(text: &str) -> String {
+    let text = without_mentions(text).replace('<', &format!("<{ZERO_WIDTH_SPACE}"));
+    text.replace("](", &format!("]{ZERO_WIDTH_SPACE}("))
+}
+
 /// Replaces the characters of inline Markdown by similar ones, because Slack has no escapes for them.
 pub(crate) fn without_markdown(text: &str) -> String {
     rewrite(text, |out, c, neighbours| {

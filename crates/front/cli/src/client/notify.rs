@@ -32,8 +32,8 @@ enum NotifyCommand {
         /// URL that takes the messages; for mail, `smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS`.
         /// It is a secret, and is never shown again [default: read it from stdin]
         url: Option<String>,
-        /// slack (also for Mattermost and Rocket.Chat), discord, teams, telegram, ntfy, pagerduty,
-        /// webhook, mail, or heartbeat for a monitor that notices missing requests [default: by the URL's host, or else webhook]
+        /// slack (also for Mattermost and Rocket.Chat), discord, teams, telegram, ntfy, dingtalk,
+        /// feishu (also for Lark), wecom, pagerduty, webhook, mail, or heartbeat for a monitor that notices missing requests [default: by the URL's host, or else webhook]
         #[arg(long, value_name = "FORMAT")]
         format: Option<Format>,
         /// Send only this application's incidents and output [default: those of the cluster and of all
