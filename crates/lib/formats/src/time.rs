@@ -96,7 +96,7 @@ pub fn parse_time_or_age(text: &str, now_ms: u64) -> Result<u64, &'static str> {
     match humantime::parse_duration(text) {
         Ok(age) => Ok(now_ms.saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX))),
         Err(_) => parse_timestamp(text.trim_end_matches(" UTC"))
-            .ok_or("expected an age such as 10m, or a UTC time such as 2030-01-31T12:00:00"),
+            .ok_or("expected an age such as 10m, or a time such as 2030-01-31T12:00:00+08:00, which without its offset is in UTC"),
     }
 }
 

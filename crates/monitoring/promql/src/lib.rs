@@ -33,8 +33,8 @@ mod wildcard;
 
 pub use ast::{Node, ValueType};
 pub use eval::{
-    ABSENT, Annotation, Limits, QueryRange, QueryValue, STALE, Sample, SampleStats, Series,
-    SeriesSource, Value, evaluate, evaluate_annotated, evaluate_with_stats, is_stale,
+    ABSENT, Annotation, Coverage, Limits, QueryRange, QueryValue, STALE, Sample, SampleStats,
+    Series, SeriesSource, Value, evaluate, evaluate_annotated, evaluate_with_stats, is_stale,
 };
 pub use labels::{Labels, Matcher, NAME, all_match, quoted};
 pub use lexer::parse_duration;

@@ -467,7 +467,7 @@ pub(super) fn format_diagnosis(response: &Value, shows_all: bool) -> CliResult<S
         if i == 0 {
             out += "\nEarlier events:\n";
         }
-        out += &format!("  {}  {}\n", format_date(*time_ms), printable(event));
+        out += &format!("  {} UTC  {}\n", format_date(*time_ms), printable(event));
     }
     Ok(out)
 }

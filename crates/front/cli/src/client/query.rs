@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
 use synod_cli_base::line;
+use synod_formats::{format_age, format_timestamp_ms, parse_time_or_age};
 use synod_monitor_rules::NODE;
 
 /// Default number of steps in a range query, chosen to fit one line.
@@ -20,15 +21,19 @@ pub struct QueryArgs {
     /// PromQL expression
     #[arg(value_name = "PROMQL")]
     query: String,
-    /// Run a range query over this duration, ending now (such as 10m)
-    #[arg(long, value_parser = parse_seconds, value_name = "DURATION")]
+    /// Run a range query over this duration, ending now or at --time (such as 10m)
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", group = "period")]
     range: Option<f64>,
+    /// Run a range query from this time on
+    #[arg(long, value_parser = parse_time, value_name = "TIME", group = "period")]
+    since: Option<f64>,
     /// Resolution of a range query (such as 15s) [default: 1/60 of the range]
-    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", requires = "range")]
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", requires = "period")]
     step: Option<f64>,
-    /// Evaluate at this time instead of now: Unix seconds or RFC 3339
-    #[arg(long, value_name = "TIME", conflicts_with = "range")]
-    time: Option<String>,
+    /// Evaluate at this time instead of now: Unix seconds, an age such as 10m, or RFC 3339 such as
+    /// 2030-01-31T12:00:00+08:00
+    #[arg(long, value_parser = parse_time, value_name = "TIME", visible_alias = "until")]
+    time: Option<f64>,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -38,6 +43,18 @@ fn parse_seconds(text: &str) -> Result<f64, String> {
     let ms = synod_promql::parse_duration(text).filter(|ms| *ms > 0);
     ms.map(|ms| ms as f64 / 1_000.0)
         .ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1h30m"))
+}
+
+fn now_s() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+/// Parses a time into Unix seconds.
+fn parse_time(text: &str) -> Result<f64, &'static str> {
+    match text.parse::<f64>() {
+        Ok(seconds) if seconds.is_finite() => Ok(seconds),
+        _ => parse_time_or_age(text, (now_s() * 1e3) as u64).map(|ms| ms as f64 / 1e3),
+    }
 }
 
 /// Prints `data` from the first endpoint that responds, and any warnings.
@@ -88,29 +105,46 @@ pub(super) async fn fetch_with_warnings(
 
 impl QueryArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let mut params = vec![("query", self.query.clone())];
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        let range = self.range.unwrap_or_default();
-        let steps = Steps { start: now - range, step: self.step.unwrap_or(range / DEFAULT_STEPS) };
-        let path = match self.range {
-            Some(_) => {
-                params.push(("start", steps.start.to_string()));
-                params.push(("end", now.to_string()));
-                params.push(("step", steps.step.to_string()));
+        let end = self.time.unwrap_or_else(now_s);
+        let start = self.since.or(self.range.map(|range| end - range));
+        if start.is_some_and(|start| start >= end) {
+            return Err("--since must be earlier than now, or than --time".into());
+        }
+        let steps = start
+            .map(|start| Steps { start, step: self.step.unwrap_or((end - start) / DEFAULT_STEPS) });
+
+        let mut params = vec![("query", self.query.clone()), ("coverage", "1".into())];
+        let path = match &steps {
+            Some(Steps { start, step }) => {
+                let times = [("start", start), ("end", &end), ("step", step)];
+                params.extend(times.map(|(name, seconds)| (name, seconds.to_string())));
                 "/api/v1/query_range"
             }
             None => {
-                params.extend(self.time.clone().map(|t| ("time", t)));
+                params.extend(self.time.map(|time| ("time", time.to_string())));
                 "/api/v1/query"
             }
         };
-        let print = |data: &Value| match (as_text(&data["resultType"]), items(&data["result"])) {
-            ("scalar" | "string", _) => line!("{}", as_text(&data["result"][1])),
-            (_, []) => line!("nothing matches"),
-            ("matrix", results) => results.iter().for_each(|series| print_range(series, &steps)),
-            (_, results) => print_table(results),
+
+        let print = |data: &Value| {
+            print_result(data, steps.as_ref());
+            if let Some(note) = coverage_note(&data["coverage"]) {
+                synod_cli_base::note(&note);
+            }
         };
         print_data(&self.connect, path, &params, print).await
+    }
+}
+
+fn print_result(data: &Value, steps: Option<&Steps>) {
+    match (as_text(&data["resultType"]), items(&data["result"]), steps) {
+        ("scalar" | "string", ..) => line!("{}", as_text(&data["result"][1])),
+        (_, [], _) => line!("nothing matches"),
+        ("matrix", results, Some(steps)) => results.iter().for_each(|one| print_range(one, steps)),
+        ("matrix", results, None) => {
+            results.iter().flat_map(sample_lines).for_each(|text| line!("{text}"));
+        }
+        (_, results, _) => print_table(results),
     }
 }
 
@@ -127,6 +161,28 @@ pub(super) fn items(value: &Value) -> &[Value] {
 fn format_labels(series: &Value) -> String {
     let labels = series["metric"].as_object().into_iter().flatten();
     synod_promql::Labels::new(labels.map(|(n, v)| (&**n, as_text(v)))).to_string()
+}
+
+/// Says how much of the query's longest range has data, if that is clearly less than all.
+fn coverage_note(coverage: &Value) -> Option<String> {
+    let covered = format_age(coverage["covered_ms"].as_u64()?);
+    let range = synod_promql::format_duration(coverage["range_ms"].as_i64()?);
+    Some(format!("the data covers only {covered} of the range [{range}]"))
+}
+
+/// Lists the samples of a range vector's series, each with its time in UTC.
+fn sample_lines(series: &Value) -> Vec<String> {
+    let floats = items(&series["values"]).iter().map(|it| (&it[0], as_text(&it[1]).to_owned()));
+    let histograms = items(&series["histograms"]).iter().map(|it| (&it[0], histogram_text(&it[1])));
+
+    let in_ms =
+        |(time, value): (&Value, String)| Some(((time.as_f64()? * 1e3).round() as u64, value));
+    let mut samples = Vec::from_iter(floats.chain(histograms).filter_map(in_ms));
+    samples.sort();
+
+    let lines =
+        samples.iter().map(|(ms, value)| format!("  {}  {value}", format_timestamp_ms(*ms)));
+    [format_labels(series)].into_iter().chain(lines).collect()
 }
 
 fn print_table(results: &[Value]) {
@@ -278,6 +334,22 @@ mod tests {
         let values = steps.align([(100.0, 1.0), (105.0, 1.0), (120.0, 1.0)].into_iter());
         assert_eq!(sparkline(&values, 0.0, 1.0), "██  █");
         assert_eq!(steps.align([(1e300, 1.0)].into_iter()), [0.0; 0]);
+    }
+
+    #[test]
+    fn range_vector_lists_its_samples_with_their_zone() {
+        let series =
+            serde_json::json!({"metric": {"__name__": "x"}, "values": [[0.5, "1"], [60, "2"]]});
+        assert_eq!(
+            sample_lines(&series),
+            ["x", "  1970-01-01T00:00:00.500Z  1", "  1970-01-01T00:01:00.000Z  2"]
+        );
+    }
+
+    #[test]
+    fn time_may_have_an_offset() {
+        assert_eq!(["1970-01-02T08:00:00+08:00", "86400"].map(parse_time), [Ok(86_400.0); 2]);
+        assert!(parse_time("NaN").is_err());
     }
 
     #[test]

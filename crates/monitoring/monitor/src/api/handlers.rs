@@ -20,7 +20,7 @@ use std::fmt::Write;
 use std::time::{Duration, Instant};
 use synod_kv_runtime::memory::{Exhausted, count_until_sent};
 use synod_promql::{
-    Annotation, Limits, QueryRange, QueryValue, ValueType, evaluate_with_stats, parse,
+    Annotation, Coverage, Limits, QueryRange, QueryValue, ValueType, evaluate_with_stats, parse,
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -293,6 +293,14 @@ impl Monitor {
             data.truncate(data.len() - 1);
             stats.write_to(&mut data);
             data.push('}');
+        }
+        // Only on request, since Prometheus has no such field.
+        if let Some(Coverage { range_ms, covered_ms }) = counts.shortfall
+            && form.get("coverage").is_some()
+        {
+            data.truncate(data.len() - 1);
+            data +=
+                &format!(r#","coverage":{{"range_ms":{range_ms},"covered_ms":{covered_ms}}}}}"#);
         }
         let mut response = ApiResponse { data, warnings: source.warnings(), infos: Vec::new() };
         response.warnings.extend(truncated.then(|| TRUNCATED.to_owned()));

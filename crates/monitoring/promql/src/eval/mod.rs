@@ -192,6 +192,7 @@ pub(crate) struct Evaluator<'a> {
     since_check: Cell<usize>,
     /// Total samples that steps have read, if statistics were requested.
     samples_read: Option<Cell<u64>>,
+    coverage: Cell<Option<Coverage>>,
     cancelled: Cell<bool>,
     annotations: RefCell<BTreeSet<Annotation>>,
     /// The histogram data that the enclosing expression needs.
@@ -239,6 +240,15 @@ pub struct SampleStats {
     pub read: u64,
     /// Samples that were counted against the limit.
     pub peak: u64,
+    /// Set if the data covers clearly less than the query's longest range.
+    pub shortfall: Option<Coverage>,
+}
+
+/// How far back the oldest selected sample reaches in a range, at the last step.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Coverage {
+    pub range_ms: i64,
+    pub covered_ms: i64,
 }
 
 /// Like [`evaluate_annotated`], but also returns statistics.
@@ -252,7 +262,12 @@ pub fn evaluate_with_stats(
     let eval = Evaluator::new(query, source, limits, Some(Cell::new(0)));
     let result = eval.run(&node, query)?;
     let read = eval.samples_read.as_ref().map_or(0, Cell::get);
-    let counts = SampleStats { read, peak: eval.charged.get() as u64 };
+
+    // Even a complete range lacks the time between its start and its first sample.
+    let shortfall = eval.coverage.get().filter(|Coverage { range_ms, covered_ms }| {
+        range_ms - covered_ms > limits.lookback.max(range_ms / 10)
+    });
+    let counts = SampleStats { read, peak: eval.charged.get() as u64, shortfall };
     Ok((result, eval.annotations.into_inner().into_iter().collect(), counts))
 }
 
@@ -273,6 +288,7 @@ impl<'a> Evaluator<'a> {
             uncounted,
             since_check,
             samples_read,
+            coverage: Cell::new(None),
             cancelled,
             annotations,
             histogram_needs: needs,

@@ -1,7 +1,8 @@
 //! Selector evaluation: turns series into columns and windows.
 
 use super::{
-    ABSENT, Column, Evaluator, QueryRange, Sample, Series, StepValue, Value, Windows, is_stale,
+    ABSENT, Column, Coverage, Evaluator, QueryRange, Sample, Series, StepValue, Value, Windows,
+    is_stale,
 };
 use crate::ast::{Expr, Node, Selector, TimeModifiers};
 use crate::native::HistogramSample;
@@ -106,6 +107,7 @@ impl Evaluator<'_> {
             Expr::Matrix { selector, range, .. } => {
                 let (first, last) = self.time_bounds(&selector.time, query);
                 let series = self.fetch(selector, first.saturating_sub(*range) + 1, last)?;
+                self.note_coverage(&series, *range, last);
                 Ok(self.build_windows(series, *range, &selector.time, query))
             }
             Expr::Subquery { inner, range, step, time, .. } => {
@@ -114,20 +116,33 @@ impl Evaluator<'_> {
                 // Align steps to multiples of the step, regardless of the query's start.
                 let start = (first - range).div_euclid(step) * step + step;
                 let inner_query = QueryRange { start, end: last, step };
-                let series = match self.with_buckets(|| self.value(inner, inner_query))? {
-                    Value::Vector(columns) => {
-                        let without_hints = |mut column: Column| {
-                            column.clear_reset_hints();
-                            column.into_series(inner_query)
-                        };
-                        columns.into_iter().map(without_hints).collect()
-                    }
-                    _ => return Err(Error::execution("a subquery needs an instant vector")),
-                };
+                let series: Vec<Series> =
+                    match self.with_buckets(|| self.value(inner, inner_query))? {
+                        Value::Vector(columns) => {
+                            let without_hints = |mut column: Column| {
+                                column.clear_reset_hints();
+                                column.into_series(inner_query)
+                            };
+                            columns.into_iter().map(without_hints).collect()
+                        }
+                        _ => return Err(Error::execution("a subquery needs an instant vector")),
+                    };
+                self.note_coverage(&series, *range, last);
                 Ok(self.build_windows(series, *range, time, query))
             }
             _ => Err(Error::execution("a range vector is expected")),
         }
+    }
+
+    /// Keeps the best coverage of the longest range. A ratio's counter of errors may be much younger
+    /// than its total, without any data being missing.
+    fn note_coverage(&self, series: &[Series], range_ms: i64, end: i64) {
+        let floats = series.iter().filter_map(|one| Some(one.samples.first()?.timestamp_ms));
+        let histograms = series.iter().filter_map(|one| Some(one.histograms.first()?.timestamp_ms));
+
+        let oldest = floats.chain(histograms).min();
+        let coverage = oldest.map(|at| Coverage { range_ms, covered_ms: (end - at).min(range_ms) });
+        self.coverage.set(self.coverage.get().max(coverage));
     }
 
     pub(super) fn build_windows(
