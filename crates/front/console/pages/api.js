@@ -84,13 +84,37 @@ export class Conflict extends Error {}
 /** The refusal of a change to something that has been changed since the user saw it. */
 export class Stale extends Error {}
 
+/** The failure of a request that got no response. Like the error of `fetch`, it leaves open whether the request has arrived. */
+class Unreachable extends TypeError {}
+
+/** When the node last answered, and when the first request since then was sent in vain. Both are Unix time in ms. */
+let [answered_ms, silent_ms] = [0, 0];
+
+/** Returns since when the node has not answered, or 0 if it does. */
+export const silent_since = () => silent_ms;
+
+/** @type {(path: string, how: RequestInit) => Promise<Response>} */
+async function request(path, how) {
+  const sent_ms = Date.now();
+  try {
+    const response = await fetch(path, how);
+    [answered_ms, silent_ms] = [Date.now(), 0];
+    return response;
+  } catch (error) {
+    // A slow query times out at a node that answers others, and a page cancels its own.
+    const is_cancelled = error instanceof DOMException && error.name === "AbortError";
+    if (!is_cancelled && answered_ms <= sent_ms) silent_ms ||= sent_ms;
+    throw error instanceof TypeError ? new Unreachable("The node does not answer.") : error;
+  }
+}
+
 /**
  * Returns the response body, or throws with the node's error message.
  * @param {string} path
  * @param {{method?: string, body?: string, headers?: Record<string, string>, signal?: AbortSignal}} how
  */
 export async function fetch_text(path, how = {}) {
-  const response = await fetch(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
+  const response = await request(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;
   if (is_logged_in && is_signed_out(response) && is_signed_out(await fetch_login())) location.reload();
@@ -123,7 +147,7 @@ const waiting = [];
 let queries_in_flight = 0;
 
 /**
- * Runs a PromQL query, and returns its data.
+ * Runs a PromQL query, and returns its data with the warnings.
  * @param {"query" | "query_range"} endpoint
  * @param {Record<string, string>} params
  */
@@ -131,7 +155,8 @@ export async function fetch_query(endpoint, params) {
   if (queries_in_flight < QUERIES_MAX) queries_in_flight++;
   else await new Promise((resolve) => waiting.push(() => resolve(null)));
   try {
-    return (await fetch_json(`/api/v1/${endpoint}?${new URLSearchParams(params)}`)).data;
+    const { data, warnings = [] } = await fetch_json(`/api/v1/${endpoint}?${new URLSearchParams({ ...params, coverage: "1" })}`);
+    return { ...data, warnings };
   } finally {
     const next = waiting.shift();
     if (next) next();

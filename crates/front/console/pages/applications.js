@@ -57,7 +57,7 @@ export const applications = {
     const failing = all.filter((one) => application_health(one).word === "Failing").map(({ name }) => name);
     const hint = make("p", sentence("Start one with `synod deploy`, register a running program with `synod service register`, or send OTLP traces."));
     return [
-      title("Applications", all.length ? [plural(all.length, "application"), census(all.flatMap(lasting_parts))].filter(Boolean).join(": ") : ""),
+      title("Applications", all.length ? [plural(all.length, "application"), census(all.flatMap(lasting_parts))].filter(Boolean).join(": ") : "", all.length ? link_to("machines", "", "If a machine dies", { tab: "what-if" }) : ""),
       incident_links(incidents, all) || banner(route, failing.length ? `${failing[0]}${failing.length > 1 ? ` and ${failing.length - 1} more are` : " is"} failing.` : ""),
       why ? make("p", warn(`Cannot list the applications: ${why}`)) : "",
       all.length > FEW || find ? search(route, "Search by name") : "",

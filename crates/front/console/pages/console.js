@@ -7,6 +7,7 @@ import { error_message, log_in } from "./api.js";
 import { applications } from "./applications.js";
 import { address, bad, element, escape_bidi, format_time, make, section } from "./base.js";
 import { cells } from "./cells.js";
+import { watch_node } from "./connection.js";
 import { consul } from "./consul.js";
 import { dashboards } from "./dashboards.js";
 import { explore } from "./explore.js";
@@ -37,6 +38,7 @@ const DEBOUNCE_MS = 150;
 
 const logged_in = log_in();
 void logged_in.then(load_retention);
+void logged_in.then(watch_node);
 
 /** @param {string} text */
 function decoded(text) {
@@ -151,6 +153,9 @@ for (const [kind, selector] of Object.entries({ click: "button[data-param]", cha
   });
 }
 addEventListener("hashchange", (event) => {
+  // A dialog would seem to be about the page that is now behind it.
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+
   const tabs = root.querySelector(":scope > .tabs");
   const is_same_page = event.oldURL.split("?")[0] === event.newURL.split("?")[0];
   if (!is_time_change(event)) return tabs && is_same_page ? open_tab(tabs) : open_page();

@@ -34,6 +34,8 @@ const RUN_MAX = 3;
 const UNFOLDED = 2;
 /** Causes whose location is a service, the most telling first. */
 export const SERVICE_CAUSES = ["service down", "bad version", "release unfinished", "clients suffer", "site fails", "instance fails requests", "check flaps"];
+/** Those of them that mean failure by themselves. With the others, a service may only be slow. */
+export const FAILURE_CAUSES = ["service down", "site fails"];
 /** One outage of a node goes through several of these. */
 const OUTAGE_CAUSES = ["node down", "leader down", "node ended", "node starts slowly", "node stands still", "node cut off", "worker lost"];
 /** Symptoms with a shorter pause between them belong to one fault. */

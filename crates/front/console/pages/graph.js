@@ -2,7 +2,7 @@
 // Charts of series and states over time.
 
 import { cached, fetch_query } from "./api.js";
-import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, size, styled } from "./base.js";
+import { abbreviate, duration, escape_bidi, format_time, link_to, make, make_with, quiet, size, styled } from "./base.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
@@ -17,7 +17,8 @@ import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, 
  * @typedef {{base?: number, min?: number, max?: number, flat_max?: number, limits?: {from: number, color: string}[], marks?: Mark[],
  *   lines_max?: number}} PlotOptions
  * `buckets`: a line for each bucket of the native histograms, with its upper bound in the label `le`.
- * @typedef {{lines: Line[], buckets?: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
+ * `warnings`: what the answer may lack.
+ * @typedef {{lines: Line[], buckets?: Line[], warnings?: string[], from: number, to: number, step: number}} Series times are seconds since 1970
  * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string, color?: string}} Span
  */
 
@@ -27,6 +28,8 @@ export const POINTS = 180;
 /** Number of hover regions in a graph, each with a tooltip. */
 const COLUMNS = 45;
 const GRAPHS_EVERY_MS = 10_000;
+/** A line may lack its last steps for this long, because samples take time to arrive. */
+const ENDED_AFTER_S = 10;
 /** Maximum lines in a graph. */
 export const LINES = 20;
 /** Marks that are closer than these shares of the width are drawn as one, or have only one label. */
@@ -263,6 +266,16 @@ export function bar_plot(bars, classes, from_ms, to_ms) {
 }
 
 /**
+ * Formats a line's last value, or says when the line has ended, since that value would pass for the current one.
+ * @type {(points: [number, number][], period: {to: number, step: number}, format: (value: number) => string) => string}
+ */
+export function last_value(points, { to, step }, format) {
+  const [at, value] = points.at(-1) ?? [];
+  if (at === undefined || value === undefined) return "no data";
+  return to - at > Math.max(1.5 * step, ENDED_AFTER_S) ? `no data since ${format_time(1000 * at)}` : format(value);
+}
+
+/**
  * The names and last values of a graph's lines.
  * @param {{name: string, value: string, color?: number}[]} entries
  * @param {number} total the number of series, including those that are not drawn
@@ -309,15 +322,23 @@ function to_buckets(result) {
   });
 }
 
+/** Says what an answer may lack. @param {{warnings: string[], coverage?: {range_ms: number, covered_ms: number}}} answer */
+const warnings_of = ({ warnings, coverage }) =>
+  coverage ? [`The data covers only ${duration(coverage.covered_ms)} of the query's range of ${duration(coverage.range_ms)}`, ...warnings] : warnings;
+
 /**
  * Runs an instant query. Each line has one point.
  * @param {string} query
  * @param {number | null} at Unix time in ms, or `null` for now
  */
-export async function instant(query, at) {
-  const { resultType, result } = await fetch_query("query", at === null ? { query } : { query, time: String(at / 1000) });
-  return to_lines(resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result);
+export async function instant_answer(query, at) {
+  const answer = await fetch_query("query", at === null ? { query } : { query, time: String(at / 1000) });
+  const { resultType, result } = answer;
+  return { lines: to_lines(resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result), warnings: warnings_of(answer) };
 }
+
+/** Like `instant_answer`, but returns only the lines. @type {(query: string, at: number | null) => Promise<Line[]>} */
+export const instant = async (query, at) => (await instant_answer(query, at)).lines;
 
 /**
  * Runs a range query for the route's time range. `$w` stands for a window that suits the step.
@@ -329,8 +350,8 @@ export async function series(promql, { at, range_s }, step = Math.max(1, Math.ro
   const to = Math.floor((at ?? Date.now()) / 1000);
   // The last step falls on the end of the range.
   const start = to - Math.floor(range_s / step) * step;
-  const { result } = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
-  return { lines: to_lines(result), buckets: to_buckets(result), from: to - range_s, to, step };
+  const answer = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
+  return { lines: to_lines(answer.result), buckets: to_buckets(answer.result), warnings: warnings_of(answer), from: to - range_s, to, step };
 }
 
 /**
@@ -356,7 +377,7 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
     if (!value?.lines.length) return make(why || value ? "section" : "section.loading", head, quiet(why ?? (value ? "No data." : "…")));
     value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
     value.lines.forEach((line, i) => (line.color = color_of(line.metric) ?? i));
-    const entries = value.lines.slice(0, LINES).map(({ metric, points, color = 0 }) => ({ color, name: name_of(metric), value: UNITS[unit](points.at(-1)?.[1] ?? 0) }));
+    const entries = value.lines.slice(0, LINES).map(({ metric, points, color = 0 }) => ({ color, name: name_of(metric), value: last_value(points, value, UNITS[unit]) }));
     return make("section", head, plot(value, UNITS[unit], name_of, { marks, flat_max: unit === "part" ? 0.02 : 2 }), legend(entries, value.lines.length));
   };
   return make("div.charts", ...wanted.map(one));

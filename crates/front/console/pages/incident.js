@@ -12,6 +12,7 @@ import { abbreviate, definitions, duration, format_time, link_to, make, make_wit
 import { error_list, find_errors, is_ignored } from "./errors.js";
 import { draw_entry, history_of } from "./history.js";
 import { draw_warnings, fetch_lines, logs_during, parse_run, position_of } from "./log_lines.js";
+import { lost_tasks } from "./machine_tasks.js";
 import { fetch_application, release_label, short_name, tiles } from "./parts.js";
 import { concerns, incident_recovery, is_open, is_service, label, open_incidents, pill } from "./service_health.js";
 import { silenced_note } from "./silences.js";
@@ -207,6 +208,7 @@ export async function one_incident(route) {
     scope && incident.state !== "resolved" ? progress_section(scope) : "",
     status_section(incident, scope),
     found.why ? make("p", warn(`Cannot read the application: ${found.why}`)) : "",
+    lost_tasks(incident),
     exception_section(incident, scope),
     scope ? live_tiles(incident, scope) : "",
     scope ? make("div.halves", changes_section(incident, scope), evidence_section(incident, scope)) : evidence_section(incident),

@@ -6,6 +6,7 @@ import { run_button, start_button } from "./action_services.js";
 import { plain } from "./ansi.js";
 import { fetch_json } from "./api.js";
 import { PAGE_SIZE, bad, comma_list, definitions, duration, format_time, good, link_to, make, paginate, section, table, title, warn } from "./base.js";
+import { last_known } from "./connection.js";
 import { latest_errors } from "./errors.js";
 import { latest_output, logs_during } from "./log_lines.js";
 import { application_of, label_in, part_state, runs_table } from "./parts.js";
@@ -31,7 +32,7 @@ const RUN_SHOWN_MS = 3_600_000;
 export function state_of(word, unwell, all) {
   if (word === "runs" && unwell) return (unwell < all ? warn : bad)(`running, ${unwell} of ${all} unhealthy`);
   if (word === "failed") return bad(word);
-  return word === "runs" ? good("running") : word === "waits" ? warn("pending") : word;
+  return word === "runs" ? last_known(good("running")) : word === "waits" ? warn("pending") : word;
 }
 
 /** @param {{command: string[], image?: {name: string}}} job */
@@ -46,7 +47,7 @@ const task_state = ({ words }) => words.replace(/^(running|starting) on /, "$1 o
 /** @param {Task} task */
 function health(task) {
   if (task.unwell) return bad(task.unwell);
-  return task.healthy_ms ? good(`healthy for ${duration(Date.now() - task.healthy_ms)}`) : "";
+  return task.healthy_ms ? last_known(good(`healthy for ${duration(Date.now() - task.healthy_ms)}`)) : "";
 }
 
 /** @param {Detail} found */

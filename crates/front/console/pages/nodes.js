@@ -6,6 +6,7 @@ import { cached, fetch_json, fetch_text } from "./api.js";
 import { bad, comma_list, definitions, duration, format_time, good, link_to, make, quiet, section, size, table, timed_list, title, warn } from "./base.js";
 import { NODE_CHANGES, SERVICE_CAUSES, history_section, incidents_section } from "./diagnosis.js";
 import { charts } from "./graph.js";
+import { machine_tasks } from "./machine_tasks.js";
 import { worker_state } from "./workers.js";
 
 /**
@@ -75,7 +76,7 @@ export function top_clients(nodes) {
   const all = nodes.flatMap(({ name, signals }) => (signals?.asks ?? []).map((asks) => ({ name, ...asks })));
   const of_clients = all.filter(({ call }) => !OWN_CALLS.test(call)).sort((a, b) => b.rate - a.rate);
   const rows = of_clients.slice(0, CLIENTS_SHOWN).map(({ name, client, call, keys, rate }) => [client, `${call} ${keys}`, name, rate.toFixed(1)]);
-  return section("Busiest clients", table(["Client", "Request", "Node", "Per second"], rows, "No recent client requests."));
+  return section("Busiest clients", table(["Client", "Request", "Node", "Per second"], rows, nodes.some(({ signals }) => signals) ? "No recent client requests." : "Unknown."));
 }
 
 /** @param {string} name */
@@ -137,9 +138,11 @@ export function one_node(route, { nodes: all, incidents }) {
   const matches = (/** @type {import("./diagnosis.js").Incident} */ one) => !SERVICE_CAUSES.includes(one.cause) && `-${one.node}-`.includes(`-${name}-`);
   const history_list = history_section(route, NODE_CHANGES, matches);
   const worker = jobs?.node_states.find((one) => one.node === name);
+  // The records know only the present.
+  const tasks = route.at === null && worker ? machine_tasks(name, node ? !node.signals : worker.state === "lost") : "";
   if (!node && worker) {
     const about_worker = comma_list([worker_state(worker), "a worker, not a member"]);
-    return [title(name, about_worker, drain), incidents_section(incidents.filter(matches)), history_list];
+    return [title(name, about_worker, drain), incidents_section(incidents.filter(matches)), tasks, history_list];
   }
   if (!node) return [title(name, "No member has this name.", drain), history_list];
   const lead = route.at === null && node.signals?.votes && node.signals.leader !== node.id ? button("lead", name) : "";
@@ -147,6 +150,7 @@ export function one_node(route, { nodes: all, incidents }) {
   return [
     title(name, comma_list([state(node), ...(drained ? [warn("drained")] : [])]), lead, drain),
     incidents_section(incidents.filter(matches)),
+    tasks,
     make("div.halves", section("", about(node, all)), history_list),
     charts(route, graphs_of(name)),
     make("div.halves", decisions, make("div.stack", top_clients([node]), slow)),

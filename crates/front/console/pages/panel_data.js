@@ -3,7 +3,7 @@
 
 import { distinct_gaps, fetch_events } from "./events.js";
 import { text } from "./grafana.js";
-import { POINTS, instant, series, series_name } from "./graph.js";
+import { POINTS, instant_answer, series, series_name } from "./graph.js";
 import { bound_of } from "./panel_heatmap.js";
 import { EVENTS_MAX } from "./panel_logs.js";
 import { expand_query, expand_text, with_time } from "./variables.js";
@@ -49,18 +49,20 @@ function deaccumulate(lines) {
   });
 }
 
-/** @type {(query: Query, route: Route, to: number) => Promise<Partial<import("./events.js").Answer> & {lines: Line[]}>} */
+/** @type {(query: Query, route: Route, to: number) => Promise<Partial<import("./events.js").Answer> & {lines: Line[], warnings?: string[]}>} */
 async function run({ target, step, query }, route, to) {
   if (target.is_logql) {
     const until_ms = route.at ?? 1000 * to;
-    // The last step of a metric query falls on the end of the range.
-    const steps = target.instant ? {} : { since_ms: Math.max(0, until_ms - 1000 * step * Math.floor(route.range_s / step)), step_ms: 1000 * step };
-    const is_log_query = query.trimStart().startsWith("{");
-    return fetch_events(query, { until_ms, limit: EVENTS_MAX, ...(is_log_query ? { since_ms: Math.max(0, until_ms - 1000 * route.range_s) } : steps) });
+    const since = (/** @type {number} */ seconds) => Math.max(0, until_ms - 1000 * seconds);
+
+    // A log query begins with its selector. The last step of a metric query falls on the end of the range.
+    if (query.trimStart().startsWith("{")) return fetch_events(query, { since_ms: since(route.range_s), until_ms, limit: EVENTS_MAX });
+    if (target.instant) return fetch_events(query, { until_ms });
+    return fetch_events(query, { since_ms: since(step * Math.floor(route.range_s / step)), until_ms, step_ms: 1000 * step });
   }
 
-  const found = target.instant ? { lines: await instant(query, route.at), buckets: [] } : await series(query, { ...route, at: to * 1000 }, step);
-  return { lines: target.is_histogram ? [...deaccumulate(found.lines), ...(found.buckets ?? [])] : found.lines };
+  const found = target.instant ? { ...(await instant_answer(query, route.at)), buckets: [] } : await series(query, { ...route, at: to * 1000 }, step);
+  return { lines: target.is_histogram ? [...deaccumulate(found.lines), ...(found.buckets ?? [])] : found.lines, warnings: found.warnings };
 }
 
 /** @type {(queries: Query[], scope: Scope, route: Route) => Promise<Data>} */
@@ -75,11 +77,12 @@ export async function load(queries, scope, route) {
     return { ...line, points, target, name: named.trim() || (target.is_histogram && line.metric["le"]) || series_name(line.metric) || query };
   }));
 
+  const gaps = distinct_gaps(answers.flatMap((answer) => answer.gaps ?? []));
   return {
     results,
     events: answers.flatMap(({ events = [] }) => events),
     has_more: answers.some(({ has_more }) => has_more),
-    warnings: distinct_gaps(answers.flatMap(({ gaps = [] }) => gaps)).map(({ message }) => message),
+    warnings: [...new Set([...gaps.map(({ message }) => message), ...answers.flatMap(({ warnings = [] }) => warnings)])],
     from: to - route.range_s,
     to,
     step: Math.max(...queries.map(({ step }) => step)),

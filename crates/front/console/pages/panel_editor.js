@@ -25,7 +25,7 @@ const TITLE_CHARS_MAX = 200;
 /** @type {[string, string][]} */
 const WIDTHS = [["4", "a sixth"], ["6", "a quarter"], ["8", "a third"], ["12", "half"], ["16", "two thirds"], [String(COLUMNS), "full"]];
 /** @type {[string, string][]} */
-const LANGUAGES = [["promql", "Metrics, in PromQL"], ["logql", "Logs and events, in LogQL"]];
+const LANGUAGES = [["promql", "PromQL"], ["logql", "LogQL"]];
 /** @type {[string, string][]} */
 const GOODNESS = [["", "none"], ["below", "green below, red from"], ["from", "red below, green from"]];
 /** The types that colour their values by thresholds. */
@@ -120,7 +120,7 @@ function draw_fields({ dashboard, route }, draft, redraw) {
 
   const title = field("Title", text_input("title", { value: text(draft.title), maxlength: String(TITLE_CHARS_MAX) }), (value) => (draft.title = value));
   const kind = field("Type", select("type", Object.entries(KINDS), text(type)), with_redraw((value) => set_type(draft, value)));
-  const language = field("Data", select("language", LANGUAGES, is_logql ? "logql" : "promql"), with_redraw((value) => set_language(draft, value === "logql")));
+  const language = field("Language", select("language", LANGUAGES, is_logql ? "logql" : "promql"), with_redraw((value) => set_language(draft, value === "logql")));
   const unit = field("Unit", select("unit", [["", "none"], ...COMMON_UNITS], unit_of(draft)), (value) => set_unit(draft, value));
   const height = text_input("height", { type: "number", min: "2", max: String(HEIGHT_MAX), value: text(draft.gridPos.h), required: "" });
   const size = [field("Width", select("width", WIDTHS, text(draft.gridPos.w)), (value) => (draft.gridPos.w = Number(value))), field("Height", height, (value) => (draft.gridPos.h = Number(value)))];

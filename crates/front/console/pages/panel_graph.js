@@ -4,7 +4,7 @@
 import { display, shown_columns, thresholds_of } from "./fields.js";
 import { highest_of, points_of, time_of } from "./frames.js";
 import { text } from "./grafana.js";
-import { LINES, legend, plot } from "./graph.js";
+import { LINES, last_value, legend, plot } from "./graph.js";
 import { formatter, is_binary } from "./units.js";
 
 /**
@@ -85,6 +85,6 @@ export function graph_panel(panel, { frames, from, to, step, marks }, difference
     const options = { base: is_binary(unit) ? 1024 : 1000, min: shared("min"), max: shared("max"), flat_max: unit === "percentunit" ? 0.02 : 2, limits, marks, lines_max: Infinity };
     return plot({ lines: own, from, to, step }, (value) => formatter(unit)(value), ({ name = "" }) => name, options);
   });
-  const entries = lines.filter(({ field }) => !field.custom.hideFrom?.legend).map(({ name, field, points, color }) => ({ name, color, value: display(field, points.at(-1)?.[1]) }));
+  const entries = lines.filter(({ field }) => !field.custom.hideFrom?.legend).map(({ name, field, points, color }) => ({ name, color, value: last_value(points, { to, step }, (value) => display(field, value)) }));
   return [...graphs, legend(entries, all.length)];
 }

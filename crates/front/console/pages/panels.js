@@ -194,12 +194,12 @@ function draw(panel, data, marks) {
 export const problem_of = (panel) => panel.problem || (panel.kind === "text" ? "" : transformation_problem(panel));
 
 /**
- * Returns a panel's state, its contents, and how they differ from Grafana's.
+ * Returns a panel's state, its contents, how they differ from Grafana's, and what its data may lack.
  * @param {Panel} panel
  * @param {Scope} scope
  * @param {Route} route
  * @param {Mark[]} marks
- * @returns {[string, Node[], string[]?]}
+ * @returns {[string, Node[], string[]?, string[]?]}
  */
 function contents(panel, scope, route, marks) {
   if (problem_of(panel)) return ["unsupported", [make("p", warn(`Cannot be drawn: ${problem_of(panel)}.`))]];
@@ -218,13 +218,16 @@ function contents(panel, scope, route, marks) {
     const rules = JSON.stringify([panel.transformations, panel.overrides.map(({ matcher }) => matcher)]);
     const unexpanded = expand_text(rules, scope) === rules ? [] : ["variables in its transformations and overrides are not expanded"];
     const differences = [...panel.differences, ...unexpanded, ...drawn.differences];
-    const warnings = value.warnings.map((one) => make("p", warn(one)));
-    if (drawn.nodes) return ["drawn", [...warnings, ...drawn.nodes.map((node) => node.cloneNode(true))], differences];
-    return ["empty", [...warnings, quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")], differences];
+    if (drawn.nodes) return ["drawn", drawn.nodes.map((node) => node.cloneNode(true)), differences, value.warnings];
+    return ["empty", [quiet(objects(panel.field.mappings).length || panel.field.noValue ? display(panel.field, undefined) : "No data")], differences, value.warnings];
   } catch (error) {
     return ["failed", [make("p", warn(`Cannot be drawn: ${error_message(error)}.`))]];
   }
 }
+
+/** @type {(kind: string, summary: string, lines: string[]) => import("./base.js").Part} */
+const folded_note = (kind, summary, lines) =>
+  lines.length ? make(`details.note.${kind}`, make("summary", warn(summary)), make("ul", ...lines.map((one) => make("li", one)))) : "";
 
 /**
  * Draws a panel at its place in the grid. `data-state` is `loading`, `drawn`, `empty`, `failed` or `unsupported`.
@@ -234,12 +237,12 @@ function contents(panel, scope, route, marks) {
  * @param {{marks?: Mark[], tools?: import("./base.js").Part}} additions
  */
 export function draw_panel(panel, scope, route, { marks = [], tools = "" } = {}) {
-  const [state, inside, differences = []] = contents(panel, scope, route, marks);
+  const [state, inside, differences = [], warnings = []] = contents(panel, scope, route, marks);
   const [first] = panel.problem ? [] : queries_of(panel, scope, route);
   const title = expand_text(panel.title, scope);
   const heading = make_with("h3", { title: panel.description || title }, first && title ? link_to(first.target.is_logql ? "explore" : "query", "", title, { find: first.query }) : title);
   const is_small = ["stat", "gauge"].includes(panel.kind) && panel.w <= 6;
-  const mark = differences.length ? make("details.differs", make("summary", warn("Differs from Grafana")), make("ul", ...differences.map((one) => make("li", one)))) : "";
-  const shown = make_with(is_small ? "section.panel.small" : "section.panel", { "data-state": state, "data-kind": panel.kind }, heading, make("div.contents", ...inside), mark, tools);
+  const notes = [folded_note("incomplete", "Incomplete data", warnings), folded_note("differs", "Differs from Grafana", differences)];
+  const shown = make_with(is_small ? "section.panel.small" : "section.panel", { "data-state": state, "data-kind": panel.kind }, heading, make("div.contents", ...inside), ...notes, tools);
   return styled(shown, { "--x": String(panel.x + 1), "--w": String(panel.w), "--h": String(panel.h) });
 }

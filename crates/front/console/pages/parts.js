@@ -3,7 +3,7 @@
 
 import { cached, fetch_json } from "./api.js";
 import { bad, duration, format_time, good, link_to, make, make_with, table, warn } from "./base.js";
-import { SERVICE_CAUSES, current_diagnosis } from "./diagnosis.js";
+import { FAILURE_CAUSES, SERVICE_CAUSES, current_diagnosis } from "./diagnosis.js";
 import { logs_during } from "./log_lines.js";
 import { requests_of, with_requests } from "./traffic.js";
 
@@ -102,9 +102,10 @@ function recorded_state(part) {
   const own = incidents.filter(({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === part.job);
   const is_origin = own.some(({ cause }) => cause !== "release unfinished");
   const is_affected = verdicts.some(({ suffering }) => suffering.includes(part.job));
+  const has_failed = own.some(({ cause }) => FAILURE_CAUSES.includes(cause));
   if (trouble_of(state) || !(own.length || is_affected)) return state;
   if (!is_origin && !is_affected) return warn(`${state.textContent?.slice(2)}, but the release is unfinished`);
-  return (is_origin ? bad : warn)(`${is_origin ? "has" : "is affected by"} an incident, although ${state.textContent?.slice(2)}`);
+  return (has_failed ? bad : warn)(`${is_origin ? "has" : "is affected by"} an incident, although ${state.textContent?.slice(2)}`);
 }
 
 /** The runs of a schedule, each with its log. @param {Run[]} runs */

@@ -3,9 +3,9 @@
 
 import { button } from "./actions.js";
 import { error_message } from "./api.js";
-import { bad, element, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
+import { bad, element, link_to, make, paginate, plural, quiet, search, section, table, title, warn } from "./base.js";
 import { with_completion } from "./completion.js";
-import { LINES, plot, series, series_name, short } from "./graph.js";
+import { LINES, last_value, plot, series, series_name, short } from "./graph.js";
 
 /** @typedef {import("./graph.js").Line} Line */
 
@@ -59,12 +59,13 @@ export const query = {
     });
     const of_all = Object.keys(same).length ? quiet(`Common labels: ${name_of(same)}`) : "";
     const rows = lines.map(({ metric, points }, i) => {
-      return [make("span", make(i < LINES ? `span.mark.c${i % 8}` : "span.mark"), name_of(metric)), short(points.at(-1)?.[1] ?? NaN)];
+      return [make("span", make(i < LINES ? `span.mark.c${i % 8}` : "span.mark"), name_of(metric)), last_value(points, found, short)];
     });
     const [shown, pages] = paginate(route, rows);
     return [
       title("Query", plural(rows.length, "line") + (rows.length > LINES ? `, of which the ${LINES} with the highest peaks are drawn` : ""), save_button()),
       field,
+      found.warnings?.length ? make("div.warnings", ...found.warnings.map((one) => make("p", warn(one)))) : "",
       make("section.tall", plot({ ...found, lines }, short, name_of)),
       section("", of_all, table(["Series", "Last value"], shown, "No data in this time range."), pages),
     ];

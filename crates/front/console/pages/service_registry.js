@@ -3,6 +3,7 @@
 
 import { cached, fetch_json } from "./api.js";
 import { abbreviate, bad, comma_list, definitions, format_time, good, link_to, make, paginate, quiet, section, table, timed_list, title, warn } from "./base.js";
+import { last_known } from "./connection.js";
 import { UNITS, lanes } from "./graph.js";
 import { instance_label } from "./parts.js";
 import { error_cell, usage_charts, usage_of } from "./usage.js";
@@ -34,14 +35,14 @@ export const fails = (one) => Boolean(one.silent) || one.health === "FAILING";
 /** @param {Instance} one */
 function health(one) {
   if (fails(one)) return bad(one.silent ? `silent: ${one.silent}` : `failing${one.why ? `: ${one.why}` : ""}`);
-  return one.health === "HEALTHY" ? good("healthy") : "not checked";
+  return one.health === "HEALTHY" ? last_known(good("healthy")) : "not checked";
 }
 
 /** @param {Instance[]} all */
 export function state(all) {
   const [failing, healthy] = [all.filter(fails).length, all.filter((one) => one.health === "HEALTHY" && !fails(one)).length];
   if (!all.length) return bad("no instance");
-  return (healthy === all.length ? good : healthy || !failing ? warn : bad)(`${healthy} of ${all.length} healthy`);
+  return last_known((healthy === all.length ? good : healthy || !failing ? warn : bad)(`${healthy} of ${all.length} healthy`));
 }
 
 /** @param {(string | undefined)[]} all */

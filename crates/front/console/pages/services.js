@@ -2,20 +2,21 @@
 // The state of the cluster in one line, the service map, and the list of services.
 
 import { bad, choice, link_to, make, paginate, plural, quiet, search, section, sentence, table, title, warn } from "./base.js";
-import { SERVICE_CAUSES, current_diagnosis, incidents_section } from "./diagnosis.js";
+import { lacks_quorum } from "./connection.js";
+import { FAILURE_CAUSES, SERVICE_CAUSES, current_diagnosis, incidents_section } from "./diagnosis.js";
 import { UNITS } from "./graph.js";
 import { headline_of } from "./now.js";
 import { instance_label } from "./parts.js";
 import { one_service } from "./service.js";
 import { ERRORS_HIGH, service_map } from "./service_map.js";
 import { all_instances, fails, state, unique } from "./service_registry.js";
-import { current_traffic, requests_of } from "./traffic.js";
+import { ERRORS_DOWN, current_traffic, requests_of } from "./traffic.js";
 import { error_cell } from "./usage.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
  * @typedef {import("./service_map.js").Call} Call
- * `trouble`: 0 if it is healthy, 1 if it is degraded, 2 if it is down or the origin of an incident.
+ * `trouble`: 0 if it is healthy, 1 if it is degraded, 2 if it is down or fails many requests.
  * @typedef {{name: string, instances: import("./service_registry.js").Instance[], rate?: number, errors?: number, p99?: number,
  *   trouble: number, problem: string}} Service
  */
@@ -58,10 +59,10 @@ export function all_services() {
     const instances = registered.filter(({ service }) => service === name);
     const { rate, errors, p99 } = requests_of(name);
     const [incident, failing] = [incidents.find(({ node }) => node === name), instances.find(fails)];
-    const is_down = instances.length > 0 && instances.every(fails);
+    const is_down = (instances.length > 0 && instances.every(fails)) || (errors ?? 0) >= ERRORS_DOWN || incidents.some(({ node, cause }) => node === name && FAILURE_CAUSES.includes(cause));
     const symptom = suffering.includes(name) ? "affected" : !failing && (errors ?? 0) >= ERRORS_HIGH ? "errors" : "";
     const problem = incident ? (incident.cause === "clients suffer" ? "likely origin" : incident.cause) : symptom;
-    return { name, instances, rate, errors, p99, problem, trouble: incident || is_down ? 2 : failing || problem ? 1 : 0 };
+    return { name, instances, rate, errors, p99, problem, trouble: is_down ? 2 : failing || problem ? 1 : 0 };
   });
   return all.sort((a, b) => b.trouble - a.trouble || (b.rate ?? 0) - (a.rate ?? 0));
 }
@@ -87,6 +88,7 @@ export function map_section(all, observed) {
   if (!shown.length) return section("Service map", quiet("It appears when requests pass through a load balancer, or when programs send OTLP traces."));
   const nodes = shown.map((one) => {
     const figures = [one.rate && `${UNITS.count(+one.rate.toFixed(1))}/s`, one.p99 && `p99 ${UNITS.seconds(one.p99)}`].filter(Boolean).join(" · ");
+    if (!one.trouble && lacks_quorum()) return { name: one.name, level: "warn", status: "! unknown", figures };
     return { name: one.name, level: ["good", "warn", "bad"][one.trouble] ?? "", status: status(one).textContent ?? "", figures };
   });
   const outside = calls.filter(({ caller }) => !caller).reduce((sum, { rate }) => sum + rate, 0);

@@ -95,6 +95,8 @@ function words_for(seconds) {
   return used.map(([count, word, symbol]) => (used.length > 1 ? `${count} ${symbol}` : `${count} ${word}${count === 1 ? "" : "s"}`)).join(" ");
 }
 
+const ZONE = new Intl.DateTimeFormat("en", { timeZoneName: "shortOffset" });
+
 /** Shows the time that the URL names. @param {boolean} past whether the whole page follows it */
 export function show_time(past) {
   const { at, range_s } = current();
@@ -103,7 +105,8 @@ export function show_time(past) {
   patch(range, make_with("select", RANGE_ATTRIBUTES, ...ranges.map((seconds) => make_with("option", { value: String(seconds) }, words_for(seconds)))));
   // Setting the value would reset the highlight of an open list.
   if (range.value !== String(range_s)) range.value = String(range_s);
-  const label = at === null ? "until now" : `${past ? "" : "graphs "}until ${format_time(at)}`;
+  const zone = ZONE.formatToParts(at ?? Date.now()).find(({ type }) => type === "timeZoneName")?.value.replace("GMT", "UTC");
+  const label = `${at === null ? "until now" : `${past ? "" : "graphs "}until ${format_time(at)}`} (${zone})`;
   if (moment.textContent !== label) moment.textContent = label;
   // A control that goes away must not take the focus with it.
   if (at === null && [live, later].some((one) => one === document.activeElement)) range.focus();

@@ -9,8 +9,8 @@ import { ERRORS_HIGH } from "./service_map.js";
 
 const TRAFFIC_EVERY_MS = 4000;
 const WINDOW = "30s";
-/** The share of failed requests at which a service counts as down. */
-export const ERRORS_DOWN = 0.5;
+/** The share of failed requests at which a service counts as failing. */
+export const ERRORS_DOWN = 0.1;
 
 async function load_traffic() {
   const rate = (/** @type {string} */ metric, /** @type {string} */ by) => `sum by (${by}) (rate(${metric}[${WINDOW}]))`;

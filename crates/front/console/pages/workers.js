@@ -3,6 +3,7 @@
 
 import { button } from "./actions.js";
 import { bad, choice, format_time, good, link_to, make, paginate, search, section, table, warn } from "./base.js";
+import { last_known } from "./connection.js";
 
 /**
  * @typedef {import("./jobs.js").Report} Report
@@ -20,7 +21,7 @@ const PATHS = { kernel: "WireGuard", userspace: "WireGuard in user space", relay
 const BRIEF_ROWS = 8;
 
 /** @param {string} state */
-const mark = (state) => (state === "lost" || state === "full" ? bad : state === "ready" ? good : warn);
+const mark = (state) => (/** @type {string} */ text) => last_known((state === "lost" || state === "full" ? bad : state === "ready" ? good : warn)(text));
 
 /** @param {NodeStatus} status */
 const zone_of = ({ zone }) => zone ?? NO_ZONE;

@@ -18,6 +18,8 @@ pub const HOST_PATH: &str = "/synod/console/host";
 pub const LINK_PATH: &str = "/synod/console/link";
 pub const END_PATH: &str = "/synod/console/end";
 pub const LOGIN_PATH: &str = "/synod/login";
+/// The state of the node that serves the console.
+pub const NODE_PATH: &str = "/synod/console/node";
 /// This path exists only on the host.
 pub const SIGN_IN_PATH: &str = "/synod/console/sign-in";
 /// A balancer puts this before a visitor's path.
@@ -48,6 +50,7 @@ const FILES: &[&str] = &["/console", "/console/", "/console/*", "/console/dashbo
 const READS: &[&str] = &[
     STATUS_PATH,
     LOGIN_PATH,
+    NODE_PATH,
     "/api/v1/alerts",
     "/api/v1/label/*/values",
     "/api/v1/labels",
@@ -90,8 +93,13 @@ const POSTED_READS: &[&str] = &[
     "/synod/v1/lock/describe",
     "/synod/v1/session/list",
 ];
-const CHANGES: &[&str] =
-    &[END_PATH, "/synod/action/*", "/synod/silences/add", "/synod/silences/remove"];
+const CHANGES: &[&str] = &[
+    END_PATH,
+    "/synod/action/*",
+    "/synod/action/plan/*",
+    "/synod/silences/add",
+    "/synod/silences/remove",
+];
 
 fn matches(pattern: &str, path: &str) -> bool {
     let Some((start, end)) = pattern.split_once('*') else { return pattern == path };
@@ -221,6 +229,7 @@ mod tests {
         assert_eq!(RequestKind::of("GET", "/console/api.js"), Some(RequestKind::File));
         assert_eq!(RequestKind::of("GET", "/api/v1/label/job/values"), Some(RequestKind::Read));
         assert_eq!(RequestKind::of("POST", "/synod/action/stop"), Some(RequestKind::Change));
+        assert_eq!(RequestKind::of("POST", "/synod/action/plan/revert"), Some(RequestKind::Change));
         assert_eq!(RequestKind::of("GET", "/synod/action/stop"), None);
         let others = "/v3/kv/txn /v3/auth/authenticate /etcdserverpb.KV/Range /synod/job/exec \
             /synod/objects/key /console/.. /console/%2e%2e /console/../metrics //synod/jobs";

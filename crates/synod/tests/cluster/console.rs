@@ -64,6 +64,31 @@ fn browser_shows_the_map_and_the_slow_instance_and_changes_the_service() {
 }
 
 #[test]
+fn browser_tells_a_failing_service_from_a_slow_one() {
+    require_browser();
+    application_scenario("health.py", &[], &[]);
+}
+
+#[test]
+fn browser_is_truthful_without_a_machine_a_quorum_or_its_node() {
+    require_browser();
+    let cluster = Cluster::with_settings(3, &["--jobs"]);
+    let pids = [0, 1, 2].map(|i| cluster.nodes[i].child.as_ref().unwrap().id().to_string());
+    scenario(&cluster, "outage.py", &pids.each_ref().map(String::as_str));
+}
+
+#[test]
+fn browser_and_command_say_what_the_data_covers() {
+    require_browser();
+    scenario(&Cluster::start(1), "coverage.py", &[]);
+}
+
+#[test]
+fn group_robots_get_signed_messages_within_their_limits() {
+    scenario(&Cluster::with_settings(1, &["--jobs"]), "robots.py", &[]);
+}
+
+#[test]
 fn verdict_reaches_alerts_and_rollbacks_and_a_recurrence_shows_its_note() {
     let rules = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(rules.path(), RULES).expect("the rules are written");
@@ -224,7 +249,8 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
             http_with(&at, "POST", &path, &headers, &body).0
         };
         // Without the right, without a revision, and with a stale one.
-        let statuses = [("Ym9iOmJvYg==", "&seen=1"), ("YW5uOmFubg==", ""), ("YW5uOmFubg==", "&seen=1")];
+        let statuses =
+            [("Ym9iOmJvYg==", "&seen=1"), ("YW5uOmFubg==", ""), ("YW5uOmFubg==", "&seen=1")];
         assert_eq!(statuses.map(|(user, query)| send(user, query)), [403, 400, 412], "{action}");
     }
     let listed = run_as("bob", &["list", "--output", "json"]).expect("bob may list");

@@ -1,5 +1,5 @@
 //! The paths below `/synod/applications`: an application's state, the differences between its
-//! releases, and the progress of an action.
+//! releases, the progress of an action, and the tasks of a machine.
 
 use super::{masking, state};
 use crate::replica::Replica;
@@ -14,12 +14,14 @@ use synod_jobs::api::ReleasesRequest;
 use synod_jobs::model::releases::{
     Cluster, Progress, RouteNote, RunKind, completion_progress, rollback_warning, rollout_progress,
 };
+use synod_jobs::model::status::machine::machine_tasks;
 use synod_jobs::model::volumes::operations::OperationQuery;
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 
 const STATE_PATH: &str = "/synod/applications/state";
 const DIFF_PATH: &str = "/synod/applications/diff";
 const PROGRESS_PATH: &str = "/synod/applications/progress";
+const MACHINE_PATH: &str = "/synod/applications/machine";
 /// The most jobs whose progress one request asks for.
 const JOBS_MAX: usize = 200;
 
@@ -154,6 +156,16 @@ async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result
         report["backup_max_age_s"] = api.backup_max_age_s.into();
         return Ok(report);
     }
+    if path == MACHINE_PATH {
+        let name = parameter::<String>(&query, "name")?;
+        let read = api.with_state(&caller, move |replica, permissions| {
+            permissions.with_visibility(|visibility| {
+                let view = replica.view(&Scope::All, visibility)?.without_trials();
+                Ok(json!(machine_tasks(&view, &name, |owner| visibility.includes(owner))))
+            })
+        });
+        return read.await;
+    }
     let is_diff = path == DIFF_PATH;
     if !is_diff {
         // A record from before the action could look like its success.
@@ -174,7 +186,7 @@ async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result
 }
 
 pub(crate) fn route(router: &mut Router, api: &JobApi) {
-    for path in [STATE_PATH, DIFF_PATH, PROGRESS_PATH] {
+    for path in [STATE_PATH, DIFF_PATH, PROGRESS_PATH, MACHINE_PATH] {
         let api = api.clone();
         let handler = move |request: Request, caller: Caller| {
             let text = request.uri().query().unwrap_or_default();

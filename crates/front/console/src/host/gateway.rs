@@ -15,8 +15,8 @@ use serde::Deserialize;
 use std::net::SocketAddr;
 use std::time::Duration;
 use synod_api_records::console::{
-    COOKIE, GATEWAY_PATH, LOGIN_PATH, RANGE_PATH, RESPONSE_BYTES_MAX, RequestKind, STATUS_HEADER,
-    VISITOR_HEADER, Visitor,
+    COOKIE, GATEWAY_PATH, LOGIN_PATH, NODE_PATH, RANGE_PATH, RESPONSE_BYTES_MAX, RequestKind,
+    STATUS_HEADER, VISITOR_HEADER, Visitor,
 };
 use synod_client::Access;
 use synod_http::{Body, Caller, Principal, Request};
@@ -97,6 +97,8 @@ impl Service {
         };
         match path {
             LOGIN_PATH => return Ok(self.login(&identity, visitor.cookie.as_deref().map(id_of))),
+            // The nodes' addresses are of no use to a visitor.
+            NODE_PATH => return Ok(self.node(false)),
             RANGE_PATH => check_range(&body)?,
             _ => {}
         }

@@ -17,8 +17,8 @@ use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_api_records::console::{
-    END_PATH, GATEWAY_PATH, HOST_PATH, LINK_PATH, LOGIN_PATH, LinkRequest, REQUEST_BYTES_MAX,
-    STATUS_PATH,
+    END_PATH, GATEWAY_PATH, HOST_PATH, LINK_PATH, LOGIN_PATH, LinkRequest, NODE_PATH,
+    REQUEST_BYTES_MAX, STATUS_PATH,
 };
 use synod_http::{
     Body, Caller, InProcess, Principal, Request, RequiredAccess, Router, ServerStats, read_body,
@@ -94,7 +94,7 @@ fn audit(caller: &Caller, method: &str, key: &str) {
 
 fn permission(request: &Request) -> RequiredAccess {
     match request.uri().path() {
-        STATUS_PATH | LINK_PATH | END_PATH | LOGIN_PATH => RequiredAccess::User,
+        STATUS_PATH | LINK_PATH | END_PATH | LOGIN_PATH | NODE_PATH => RequiredAccess::User,
         path if path.starts_with(GATEWAY_PATH) => RequiredAccess::REPORT_REQUESTS,
         _ => RequiredAccess::Root,
     }
@@ -172,12 +172,27 @@ impl Service {
         json(&login)
     }
 
+    /// Tells a page whether the records that it shows can change, and where else it could get them.
+    fn node(&self, names_others: bool) -> Response<Body> {
+        let handle = self.keyspace.handle();
+        let members = handle.published().members().clone();
+        let name = members.get(&handle.id()).map(|own| &own.name);
+
+        let others = members.values().filter(|member| names_others && member.id != handle.id());
+        let others = others.filter_map(|member| {
+            Some(serde_json::json!({ "name": member.name, "url": member.client_urls.first()? }))
+        });
+        let (others, has_leader) = (Vec::from_iter(others), handle.leader().is_some());
+        json(&serde_json::json!({ "name": name, "has_leader": has_leader, "others": others }))
+    }
+
     async fn handle(&self, request: Request, caller: Caller) -> Result<Response<Body>, Refusal> {
         let method = request.method().clone();
         let path = request.uri().path().to_owned();
         match (method.as_str(), path.as_str()) {
             _ if path.starts_with(GATEWAY_PATH) => return Ok(self.relay(request).await),
             (_, LOGIN_PATH) => return Ok(self.login(&caller.identity, None)),
+            ("GET", NODE_PATH) => return Ok(self.node(true)),
             ("GET", STATUS_PATH) => {
                 if query_param(&request, "quorum").is_some() {
                     self.catch_up().await?;
