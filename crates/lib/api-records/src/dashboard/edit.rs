@@ -15,12 +15,24 @@ use serde_json::{Map, Value, json};
 #[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Edit {
     /// Appends a panel.
-    Add { panel: Map<String, Value> },
-    Replace { at: String, panel: Map<String, Value> },
+    Add {
+        panel: Map<String, Value>,
+    },
+    Replace {
+        at: String,
+        panel: Map<String, Value>,
+    },
     /// Gives a panel the place of another in the reading order.
-    Move { at: String, to: String },
-    Remove { at: String },
-    Retitle { title: String },
+    Move {
+        at: String,
+        to: String,
+    },
+    Remove {
+        at: String,
+    },
+    Retitle {
+        title: String,
+    },
 }
 
 impl Edit {
@@ -162,7 +174,8 @@ mod tests {
     fn edit_keeps_other_positions_and_unknown_fields() {
         let mut gapped = panel("b", [18, 0, 6, 4]);
         gapped["links"] = json!(["kept"]);
-        let mut dashboard = Dashboard(json!({"uid": "u", "panels": [panel("a", [3, 0, 6, 4]), gapped]}));
+        let mut dashboard =
+            Dashboard(json!({"uid": "u", "panels": [panel("a", [3, 0, 6, 4]), gapped]}));
 
         let edit = json!({"kind": "replace", "at": "/panels/0", "panel": panel("A", [0, 0, 6, 4])});
         apply(&mut dashboard, edit).unwrap();

@@ -133,7 +133,8 @@ fn legacy_sections(rows: &[Value]) -> impl Iterator<Item = Section> {
             "collapsed": row["collapse"] == true,
         });
 
-        let mut section = Section { row: has_headings.then_some(heading), panels: panels.collect() };
+        let mut section =
+            Section { row: has_headings.then_some(heading), panels: panels.collect() };
         section.reflow(0);
         section
     })
@@ -146,7 +147,8 @@ pub(super) fn read(dashboard: &Value) -> Vec<Section> {
     for panel in in_reading_order(dashboard, "") {
         if panel.json["type"] == "row" {
             let panels = in_reading_order(&panel.json, &panel.pointer);
-            sections.push(std::mem::replace(&mut current, Section { row: Some(panel.json), panels }));
+            sections
+                .push(std::mem::replace(&mut current, Section { row: Some(panel.json), panels }));
         } else {
             current.panels.push(panel);
         }

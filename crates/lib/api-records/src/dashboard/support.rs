@@ -9,22 +9,57 @@ use std::fmt;
 
 /// The types of panels that are drawn.
 pub const PANEL_TYPES: &[&str] = &[
-    "barchart", "bargauge", "gauge", "heatmap", "logs", "stat", "state-timeline", "status-history",
-    "table", "text", "timeseries",
+    "barchart",
+    "bargauge",
+    "gauge",
+    "heatmap",
+    "logs",
+    "stat",
+    "state-timeline",
+    "status-history",
+    "table",
+    "text",
+    "timeseries",
 ];
 /// The types that are drawn as one of [`PANEL_TYPES`].
 const CONVERTED_TYPES: &[&str] =
     &["grafana-piechart-panel", "graph", "piechart", "singlestat", "table-old"];
 
 pub const TRANSFORMATIONS: &[&str] = &[
-    "calculateField", "filterByRefId", "filterByValue", "filterFieldsByName", "groupBy",
-    "groupingToMatrix", "joinByField", "labelsToFields", "limit", "merge", "organize", "reduce",
-    "renameByRegex", "seriesToColumns", "seriesToRows", "sortBy", "timeSeriesTable",
+    "calculateField",
+    "filterByRefId",
+    "filterByValue",
+    "filterFieldsByName",
+    "groupBy",
+    "groupingToMatrix",
+    "joinByField",
+    "labelsToFields",
+    "limit",
+    "merge",
+    "organize",
+    "reduce",
+    "renameByRegex",
+    "seriesToColumns",
+    "seriesToRows",
+    "sortBy",
+    "timeSeriesTable",
 ];
 
 pub const CALCULATIONS: &[&str] = &[
-    "count", "delta", "diff", "distinctCount", "first", "firstNotNull", "last", "lastNotNull", "max",
-    "mean", "median", "min", "range", "sum",
+    "count",
+    "delta",
+    "diff",
+    "distinctCount",
+    "first",
+    "firstNotNull",
+    "last",
+    "lastNotNull",
+    "max",
+    "mean",
+    "median",
+    "min",
+    "range",
+    "sum",
 ];
 
 /// The options of transformations that are obeyed only with some values.
@@ -132,7 +167,8 @@ impl Dashboard {
         let variables = items(&self.0["templating"], "list").iter().filter(is_named);
         let sources = variables.filter(|variable| variable["type"] == "datasource");
 
-        let mut plugins = inputs.map(|one| &one["pluginId"]).chain(sources.map(|one| &one["query"]));
+        let mut plugins =
+            inputs.map(|one| &one["pluginId"]).chain(sources.map(|one| &one["query"]));
         plugins.next().map_or("", text)
     }
 
@@ -174,7 +210,8 @@ impl Dashboard {
         let panels = layout::read(&self.0).into_iter().flat_map(|section| section.panels);
         let unsupported = panels.filter_map(|layout::Panel { json, .. }| {
             let obstacle = self.check_panel(&json).err()?;
-            let title = json["title"].as_str().unwrap_or_else(|| text(&json["libraryPanel"]["name"]));
+            let title =
+                json["title"].as_str().unwrap_or_else(|| text(&json["libraryPanel"]["name"]));
             Some(UnsupportedPanel { title: title.into(), obstacle })
         });
         unsupported.collect()

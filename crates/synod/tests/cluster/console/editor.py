@@ -58,7 +58,8 @@ def add_panel(page: Browser, title: str, query: str, **choices: str) -> None:
 def dashboard_is_built(page: Browser) -> None:
     buckets = [{"__name__": "wait_seconds_bucket", "le": bound} for bound in ("0.01", "0.1", "+Inf")]
     sample_series.write([*buckets, {"__name__": "shop_orders", "city": "Bonn"}])
-    synod("deploy", "till", "--", "sh", "-c", WRITER)
+    synod("deploy", "till", "--no-port", "--min-healthy-time=1s", "--command", "sh", "-c", WRITER)
+    synod("deploy", "web", "--application=shop", "--no-port", "--min-healthy-time=1s", "--command", "sleep", "600")
 
     page.open("#dashboards?range=900")
     page.click("#new-dashboard")
@@ -77,9 +78,11 @@ def dashboard_is_built(page: Browser) -> None:
     page.expect("[data-kind=state-timeline] .legend", "≥ 1")
     page.expect("[data-kind=logs] li", "<i>declined</i>")
     for kind in ("timeseries", "heatmap", "state-timeline"):
-        page.expect(f"[data-kind={kind}] .release", "release 1")
+        page.expect(f"[data-kind={kind}] .release", "release 1 of shop")
     page.check_layouts("editing")
 
+    page.fill("[data-param=releases]", "default")
+    page.expect(".release", "till")
     page.fill("[data-param=releases]", "-")
     wait_for("no marks", lambda: not page.texts(".release"))
 

@@ -38,7 +38,7 @@ def is_subject(panel: Json) -> bool:
     """Returns whether a panel has stacking, mirrored series or transformations."""
     stacks = any(node.get("stack") or node.get("mode") in ("normal", "percent") for node in walk(panel))
     is_special = panel.get("type") in GRAPHS and (stacks or "negative-Y" in json.dumps(panel))
-    return bool(panel.get("targets")) and (is_special or bool(steps_of(panel)))
+    return any(target.get("expr") for target in panel.get("targets") or []) and (is_special or bool(steps_of(panel)))
 
 
 def is_instant(target: Json) -> bool:
@@ -70,6 +70,9 @@ def probe_for(original: Json) -> tuple[Json, list[list[Series]]]:
     """Returns a copy of a panel with known queries and plainly formatted values, and each query's series."""
     panel = copy.deepcopy({key: value for key, value in original.items() if key not in ("repeat", "interval", "timeFrom")})
     targets = [target for target in panel["targets"] if not target.get("hide") and target.get("expr")]
+    for target in targets:
+        # The probes have no variables, so a label that one names gets its name.
+        target["legendFormat"] = re.sub(r"\$\{?(\w+)\}?(?=\s*\}\})", r"\1", target.get("legendFormat") or "")
     data = [invent(panel, number, target) for number, target in enumerate(targets)]
     for number, (target, series) in enumerate(zip(targets, data, strict=True)):
         legend = target.get("legendFormat") or "__auto"
@@ -201,6 +204,9 @@ def apply(step: str, options: Json, table: Table) -> Table:
         return group_by(table, options["fields"])
     if step == "sortBy":
         [order] = options["sort"]
+        if order["field"] == "Time":
+            # The rows are in the order of time already.
+            return table
         return Table(table.heads, sorted(table.rows, key=lambda row: row.get(order["field"], 0), reverse=order.get("desc", False)))
     if step == "groupingToMatrix":
         down, across, value = (options[key] for key in ("rowField", "columnField", "valueField"))
@@ -215,13 +221,25 @@ def apply(step: str, options: Json, table: Table) -> Table:
 def expected_table(panel: Json, data: list[list[Series]]) -> Table:
     if [(step["id"], step["options"].get("reducers")) for step in steps_of(panel)] == [("reduce", ["lastNotNull"])]:
         return Table(["Field", "Last *"], [{"Field": name, "Last *": value} for name, _, value in named_series(panel, data)])
-    tables = []
+    tables, steps = [], steps_of(panel)
+    if steps[0]["id"] == "seriesToRows":
+        samples = 1 if all(map(is_instant, panel["targets"])) else RANGE_S // STEP_S + 1
+        table = Table(["Time", "Metric", "Value"], samples * [{"Time": ..., "Metric": name, "Value": value} for name, _, value in named_series(panel, data)])
+        for step in steps[1:]:
+            table = apply(step["id"], step["options"], table)
+        return table
+
+    has_trends = steps[0]["id"] == "timeSeriesTable"
     for target, series in zip(panel["targets"], data, strict=True):
+        if has_trends:
+            trends = [{**labels, f"Trend #{target['refId']}": value} for labels, value in series]
+            tables.append(Table(list(trends[0]), trends))
+            continue
         value_head = {"table": f"Value #{target['refId']}" if len(data) > 1 else "Value"}[target["format"]]
         times = [AT_S] if is_instant(target) else range(AT_S - RANGE_S, AT_S + 1, STEP_S)
         rows = [{"Time": ..., **labels, value_head: value} for _ in times for labels, value in series]
         tables.append(Table(list(rows[0]), rows))
-    for step in steps_of(panel):
+    for step in steps[has_trends:]:
         if step["id"] in ("seriesToColumns", "joinByField"):
             tables = [join(tables, step["options"]["byField"])]
         elif step["id"] == "merge":

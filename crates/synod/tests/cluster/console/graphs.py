@@ -232,10 +232,10 @@ def import_in_browser(page: Browser, source: bytes | str, name: str = "") -> Non
     press(page, "Enter")
 
 
-def open_imported(page: Browser) -> None:
+def open_imported(page: Browser, shown: str = "42") -> None:
     page.expect("dialog .warn", "1 panel cannot be drawn")
     page.click("dialog.dashboard .buttons :last-child")
-    page.expect(".stat", "42")
+    page.expect(".panel", shown)
 
 
 def dashboards_are_imported(page: Browser) -> None:
@@ -314,7 +314,7 @@ def rights_are_the_readers() -> None:
         page.expect(".suggestions p", "READ on synod/api/series")
     with Browser(password=("editor", "editor")) as page:
         import_in_browser(page, json.dumps(BOARD))
-        open_imported(page)
+        open_imported(page, "You need a permission")
         page.click("#edit-dashboard")
         page.click("#remove-dashboard")
         page.click("dialog.dashboard .danger")
