@@ -14,6 +14,7 @@ const PERMISSIONS = [
   ["/synod/usage", "READ on synod/api/series, or a grant of the service's application"],
   ["/synod/job", "READ on the prefix synod/job/, or a grant of the job's application"],
   ["/synod/event/query", "READ on the prefix synod/job/, or a grant of the events' application"],
+  ["/synod/applications/machine", "READ on the prefix synod/job/"],
   ["/synod/applications", "READ on the prefix synod/job/, or a grant of an application"],
   ["/synod/services", "READ on the prefix synod/service/, or a grant of an application"],
   ["/synod/console", "a valid user"],

@@ -41,7 +41,7 @@ function tasks_section(machine, is_down, is_listed, heading) {
     whereabouts(one, is_down ? machine : ""),
   ]);
   const rest = value.omitted ? quiet(`Left out: ${plural(value.omitted, "more task")}.`) : "";
-  return make("section.machine-tasks", make("h2", heading), table(["Service or job", "Instance", "Lost at", "Now"], rows, "No task that you may see is recorded."), rest);
+  return make("section.machine-tasks", make("h2", heading), table(["Service or job", "Instance", "Lost at", "Now"], rows, "No task is recorded."), rest);
 }
 
 /** For a machine's page. @type {(machine: string, is_down: boolean) => HTMLElement} */

@@ -138,7 +138,7 @@ fn browser_draws_every_kind_of_panel_and_the_builtin_dashboards() {
 #[test]
 fn browser_builds_and_edits_a_dashboard() {
     require_browser();
-    scenario(&Cluster::with_settings(1, &["--jobs"]), "editor.py", &[]);
+    scenario(&Cluster::with_settings(1, &["--jobs", "--bcrypt-cost", "4"]), "editor.py", &[]);
 }
 
 #[test]

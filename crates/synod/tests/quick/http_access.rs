@@ -117,7 +117,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/job/logs?job=a", "jobs"),
     ("GET", "/synod/applications", "jobs"),
     ("GET", "/synod/applications/state?name=a", "jobs"),
-    ("GET", "/synod/applications/machine?name=a", "jobs"),
+    ("GET", "/synod/applications/machine", "jobs"),
     ("GET", "/synod/applications/diff", "jobs"),
     ("GET", "/synod/applications/progress", "jobs"),
     ("GET", "/synod/objects/urls", "jobs"),

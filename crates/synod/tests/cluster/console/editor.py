@@ -9,6 +9,7 @@ import sample_series
 from browser import Browser, synod, wait_for
 from graphs import focus, import_in_browser, press, type_into
 from panel_probe import constants, draw, show, store
+from two_teams import add_user
 
 NAME = "shop-board"
 MARKUP = "<b>订单</b>"
@@ -204,6 +205,23 @@ def import_names_what_is_not_drawn(page: Browser) -> None:
     assert named == page.texts(".unsupported li") and named[0].startswith(MARKUP), named
 
 
+def team_sees_only_its_own_logs_and_releases() -> None:
+    store("shared", {"panels": [{"type": "logs", "targets": [{"expr": "{}"}]}, {"type": "timeseries", "targets": [{"expr": "vector(1)"}]}]})
+    for user in ("root", "ann"):
+        add_user(user)
+    synod("role", "grant-application", "shop", "shop")
+    synod("role", "grant-permission", "shop", "read", "synod/dashboard/", "--prefix")
+    synod("user", "grant-role", "ann", "shop")
+    synod("auth", "enable")
+
+    with Browser(password=("ann", "ann")) as page:
+        assert [panel.state for panel in show(page, "shared")] == ["empty", "drawn"]
+        page.expect(".release", "release 1 of shop")
+        assert page.texts("[data-param=releases] option") == ["All", "shop", "None"]
+
+        assert page.run("fetch('/synod/applications/machine?name=n1').then((response) => response.status)") == 403
+
+
 with Browser() as browser:
     dashboard_is_built(browser)
     panels_are_moved_changed_and_removed(browser)
@@ -212,3 +230,4 @@ with Browser() as browser:
     typed_query_is_saved(browser)
     new_kinds_show_their_numbers(browser)
     import_names_what_is_not_drawn(browser)
+team_sees_only_its_own_logs_and_releases()
