@@ -14,6 +14,7 @@ const PERMISSIONS = [
   ["/synod/usage", "READ on synod/api/series, or a grant of the service's application"],
   ["/synod/job", "READ on the prefix synod/job/, or a grant of the job's application"],
   ["/synod/event/query", "READ on the prefix synod/job/, or a grant of the events' application"],
+  ["/synod/applications/machine", "READ on the prefix synod/job/"],
   ["/synod/applications", "READ on the prefix synod/job/, or a grant of an application"],
   ["/synod/services", "READ on the prefix synod/service/, or a grant of an application"],
   ["/synod/console", "a valid user"],
@@ -86,6 +87,32 @@ const dashboard_owner = () => /^#dashboards\/([\w.-]+)(%2F|\/)/i.exec(location.h
 export class Unconfirmed extends Error {}
 /** The refusal of a request that does not fit the state of the cluster. */
 export class Conflict extends Error {}
+/** The refusal of a change to something that has been changed since the user saw it. */
+export class Stale extends Error {}
+
+/** The failure of a request that got no response. Like the error of `fetch`, it leaves open whether the request has arrived. */
+class Unreachable extends TypeError {}
+
+/** When the node last answered, and when the first request since then was sent in vain. Both are Unix time in ms. */
+let [answered_ms, silent_ms] = [0, 0];
+
+/** Returns since when the node has not answered, or 0 if it does. */
+export const silent_since = () => silent_ms;
+
+/** @type {(path: string, how: RequestInit) => Promise<Response>} */
+async function request(path, how) {
+  const sent_ms = Date.now();
+  try {
+    const response = await fetch(path, how);
+    [answered_ms, silent_ms] = [Date.now(), 0];
+    return response;
+  } catch (error) {
+    // A slow query times out at a node that answers others, and a page cancels its own.
+    const is_cancelled = error instanceof DOMException && error.name === "AbortError";
+    if (!is_cancelled && answered_ms <= sent_ms) silent_ms ||= sent_ms;
+    throw error instanceof TypeError ? new Unreachable("The node does not answer.") : error;
+  }
+}
 
 /**
  * Returns the response body, or throws with the node's error message.
@@ -94,7 +121,7 @@ export class Conflict extends Error {}
  */
 export async function fetch_text(path, how = {}) {
   if (dashboard_owner() && path.startsWith("/api/v1/")) path += `${path.includes("?") ? "&" : "?"}for_application=${dashboard_owner()}`;
-  const response = await fetch(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
+  const response = await request(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;
   if (is_logged_in && is_signed_out(response) && is_signed_out(await fetch_login())) location.reload();
@@ -108,6 +135,7 @@ export async function fetch_text(path, how = {}) {
     // The body is plain text.
   }
   if (response.status === 428) throw new Unconfirmed(why);
+  if (response.status === 412) throw new Stale(why);
   throw new (response.status === 409 ? Conflict : Error)(`${why} (HTTP status ${response.status})`);
 }
 
@@ -126,7 +154,7 @@ const waiting = [];
 let queries_in_flight = 0;
 
 /**
- * Runs a PromQL query, and returns its data.
+ * Runs a PromQL query, and returns its data with the warnings.
  * @param {"query" | "query_range"} endpoint
  * @param {Record<string, string>} params
  */
@@ -134,7 +162,8 @@ export async function fetch_query(endpoint, params) {
   if (queries_in_flight < QUERIES_MAX) queries_in_flight++;
   else await new Promise((resolve) => waiting.push(() => resolve(null)));
   try {
-    return (await fetch_json(`/api/v1/${endpoint}?${new URLSearchParams(params)}`)).data;
+    const { data, warnings = [] } = await fetch_json(`/api/v1/${endpoint}?${new URLSearchParams({ ...params, coverage: "1" })}`);
+    return { ...data, warnings };
   } finally {
     const next = waiting.shift();
     if (next) next();

@@ -2,7 +2,7 @@
 // Charts of series and states over time.
 
 import { cached, fetch_query } from "./api.js";
-import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, size, styled } from "./base.js";
+import { abbreviate, duration, escape_bidi, format_time, link_to, make, make_with, quiet, size, styled } from "./base.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
@@ -16,16 +16,20 @@ import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, 
  * `limits`: horizontal lines.
  * @typedef {{base?: number, min?: number, max?: number, flat_max?: number, limits?: {from: number, color: string}[], marks?: Mark[],
  *   lines_max?: number}} PlotOptions
- * @typedef {{lines: Line[], from: number, to: number, step: number}} Series times are seconds since 1970
- * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string}} Span
+ * `buckets`: a line for each bucket of the native histograms, with its upper bound in the label `le`.
+ * `warnings`: what the answer may lack.
+ * @typedef {{lines: Line[], buckets?: Line[], warnings?: string[], from: number, to: number, step: number}} Series times are seconds since 1970
+ * @typedef {{from_ms: number, until_ms: number, kind: string, words: string, href?: string, color?: string}} Span
  */
 
 const SVG = "http://www.w3.org/2000/svg";
-const [WIDTH, HEIGHT] = [1000, 100];
+export const [WIDTH, HEIGHT] = [1000, 100];
 export const POINTS = 180;
 /** Number of hover regions in a graph, each with a tooltip. */
 const COLUMNS = 45;
 const GRAPHS_EVERY_MS = 10_000;
+/** A line may lack its last steps for this long, because samples take time to arrive. */
+const ENDED_AFTER_S = 10;
 /** Maximum lines in a graph. */
 export const LINES = 20;
 /** Marks that are closer than these shares of the width are drawn as one, or have only one label. */
@@ -69,7 +73,7 @@ export function svg(name, attributes, ...inside) {
  * @param {string} label
  * @param {Node[]} inside
  */
-const stretched_svg = (kind, label, inside) =>
+export const stretched_svg = (kind, label, inside) =>
   svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: kind === "lane" ? "group" : "img", "aria-label": label }, ...inside);
 
 /**
@@ -154,7 +158,7 @@ function unbroken(points, step) {
  * @param {(value: number) => string} unit
  * @param {(metric: Record<string, string>) => string} name_of
  */
-function tooltips({ lines, from, to }, unit, name_of) {
+export function tooltips({ lines, from, to }, unit, name_of) {
   const width = (to - from) / COLUMNS;
   /** @type {string[][]} */
   const texts = Array.from({ length: COLUMNS }, (_, i) => [format_time((from + (i + 1) * width) * 1000)]);
@@ -194,6 +198,10 @@ function draw_marks(marks, from, to) {
   return drawn;
 }
 
+/** Gives a chart its axes and its marks. @type {(axis: Node, chart: SVGElement, from: number, to: number, marks: Mark[]) => HTMLElement} */
+export const framed = (axis, chart, from, to, marks) =>
+  make("div.plot", axis, make("div.canvas", zoomable(chart, from * 1000, to * 1000), ...draw_marks(marks, from, to)), times(from * 1000, to * 1000));
+
 /**
  * Lines over time; where values are missing a line has a gap.
  * @param {Series} found
@@ -227,7 +235,7 @@ export function plot({ lines, from, to, step }, unit, name_of, { base = unit ===
   const chart = stretched_svg("", "Values over time; the last ones are below", [...backdrop, ...paths, ...tooltips({ lines: shown, from, to, step }, unit, name_of)]);
   Object.assign(chart.dataset, { least, most });
   const axis = make("div.values", ...ticks.map((value) => make("span", (is_share ? UNITS.part : unit)(value || 0))));
-  return make("div.plot", axis, make("div.canvas", zoomable(chart, from * 1000, to * 1000), ...draw_marks(marks, from, to)), times(from * 1000, to * 1000));
+  return framed(axis, chart, from, to, marks);
 }
 
 /**
@@ -255,6 +263,16 @@ export function bar_plot(bars, classes, from_ms, to_ms) {
   const grid = [0, HEIGHT / 2, HEIGHT].map((y) => svg("line", { x1: 0, x2: WIDTH, y1: y, y2: y, class: "grid" }));
   const axis = make("div.values", ...[most, most / 2, 0].map((value) => make("span", short(value))));
   return make("div.plot", axis, make("div.canvas", zoomable(stretched_svg("", "Counts over time", [...grid, ...shapes]), from_ms, to_ms)), times(from_ms, to_ms));
+}
+
+/**
+ * Formats a line's last value, or says when the line has ended, since that value would pass for the current one.
+ * @type {(points: [number, number][], period: {to: number, step: number}, format: (value: number) => string) => string}
+ */
+export function last_value(points, { to, step }, format) {
+  const [at, value] = points.at(-1) ?? [];
+  if (at === undefined || value === undefined) return "no data";
+  return to - at > Math.max(1.5 * step, ENDED_AFTER_S) ? `no data since ${format_time(1000 * at)}` : format(value);
 }
 
 /**
@@ -290,14 +308,37 @@ function to_lines(result) {
 }
 
 /**
+ * @param {{metric: Record<string, string>, histograms?: [number, {buckets?: [number, string, string, string][]}][]}[]} result
+ * @returns {Line[]}
+ */
+function to_buckets(result) {
+  return result.flatMap(({ metric, histograms = [] }) => {
+    /** @type {Map<string, [number, number][]>} */
+    const by_bound = new Map();
+    for (const [at, { buckets = [] }] of histograms) {
+      for (const [, , le, count] of buckets) if (!by_bound.get(le)?.push([at, Number(count)])) by_bound.set(le, [[at, Number(count)]]);
+    }
+    return [...by_bound].map(([le, points]) => ({ metric: { ...metric, le }, points }));
+  });
+}
+
+/** Says what an answer may lack. @param {{warnings: string[], coverage?: {range_ms: number, covered_ms: number}}} answer */
+const warnings_of = ({ warnings, coverage }) =>
+  coverage ? [`The data covers only ${duration(coverage.covered_ms)} of the query's range of ${duration(coverage.range_ms)}`, ...warnings] : warnings;
+
+/**
  * Runs an instant query. Each line has one point.
  * @param {string} query
  * @param {number | null} at Unix time in ms, or `null` for now
  */
-export async function instant(query, at) {
-  const { resultType, result } = await fetch_query("query", at === null ? { query } : { query, time: String(at / 1000) });
-  return to_lines(resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result);
+export async function instant_answer(query, at) {
+  const answer = await fetch_query("query", at === null ? { query } : { query, time: String(at / 1000) });
+  const { resultType, result } = answer;
+  return { lines: to_lines(resultType === "scalar" || resultType === "string" ? [{ metric: {}, value: result }] : result), warnings: warnings_of(answer) };
 }
+
+/** Like `instant_answer`, but returns only the lines. @type {(query: string, at: number | null) => Promise<Line[]>} */
+export const instant = async (query, at) => (await instant_answer(query, at)).lines;
 
 /**
  * Runs a range query for the route's time range. `$w` stands for a window that suits the step.
@@ -309,8 +350,8 @@ export async function series(promql, { at, range_s }, step = Math.max(1, Math.ro
   const to = Math.floor((at ?? Date.now()) / 1000);
   // The last step falls on the end of the range.
   const start = to - Math.floor(range_s / step) * step;
-  const { result } = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
-  return { lines: to_lines(result), from: to - range_s, to, step };
+  const answer = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
+  return { lines: to_lines(answer.result), buckets: to_buckets(answer.result), warnings: warnings_of(answer), from: to - range_s, to, step };
 }
 
 /**
@@ -336,7 +377,7 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
     if (!value?.lines.length) return make(why || value ? "section" : "section.loading", head, quiet(why ?? (value ? "No data." : "…")));
     value.lines.sort((a, b) => name_of(a.metric).localeCompare(name_of(b.metric)));
     value.lines.forEach((line, i) => (line.color = color_of(line.metric) ?? i));
-    const entries = value.lines.slice(0, LINES).map(({ metric, points, color = 0 }) => ({ color, name: name_of(metric), value: UNITS[unit](points.at(-1)?.[1] ?? 0) }));
+    const entries = value.lines.slice(0, LINES).map(({ metric, points, color = 0 }) => ({ color, name: name_of(metric), value: last_value(points, value, UNITS[unit]) }));
     return make("section", head, plot(value, UNITS[unit], name_of, { marks, flat_max: unit === "part" ? 0.02 : 2 }), legend(entries, value.lines.length));
   };
   return make("div.charts", ...wanted.map(one));
@@ -344,21 +385,23 @@ export function charts(route, wanted, name_of = (metric) => Object.values(metric
 
 /**
  * States over time, with one lane per item. Unknown periods stay empty.
- * @param {Route} route
+ * @param {Pick<Route, "at" | "range_s">} route
  * @param {[import("./base.js").Part, Span[]][]} all
+ * @param {Mark[]} marks
  */
-export function lanes({ at, range_s }, all) {
+export function lanes({ at, range_s }, all, marks = []) {
   const to_ms = at ?? Date.now();
   const from_ms = to_ms - range_s * 1000;
   const x = (/** @type {number} */ ms) => Math.round(Math.min(1, Math.max(0, (ms - from_ms) / (to_ms - from_ms))) * (WIDTH - 1));
-  const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href }) => {
+  const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href, color = "" }) => {
     const where = { x: x(begin), width: Math.max(0.5, x(until_ms) - x(begin)), height: HEIGHT, class: kind };
-    const made = svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`));
+    const made = styled(svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`)), { color });
     return href ? svg("a", { href, tabindex: -1, "aria-label": `${format_time(begin)} ${words}` }, made) : made;
   };
   const rows = all.flatMap(([name, spans]) => {
     const within = spans.filter((one) => one.until_ms >= from_ms && one.from_ms <= to_ms);
     return [make("span.name", name), zoomable(stretched_svg("lane", "States over time; the lists on this page have the same data", within.map(span)), from_ms, to_ms)];
   });
-  return make("div.plot", ...rows, times(from_ms, to_ms));
+  const notches = draw_marks(marks, from_ms / 1000, to_ms / 1000);
+  return make("div.plot.lanes", ...(notches.length ? [make("span"), make("div.canvas", ...notches)] : []), ...rows, times(from_ms, to_ms));
 }

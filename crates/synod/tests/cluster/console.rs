@@ -64,6 +64,31 @@ fn browser_shows_the_map_and_the_slow_instance_and_changes_the_service() {
 }
 
 #[test]
+fn browser_tells_a_failing_service_from_a_slow_one() {
+    require_browser();
+    application_scenario("health.py", &[], &[]);
+}
+
+#[test]
+fn browser_is_truthful_without_a_machine_a_quorum_or_its_node() {
+    require_browser();
+    let cluster = Cluster::with_settings(3, &["--jobs"]);
+    let pids = [0, 1, 2].map(|i| cluster.nodes[i].child.as_ref().unwrap().id().to_string());
+    scenario(&cluster, "outage.py", &pids.each_ref().map(String::as_str));
+}
+
+#[test]
+fn browser_and_command_say_what_the_data_covers() {
+    require_browser();
+    scenario(&Cluster::start(1), "coverage.py", &[]);
+}
+
+#[test]
+fn group_robots_get_signed_messages_within_their_limits() {
+    scenario(&Cluster::with_settings(1, &["--jobs"]), "robots.py", &[]);
+}
+
+#[test]
 fn verdict_reaches_alerts_and_rollbacks_and_a_recurrence_shows_its_note() {
     let rules = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(rules.path(), RULES).expect("the rules are written");
@@ -108,6 +133,12 @@ fn browser_adds_and_ends_silences_and_lists_receivers() {
 fn browser_draws_every_kind_of_panel_and_the_builtin_dashboards() {
     require_browser();
     println!("{}", scenario(&Cluster::start(1), "dashboards.py", &[]));
+}
+
+#[test]
+fn browser_builds_and_edits_a_dashboard() {
+    require_browser();
+    scenario(&Cluster::with_settings(1, &["--jobs", "--bcrypt-cost", "4"]), "editor.py", &[]);
 }
 
 #[test]
@@ -206,6 +237,22 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
     };
     // `bob:bob` and `ann:ann`.
     assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [403, 200]);
+    for (action, value) in [
+        ("save-dashboard", r#"{"panels": []}"#),
+        ("edit-dashboard", r#"{"kind": "remove", "at": "/panels/0"}"#),
+        ("remove-dashboard", ""),
+    ] {
+        let send = |credentials: &str, query: &str| {
+            let headers = format!("synod-action: 1\r\nAuthorization: Basic {credentials}\r\n");
+            let path = format!("/synod/action/{action}?name=all-panels{query}");
+            let body = serde_json::json!({ "value": value }).to_string();
+            http_with(&at, "POST", &path, &headers, &body).0
+        };
+        // Without the right, without a revision, and with a stale one.
+        let statuses =
+            [("Ym9iOmJvYg==", "&seen=1"), ("YW5uOmFubg==", ""), ("YW5uOmFubg==", "&seen=1")];
+        assert_eq!(statuses.map(|(user, query)| send(user, query)), [403, 400, 412], "{action}");
+    }
     let listed = run_as("bob", &["list", "--output", "json"]).expect("bob may list");
     let first = parse(listed.lines().next().unwrap());
     assert!(first["name"] == "all-panels" && first["panels"] == 11, "{listed}");
