@@ -9,7 +9,6 @@ pub const OTHER: &str = "(other)";
 pub const COUNT_RETENTION_MS: u64 = 600_000;
 pub const ERRORS_MAX: usize = 30;
 /// Maximum request IDs that are reported with a group of errors.
-const REQUEST_IDS_MAX: usize = 16;
 
 /// The errors with one ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -21,12 +20,6 @@ pub struct ErrorCount {
 
 #[derive(Default, Debug)]
 pub struct ErrorCounts(BTreeMap<String, ErrorCount>);
-
-/// Returns the words with the form of a balancer's request ID, of nginx's, or of a UUID.
-fn find_request_ids(text: &str) -> impl Iterator<Item = String> {
-    let words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
-    words.filter(|word| matches!(word.len(), 16 | 32 | 36)).map(String::from)
-}
 
 impl ErrorCounts {
     pub fn add(&mut self, service: &str, error: LoggedError, weight: u64, now_ms: u64) {
@@ -40,17 +33,8 @@ impl ErrorCounts {
             !location.is_empty() && (text.trim_end().contains('\n') || text.contains("\\n"));
 
         let group = self.0.entry(id.clone()).or_default();
-        let earlier = std::mem::take(&mut group.latest.request_ids);
-        let request_ids = find_request_ids(&text).chain(earlier).take(REQUEST_IDS_MAX).collect();
-        group.latest = ErrorExample {
-            service: service.into(),
-            id,
-            message,
-            location,
-            has_trace,
-            outer_id,
-            request_ids,
-        };
+        group.latest =
+            ErrorExample { service: service.into(), id, message, location, has_trace, outer_id };
         group.count += weight;
         group.last_ms = now_ms;
     }

@@ -30,7 +30,6 @@ fn signal(name: &'static str, kind: Kind) -> Signal {
     Signal {
         name,
         query: String::new(),
-        owner_label: "service",
         instance_label,
         kind,
         evidence: synod_diagnose::EvidenceKind::Measurement,
@@ -69,7 +68,7 @@ pub fn run(args: &RankerArgs) -> CliResult {
         let report = tracker.observe(round as u64 * ROUND_MS, values, calls.clone());
         if is_measured {
             slowest = slowest.max(started.elapsed().as_secs_f64());
-            origin = report.verdicts.into_iter().next().map(|verdict| verdict.origin);
+            origin = report.suspects.into_iter().next().map(|suspect| suspect.service);
         }
     }
     if origin != Some(name(services)) {

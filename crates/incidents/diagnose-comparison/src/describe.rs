@@ -11,6 +11,8 @@ use synod_events::sample::State;
 /// The starts of the names of the JVM's threads that collect garbage.
 const COLLECTOR_THREADS: [&str; 5] = ["GC ", "G ", "VM Thread", "ZWorker", "Shenandoah"];
 const DNS_PORT: &str = ":53";
+const RATE_LIMIT: &str =
+    "if these requests are unwanted, give the route a `rate_limit`, which applies to each client";
 
 fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
@@ -23,12 +25,10 @@ fn noun(field: Field) -> &'static str {
         Field::Agent => "a user agent",
         Field::Caller => "a caller",
         Field::Instance => "an instance",
-        Field::Status => "a status",
         Field::Attribute => "an attribute",
         Field::Peer | Field::Target => "a peer",
         Field::Statement => "a statement",
         Field::Operation => "an operation",
-        Field::Error => "an error",
         Field::Exception => "an exception",
         Field::Function => "a function",
         Field::State | Field::Thread => "a thread",
@@ -82,6 +82,9 @@ impl<'a> Subject<'a> {
             owners.all(|owner| self.application(owner) == self.application(self.service))
         };
         match next.filter(is_own) {
+            Some(next) if fact.remedy.is_empty() => {
+                fact.with_remedy(next.remedy.clone()).followed_by(next)
+            }
             Some(next) => fact.followed_by(next),
             None => fact,
         }
@@ -171,7 +174,12 @@ impl<'a> Subject<'a> {
         };
         let rest = format!("{change}, and takes {} of its time", percent(share));
         let fact = self.quote(EvidenceKind::Behaviour, field, row.value, &rest);
-        Some(if field == Field::Caller { fact.naming(row.value) } else { fact })
+        Some(match field {
+            Field::Caller => fact.naming(row.value),
+            // A page's visitors may all be welcome.
+            Field::Client | Field::Agent => fact.with_remedy(RATE_LIMIT),
+            _ => fact,
+        })
     }
 
     /// Describes the calls through which the harm of `peer` reaches this service.
@@ -265,7 +273,7 @@ impl<'a> Subject<'a> {
             return None;
         }
 
-        let share = largest.map(|largest| percent(largest.share.max(0.01)));
+        let share = largest.map(|largest| percent((largest.share * 100.0).ceil() / 100.0));
         let part = share.map_or("it".into(), |share| format!("more than {share} of it"));
         let rest = if is_called { ", so it is lost in the network or in another wait" } else { "" };
         let words = format!(

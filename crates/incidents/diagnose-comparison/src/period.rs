@@ -72,10 +72,8 @@ fn add_request(tally: &mut Tally, event: &Event) {
     let fields = Fields::of(event);
     let page = format!("{} {}", fields.text("method"), fields.text(ENDPOINT_FIELD));
     let amount = fields.exchange(event.weight);
-    let class = format!("{}xx", fields.number("status") as u16 / 100);
 
     let values = values([
-        (Field::Status, if amount.failures > 0.0 { &class } else { "" }),
         (Field::Page, page.trim()),
         (Field::Client, fields.text("client")),
         (Field::Agent, fields.text("agent")),
@@ -99,16 +97,6 @@ fn add_call(tally: &mut Tally, event: &Event) {
         statement,
     ]);
     tally.add(callee, Role::Served, served, amount);
-}
-
-fn add_error(tally: &mut Tally, event: &Event) {
-    let values = values([(Field::Error, Fields::of(event).text("error"))]);
-    tally.add(
-        event.label(label::SERVICE),
-        Role::Error,
-        values,
-        Amount::new(event.weight, 0.0, true),
-    );
 }
 
 /// Adds the samples, already per second: each instance reports periods of its own length.
@@ -195,13 +183,12 @@ impl Period {
             match kind {
                 Kind::Request => events.iter().for_each(|event| add_request(&mut tally, event)),
                 Kind::Call => events.iter().for_each(|event| add_call(&mut tally, event)),
-                Kind::Error => events.iter().for_each(|event| add_error(&mut tally, event)),
                 Kind::Span => crate::spans::add(&mut tally, events, &mut period),
                 Kind::Sample => {
                     add_samples(&mut tally, events);
                     seconds = 1.0;
                 }
-                Kind::Log | Kind::Gap => {}
+                Kind::Log | Kind::Error | Kind::Gap => {}
             }
 
             for ((service, role, values), amount) in tally.0 {

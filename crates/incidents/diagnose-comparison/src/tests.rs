@@ -1,6 +1,6 @@
 //! Plays a minute of calm work and a minute of harm, and reads the explanation.
 
-use crate::{Comparison, Explanation, LeadingError, Measure, Period, Rate, Reading, Sink, Usage};
+use crate::{Comparison, Explanation, Measure, Period, Rate, Reading, Sink, Usage};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,20 +171,6 @@ fn one_instance_stands_out_only_if_the_others_work() {
     assert_eq!(lines(&[0, 1]), [""]);
 }
 
-#[test]
-fn error_of_the_present_failures_leads() {
-    let incident = Incident::new(|is_harmed, second| {
-        let id = if second < 10 { "repaired" } else { "present" };
-        let mut events = vec![request(5, pick(is_harmed, 200, 500), 0)];
-        events.push((Kind::Error, "web", json!({"error": "routine"})));
-        events.extend(is_harmed.then(|| (Kind::Error, "web", json!({"error": id}))));
-        events
-    });
-
-    let expected = LeadingError { service: "web".into(), id: "present".into(), share: 1.0 };
-    assert_eq!(incident.explain(Measure::Failures).errors, [expected]);
-}
-
 /// Returns the spans of a request of one of four customers, with these fields for its call.
 fn traced(second: u64, mut call: Value) -> Second {
     let server = json!({
@@ -289,18 +275,4 @@ fn queue_for_a_pool_leads_to_what_its_holders_wait_for() {
 
     assert_eq!(sink(2_000), Some(Sink::Peer("db".into())));
     assert!(matches!(sink(1), Some(Sink::Wait { function, .. }) if function == "borrow"));
-}
-
-#[test]
-fn failures_that_calm_times_had_too_are_no_harm() {
-    let is_only_slow = |calm_status, status| {
-        let incident = Incident::new(|is_harmed, second| {
-            let status = if second % 4 == 0 { pick(is_harmed, calm_status, status) } else { 200 };
-            vec![request(pick(is_harmed, 5, 600), status, 0)]
-        });
-        incident.comparison().is_only_slow("web")
-    };
-
-    assert!(is_only_slow(500, 500));
-    assert!(!is_only_slow(404, 500) && !is_only_slow(200, 500));
 }

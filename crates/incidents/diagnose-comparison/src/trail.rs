@@ -2,10 +2,10 @@
 
 use crate::describe::Subject;
 use crate::period::Period;
-use crate::table::{Row, Table};
+use crate::table::Table;
 use crate::time::{Largest, Sink, Usage};
 use crate::work::{Field, Measure, Role};
-use crate::{PIECES_MIN, RISE_FACTOR, SHARE_MIN};
+use crate::{RISE_FACTOR, SHARE_MIN};
 use std::collections::BTreeMap;
 use synod_diagnose::Evidence;
 
@@ -19,20 +19,11 @@ pub struct Comparison<'a> {
     pub usage: BTreeMap<String, Usage>,
 }
 
-/// The logged error that accounts for most of a service's failures.
-#[derive(Clone, PartialEq, Debug)]
-pub struct LeadingError {
-    pub service: String,
-    pub id: String,
-    pub share: f64,
-}
-
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Explanation {
     /// The service or `HOST:PORT` at which the harm begins, unless the comparison cannot tell.
     pub origin: Option<String>,
     pub facts: Vec<Evidence>,
-    pub errors: Vec<LeadingError>,
 }
 
 /// A service on the way of the harm.
@@ -93,16 +84,6 @@ impl<'a> Comparison<'a> {
         trail
     }
 
-    fn leading_error(&self, Stop { service, measure, .. }: &Stop) -> Option<LeadingError> {
-        let harm = self.table(service, Role::Served).total().harm(*measure);
-        let error = self.table(service, Role::Error).leader(Field::Error, *measure, harm, 1.0)?;
-        Some(LeadingError {
-            service: service.clone(),
-            id: error.row.value.into(),
-            share: error.share,
-        })
-    }
-
     fn subject<'s>(&'s self, stop: &'s Stop) -> Subject<'s> {
         Subject {
             comparison: self,
@@ -110,19 +91,6 @@ impl<'a> Comparison<'a> {
             measure: stop.measure,
             share: stop.share,
         }
-    }
-
-    /// Returns whether requests have become slower, while calm times had most of their failures too.
-    pub fn is_only_slow(&self, service: &str) -> bool {
-        let served = self.table(service, Role::Served);
-        let traffic = served.total().traffic();
-        let classes = served.rows(Field::Status);
-
-        let is_usual = |row: &Row<'_>| {
-            row.usual.pieces >= PIECES_MIN
-                && row.extra(Measure::Failures, traffic) < SHARE_MIN * row.now.failures
-        };
-        !classes.is_empty() && classes.iter().all(is_usual) && self.extra_seconds(service) > 0.0
     }
 
     /// Explains the extra seconds or failures of a service.
@@ -141,8 +109,11 @@ impl<'a> Comparison<'a> {
         let cause = largest.as_ref().and_then(|largest| subject.cause(largest));
 
         // Load enters at the top, and may be invisible further down.
-        let load = || trail.iter().rev().find_map(|stop| self.subject(stop).surge());
-        let mut facts = Vec::from_iter(cause.clone().map(|cause| subject.join(cause, load())));
+        let load = trail.iter().rev().find_map(|stop| self.subject(stop).surge());
+        let mut facts = Vec::from_iter(match cause.clone() {
+            Some(cause) => Some(subject.join(cause, load)),
+            None => load.filter(|_| is_slow).map(|load| load.pointing_to(&end.service)),
+        });
 
         let steps =
             trail.windows(2).map(|pair| self.subject(&pair[0]).call(&self.subject(&pair[1])));
@@ -158,11 +129,7 @@ impl<'a> Comparison<'a> {
             facts.extend(subject.unexplained(largest.as_ref(), trail.len() > 1));
         }
 
-        let failing = trail.iter().filter(|stop| stop.measure == Measure::Failures);
-        Explanation {
-            origin: (cause.is_some() || trail.len() > 1).then(|| end.service.clone()),
-            facts,
-            errors: failing.filter_map(|stop| self.leading_error(stop)).collect(),
-        }
+        let origin = (cause.is_some() || trail.len() > 1).then(|| end.service.clone());
+        Explanation { origin, facts }
     }
 }

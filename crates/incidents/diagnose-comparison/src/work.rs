@@ -16,8 +16,6 @@ pub(crate) enum Role {
     Step,
     /// The sampled time of a thread.
     Thread,
-    /// A logged error.
-    Error,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -27,8 +25,6 @@ pub(crate) enum Field {
     Agent,
     Caller,
     Instance,
-    /// The class of a failed request's status, such as `5xx`.
-    Status,
     /// A span's attribute, as `NAME=VALUE`.
     Attribute,
     /// A service, or `HOST:PORT`.
@@ -36,8 +32,6 @@ pub(crate) enum Field {
     Statement,
     /// A span's name.
     Operation,
-    /// The ID of a logged error's group.
-    Error,
     /// A span's exception, without its data.
     Exception,
     /// The name of a thread's [`State`](synod_events::sample::State).
@@ -131,7 +125,7 @@ impl Sum for Amount {
 }
 
 /// Divides, and returns 0 instead of a result that is not finite.
-pub(crate) fn ratio(part: f64, whole: f64) -> f64 {
+pub fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }
 

@@ -45,12 +45,8 @@ pub struct Candidate<'a> {
     pub score: f64,
     /// The strongest deviation of each family, strongest first.
     pub evidence: Vec<Deviation>,
-    /// The log statements that have become more frequent, strongest first.
-    pub new_statements: Vec<Deviation>,
     /// The strongest deviation that affects the service's clients.
     pub impact: Option<Deviation>,
-    /// The deviations of its parts, strongest first.
-    pub parts: Vec<Deviation>,
 }
 
 /// The result of [`rank`].
@@ -90,34 +86,19 @@ fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, P
             owner,
             score: 0.0,
             evidence: vec![],
-            new_statements: vec![],
             impact: None,
-            parts: vec![],
         });
     }
     let mut found = deviations(series);
     found.sort_by(|a, b| b.points.total_cmp(&a.points));
     let mut points = Points::default();
     let mut families = BTreeSet::new();
-    let harms = found.iter().filter(|one| one.affects_clients).map(|one| &series[one.series]);
-    let harmed: BTreeSet<&str> =
-        harms.filter(|one| !one.thresholds.is_by_part).map(|one| one.owner).collect();
     for deviation in found {
-        let Series { owner, family, kind, thresholds, .. } = series[deviation.series];
+        let Series { owner, family, kind, .. } = series[deviation.series];
         let Some(candidate) = candidates.get_mut(owner) else { continue };
-        if thresholds.is_by_part {
-            candidate.parts.push(deviation);
-            // Only some services are measured by part, and that must not count against them.
-            if harmed.contains(owner) {
-                continue;
-            }
-        }
         points.0.entry((owner, kind)).or_insert(deviation.points);
         if families.insert((owner, family)) {
             candidate.evidence.push(deviation);
-        }
-        if kind == Kind::Log && deviation.now > deviation.baseline.unwrap_or(0.0) {
-            candidate.new_statements.push(deviation);
         }
         if deviation.affects_clients {
             candidate.impact.get_or_insert(deviation);

@@ -6,20 +6,19 @@
 use crate::signal::{Kind, Thresholds};
 use std::collections::{BTreeMap, BTreeSet};
 
+const MEDIAN: f64 = 0.5;
 /// Minimum number of past samples needed for a baseline.
 const BASELINE_SAMPLES_MIN: usize = 3;
 /// The spread assumed for a constant series.
 const SPREAD_MIN: f64 = 0.05;
-/// The spread assumed between the instances of a service.
-const SIBLING_SPREAD: f64 = 0.25;
+/// The spread assumed for a series that was absent.
+const ABSENT_SPREAD: f64 = 0.25;
 /// Minimum number of series with the same name needed to pool their spread.
 const POOL_MIN: usize = 5;
 /// The weight of traffic, and of a fall in a resource. Both are more often effects than causes.
 const WEAK_WEIGHT: f64 = 0.5;
 /// The points above which a symptom counts as client impact.
 const IMPACT_POINTS: f64 = 1.0;
-/// A part of a service has few requests, so its symptom counts only if it has grown by this factor.
-const PART_FACTOR: f64 = 3.0;
 
 /// The samples of one measurement. A sample that is not finite is a gap.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +44,7 @@ pub struct Series<'a> {
     pub now: &'a [f64],
 }
 
-/// A series that deviates from its baseline or its siblings.
+/// A series that deviates from its baseline.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Deviation {
     /// The index of the series.
@@ -56,8 +55,6 @@ pub struct Deviation {
     pub now: f64,
     /// The usual value, if the series has enough history.
     pub baseline: Option<f64>,
-    /// The typical current value among the service's instances, if it has several.
-    pub siblings: Option<f64>,
     /// Whether the deviation affects the service's clients.
     pub affects_clients: bool,
 }
@@ -100,8 +97,8 @@ impl Summary {
         let past = sort_finite(series.past);
         let before = sort_finite(series.before);
         let latest = sort_finite(series.now);
-        let current = quantile(&latest, 0.5)?;
-        let baseline = quantile(&past, 0.5).filter(|_| past.len() >= BASELINE_SAMPLES_MIN);
+        let current = quantile(&latest, MEDIAN)?;
+        let baseline = quantile(&past, MEDIAN).filter(|_| past.len() >= BASELINE_SAMPLES_MIN);
         let offset = match series.kind {
             Kind::Latency => 0.001,
             Kind::Errors => 0.01,
@@ -119,7 +116,7 @@ impl Summary {
         let q = if series.kind == Kind::Log { 0.9 } else { 0.95 };
         Some(Summary {
             now: current,
-            before: quantile(&before, 0.5),
+            before: quantile(&before, MEDIAN),
             baseline,
             offset,
             distance: quantile(&sort_finite(&distances), q).unwrap_or(0.0),
@@ -143,11 +140,11 @@ impl Summary {
     }
 }
 
-/// Returns the lower median of each group that has at least `min` values.
-fn medians<K: Ord>(values: impl Iterator<Item = (K, f64)>, min: usize) -> BTreeMap<K, f64> {
+/// Returns the lower median of each group that has enough values to be pooled.
+fn medians<K: Ord>(values: impl Iterator<Item = (K, f64)>) -> BTreeMap<K, f64> {
     let mut groups: BTreeMap<K, Vec<f64>> = BTreeMap::new();
     values.for_each(|(key, value)| groups.entry(key).or_default().push(value));
-    let large_groups = groups.into_iter().filter(|(_, members)| members.len() >= min);
+    let large_groups = groups.into_iter().filter(|(_, members)| members.len() >= POOL_MIN);
     large_groups
         .map(|(key, members)| (key, sort_finite(&members)[(members.len() - 1) / 2]))
         .collect()
@@ -162,39 +159,30 @@ pub(crate) fn deviations(all_series: &[Series<'_>]) -> Vec<Deviation> {
     let summaries: Vec<(usize, &Series<'_>, Summary)> = summaries.collect();
     // A short history may be calm by chance, so a series' spread is at least the median of all
     // series with the same name.
-    let wholes = || summaries.iter().filter(|(_, source, _)| !source.thresholds.is_by_part);
     let with_past =
-        wholes().filter(|(_, source, s)| s.baseline.is_some() && source.kind != Kind::Log);
-    let pooled = medians(with_past.map(|(_, source, s)| (source.name, s.distance)), POOL_MIN);
-    let instances = wholes()
-        .filter(|(_, source, _)| source.instance.is_some() && !source.kind.is_heterogeneous());
+        summaries.iter().filter(|(_, source, s)| s.baseline.is_some() && source.kind != Kind::Log);
+    let pooled = medians(with_past.map(|(_, source, s)| (source.name, s.distance)));
     let with_baseline = summaries.iter().filter(|(_, _, s)| s.baseline.is_some());
     let with_baseline: BTreeSet<(&str, bool)> =
         with_baseline.map(|(_, source, _)| (source.owner, source.kind == Kind::Detail)).collect();
-    let typical = medians(instances.map(|(_, source, s)| ((source.owner, source.name), s.now)), 2);
     let score = |(index, series, summary): &(usize, &Series<'_>, Summary)| {
         let Summary { now, baseline: usual, .. } = *summary;
-        let is_part = series.thresholds.is_by_part;
-        let siblings = typical.get(&(series.owner, series.name)).copied();
-        let siblings = series.instance.and(siblings).filter(|_| !is_part);
         let exceeds_ceiling = now >= series.thresholds.ceiling;
-        let (moved, spread) = match (usual, siblings) {
+        let (moved, spread) = match usual {
             _ if exceeds_ceiling => (summary.log_ratio_to(0.0), SPREAD_MIN),
-            (Some(usual), _) => {
+            Some(usual) => {
                 let distance = summary.distance.max(*pooled.get(series.name).unwrap_or(&0.0));
                 (summary.recent_change(usual), SPREAD_MIN + distance / 2.0)
             }
-            (None, Some(siblings)) => (summary.log_ratio_to(siblings).max(0.0), SIBLING_SPREAD),
             // If the service has history but this log statement or metric does not, treat it as
             // previously absent.
-            (None, None)
-                if series.kind.is_heterogeneous()
-                    && series.instance.is_some()
-                    && with_baseline.contains(&(series.owner, series.kind == Kind::Detail)) =>
+            None if series.kind.is_heterogeneous()
+                && series.instance.is_some()
+                && with_baseline.contains(&(series.owner, series.kind == Kind::Detail)) =>
             {
-                (summary.log_ratio_to(0.0), SIBLING_SPREAD)
+                (summary.log_ratio_to(0.0), ABSENT_SPREAD)
             }
-            (None, None) => return None,
+            None => return None,
         };
         let weight = match series.kind {
             Kind::Latency | Kind::Errors | Kind::Demand if moved < 0.0 => return None,
@@ -204,17 +192,12 @@ pub(crate) fn deviations(all_series: &[Series<'_>]) -> Vec<Deviation> {
         };
         // Unlike clamping at zero, `hypot` preserves the order of weak deviations.
         let points = (moved / spread).hypot(1.0).log2() * weight * summary.coverage;
-        let harms = series.kind.is_symptom()
-            && (series.instance.is_none() || is_part && now >= PART_FACTOR * usual.unwrap_or(now))
-            && points > IMPACT_POINTS
-            && (exceeds_ceiling
-                || now - usual.unwrap_or(0.0) >= series.thresholds.impact_threshold);
-        (points > 0.0 && (harms || !is_part)).then_some(Deviation {
+        let harms = series.kind.is_symptom() && series.instance.is_none() && points > IMPACT_POINTS;
+        (points > 0.0).then_some(Deviation {
             series: *index,
             points,
             now,
             baseline: usual,
-            siblings,
             affects_clients: harms,
         })
     };

@@ -40,26 +40,16 @@ impl Kind {
 pub struct Thresholds {
     /// Differences much smaller than this are noise, even if the usual value is zero.
     pub resolution: f64,
-    /// The smallest rise of a symptom that affects clients.
-    pub impact_threshold: f64,
     /// The value at or above which a symptom affects clients, regardless of its history.
     pub ceiling: f64,
     /// Whether a series appears only once it has risen above zero, so that its past was zero.
     pub is_zero_if_absent: bool,
-    /// Whether each "instance" is a part of the service with clients of its own, such as a page. Parts
-    /// are not compared with each other, and count only if they affect clients.
-    pub is_by_part: bool,
 }
 
 impl Thresholds {
     /// No absolute bounds: values are compared only with their history.
-    pub const NONE: Thresholds = Thresholds {
-        resolution: 0.0,
-        impact_threshold: 0.0,
-        ceiling: f64::INFINITY,
-        is_zero_if_absent: false,
-        is_by_part: false,
-    };
+    pub const NONE: Thresholds =
+        Thresholds { resolution: 0.0, ceiling: f64::INFINITY, is_zero_if_absent: false };
 }
 
 /// How values are printed.
@@ -102,10 +92,8 @@ pub struct Signal {
     /// The name in verdicts, such as "CPU use". Signals with the same name are redundant and count
     /// once.
     pub name: &'static str,
-    /// The query that yields the current values; empty if the caller derives them.
+    /// The query that yields the current values by `service`; empty if the caller derives them.
     pub query: String,
-    /// The label that names the service.
-    pub owner_label: &'static str,
     /// The label that names the instance, or `None` if the values describe whole services.
     pub instance_label: Option<&'static str>,
     /// The kind of measurement.
@@ -127,13 +115,9 @@ impl Signal {
         predicate: &str,
     ) -> Evidence {
         let name = self.name;
-        let kind = if self.evidence.is_harm() { EvidenceKind::Symptom } else { self.evidence };
-        let begin = |words: String| Evidence::new(kind, owner, words);
+        let begin = |words: String| Evidence::new(self.evidence, owner, words);
 
         match (self.kind, instance) {
-            (_, Some(part)) if self.thresholds.is_by_part => {
-                begin(format!("{name} of ")).with_quote(part, format!(" at {owner} {predicate}"))
-            }
             (Kind::Demand, Some(peer)) => {
                 begin(format!("{name} {peer} of {owner} {predicate}")).naming(peer)
             }

@@ -1,54 +1,37 @@
-//! The diagnosis of services: reads their signals from the monitor, has `synod-diagnose-ranker`
-//! rank them, and reports their usage.
+//! The diagnosis of services. Each round reads the monitor's series, finds harm, and explains it.
 //!
-//! Each source of evidence has a file, and returns `synod_diagnose::Evidence`. `placement.rs` chooses the
-//! origin, and `capacity.rs` recognises a hang or an overload. `calm.rs` defines what counts as usual.
+//! **Invariants**
+//! - A source of harm or evidence returns what it has found, and never sees a verdict.
+//! - A verdict is made once, in `verdict.rs`.
 //!
 //! **Must not know**: the node's settings, how a task runs.
 //!
 //! **Where to look**
-//! - `ranking.rs`: feeds the ranker with the signals of services (`service_signals.rs`), and with
-//!   those that programs export (`program_signals.rs`).
-//! - `bursts.rs`, `sparse.rs`, `quiet.rs`, `activity.rs`, `backlogs.rs`, `targets.rs`: add harm that
-//!   no ranking shows. `noise.rs` leaves out what scanners cause.
-//! - `conclusion.rs`: completes a verdict with its origin (`placement.rs`), its errors
-//!   (`errors.rs`) and its cause (`causes.rs`). `overlap.rs` separates a second fault from a release.
-//! - `inspection.rs`: gathers the evidence that no log has (`docs/reference/evidence.md`), about
-//!   clients and pages (`demand.rs`), processes and commands (`interior.rs`), and files and limits
-//!   (`conditions.rs`). `wire.rs` adds look-ups, connections and locks, and `databases.rs` what
-//!   databases know.
-//! - `periods.rs`, `comparison.rs`: give events and series to `synod-diagnose-comparison`.
+//! - `ranking.rs`: the loop. `round.rs`: the steps of one round, in their order.
+//! - `service_signals.rs`, `program_signals.rs`, `activity.rs`, `digests.rs`, `periods.rs`, `jobs.rs`:
+//!   what is observed.
+//! - `detect/`: finds harm. `case.rs` groups it, and `recovery.rs` measures its end.
+//! - `evidence/`: the facts about a case (`docs/reference/evidence.md`). `origin.rs` chooses where it begins.
+//! - `anomalies.rs`: what is unusual without harm.
 //! - `trace.rs`: writes the inputs of the rounds to a file, which the tests of `recorded.rs` replay.
 //! - `usage.rs`: finds slow instances.
 //! - `release_verdicts.rs`: the leader's loop that judges releases
 //!   (`docs/internals/release-verdicts.md`).
 
 mod activity;
-mod backlogs;
-mod bursts;
-mod calm;
-mod capacity;
-mod causes;
-mod comparison;
-mod conclusion;
-mod conditions;
-mod databases;
-mod demand;
-mod error_codes;
-mod errors;
-mod inquiries;
-mod inspection;
-mod interior;
-mod lost_pages;
-mod manual_changes;
-mod noise;
-mod overlap;
+mod anomalies;
+mod case;
+mod detect;
+mod digests;
+mod evidence;
+mod jobs;
+mod messages;
+mod origin;
 pub mod peers;
 mod periods;
-mod placement;
 mod program_signals;
-mod quiet;
 pub mod ranking;
+mod reader;
 mod recent;
 #[cfg(test)]
 mod recorded;
@@ -56,20 +39,31 @@ mod recovery;
 mod refusals;
 mod release_traffic;
 pub mod release_verdicts;
-mod resumption;
+mod round;
 mod service_signals;
-mod sparse;
 pub mod statement_series;
 mod statements;
-mod targets;
-mod ties;
+#[cfg(test)]
+mod tests;
+mod timelines;
 mod trace;
 pub mod usage;
-mod wire;
+mod verdict;
 pub mod wire_series;
 
-pub use causes::{JobFacts, job_facts};
+pub use jobs::{JobFacts, job_facts};
 pub use service_signals::LOGGED_ERRORS;
 pub use statements::{StatementUsage, Statements};
 pub use synod_api_records::zones::{ZONES_PATH, ZoneLoss, ZoneReport};
 pub use usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
+
+/// The window of the present rates. It holds several reports of each node.
+const WINDOW: &str = "20s";
+/// A file, a lock or a command can harm this long after the fact, such as when a cache expires, ms.
+const NEAR_MS: u64 = 180_000;
+/// The same for harm that takes time to build up, such as a leak, ms.
+const GRADUAL_MS: u64 = 900_000;
+/// Maximum services or series that one source examines in a round.
+const EXAMINED_MAX: usize = 100;
+/// Maximum facts of one sort about one service.
+const SHOWN_MAX: usize = 3;

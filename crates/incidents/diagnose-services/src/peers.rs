@@ -1,8 +1,9 @@
 //! The calls that the tasks' sockets reveal. They make every dependency a suspect: a database that a
 //! plain process calls, or a host outside the cluster.
 
-use crate::ranking::Reader;
-use crate::service_signals::SERVICE;
+use crate::WINDOW;
+use crate::reader::Reader;
+use crate::service_signals::{SERVICE, signal};
 use std::collections::{BTreeMap, BTreeSet};
 pub use synod_api_records::usage::PeerUsage;
 use synod_diagnose::EvidenceKind;
@@ -60,13 +61,11 @@ impl Addresses {
 }
 
 /// Returns the connections of all services.
-pub(crate) fn read(
-    reader: &mut Reader<'_>,
-    addresses: impl FnOnce() -> Addresses,
-) -> Vec<PeerUsage> {
+pub(crate) fn read(reader: &Reader<'_>, addresses: impl FnOnce() -> Addresses) -> Vec<PeerUsage> {
     let addresses = std::cell::LazyCell::new(addresses);
     let mut sums = BTreeMap::new();
-    let [open, waiting] = [CONNECTIONS, WAITING].map(|name| format!("avg_over_time({name}[20s])"));
+    let [open, waiting] =
+        [CONNECTIONS, WAITING].map(|name| format!("avg_over_time({name}[{WINDOW}])"));
     // The samples of sockets miss short connections.
     let dialed = format!(r#"0 * {}{{peer=~".+:.+"}}"#, crate::wire_series::CONNECTS[0]);
     for (column, values) in [(0, open), (1, waiting), (0, dialed)] {
@@ -90,26 +89,13 @@ pub(crate) fn read(
 }
 
 /// Returns the signals whose values [`observations`] supplies. By Little's law, the waiting connections
-/// grow with the peer's latency. They start no incident, because a long poll waits too.
+/// grow with the peer's latency.
 pub(crate) fn signals() -> [Signal; 2] {
-    let signal = |name, kind, evidence, instance_label, resolution| Signal {
-        name,
-        query: String::new(),
-        owner_label: SERVICE,
-        instance_label,
-        kind,
-        evidence,
-        unit: Unit::Number(""),
-        thresholds: Thresholds {
-            resolution,
-            impact_threshold: f64::INFINITY,
-            is_zero_if_absent: kind == Kind::Latency,
-            ..Thresholds::NONE
-        },
-    };
+    let waiting = signal(WAITING_SIGNAL, Kind::Latency, String::new(), Unit::Number(""), 0.5);
+    let thresholds = Thresholds { is_zero_if_absent: true, ..waiting.thresholds };
     [
-        signal(WAITING_SIGNAL, Kind::Latency, EvidenceKind::Waiting, None, 0.5),
-        signal(OPEN_SIGNAL, Kind::Detail, EvidenceKind::Measurement, Some("thing"), 5.0),
+        Signal { evidence: EvidenceKind::Waiting, thresholds, ..waiting },
+        signal(OPEN_SIGNAL, Kind::Detail, String::new(), Unit::Number(""), 5.0),
     ]
 }
 

@@ -5,21 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use synod_diagnose::{ONSET_ERROR_MS, ServiceVerdict};
-use synod_diagnose_comparison::{Period, Reading};
+use synod_diagnose_comparison::{HISTORY_MS, LEAD_MS, Period, Reading};
 use synod_event_service::Events;
 use synod_events::{Kind, Page, Request, Selector, label, nanos};
 use synod_kv_coordination::Principal;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-const KINDS: [Kind; 5] = [Kind::Request, Kind::Call, Kind::Span, Kind::Sample, Kind::Error];
+const KINDS: [Kind; 4] = [Kind::Request, Kind::Call, Kind::Span, Kind::Sample];
 /// The newest events of each kind that are read of a period.
 const EVENTS_MAX: usize = 2_000;
-/// The longest present, which a quiet service needs, and the longest calm time, ms.
+/// The longest present, which a quiet service needs, ms.
 const PRESENT_MS_MAX: u64 = 300_000;
-const CALM_MS_MAX: u64 = 3_600_000;
-/// Harm is noticed this long after it began, at most, ms.
-const DETECTION_MS: u64 = 90_000;
 /// Calls and spans arrive in batches, ms.
 const ARRIVAL_MS: u64 = 6_000;
 /// A reading that takes longer joins a later round.
@@ -89,9 +86,9 @@ impl Scope {
         let calm = match calm {
             Some(calm) => calm,
             None => {
-                let end_ms = self.since_ms.saturating_sub(DETECTION_MS);
+                let end_ms = self.since_ms.saturating_sub(LEAD_MS);
                 let (readings, _) =
-                    self.read(&events, end_ms.saturating_sub(CALM_MS_MAX)..end_ms).await?;
+                    self.read(&events, end_ms.saturating_sub(HISTORY_MS)..end_ms).await?;
                 let calm = synod_task::spawn_blocking(move || Period::calm(&readings, end_ms));
                 calm.await.map_err(|e| e.to_string())?
             }

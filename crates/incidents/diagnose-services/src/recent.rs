@@ -1,16 +1,14 @@
 //! Reads each metric once in a round.
 //!
-//! The signals' queries select the same few metrics about a hundred times. Each selection from the store
+//! The signals' queries select the same few metrics dozens of times. Each selection from the store
 //! would decode the same chunks, and sort the same labels.
 
+use crate::NEAR_MS;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use synod_promql::{Matcher, NAME, Series, SeriesSource};
 
-/// It covers the signals' longest usual window.
-const WINDOW_MS: i64 = 120_000;
-
-/// A source that keeps the last two minutes of the metrics that it was asked for.
+/// A source that keeps the last three minutes of the metrics that it was asked for.
 pub(crate) struct RecentSeries<'a> {
     source: &'a dyn SeriesSource,
     now_ms: i64,
@@ -24,7 +22,7 @@ impl<'a> RecentSeries<'a> {
     }
 
     fn select_recent(&self, matchers: &[Matcher], from: i64, to: i64) -> Option<Vec<Series>> {
-        let oldest = self.now_ms - WINDOW_MS;
+        let oldest = self.now_ms - NEAR_MS as i64;
         if from < oldest || to > self.now_ms {
             return None;
         }
@@ -60,7 +58,6 @@ impl SeriesSource for RecentSeries<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ranking::select;
     use std::cell::Cell;
     use synod_promql::{Labels, Sample};
 
@@ -84,8 +81,10 @@ mod tests {
         let store = Store::default();
         let recent = RecentSeries::new(&store, 200_000);
         let lengths = |operator, range| {
-            let found =
-                select(&recent, &[(NAME, "=", "calls"), ("service", operator, "web")], range);
+            let (from, to) = range;
+            let matchers =
+                [Matcher::new(NAME, "=", "calls"), Matcher::new("service", operator, "web")];
+            let found = recent.select(&matchers.map(Result::unwrap), from, to);
             Vec::from_iter(found.unwrap().iter().map(|series| series.samples.len()))
         };
 
@@ -94,7 +93,7 @@ mod tests {
         assert!(lengths("=", (190_001, 199_999)).is_empty());
         assert_eq!(store.0.get(), 1);
 
-        lengths("=", (79_999, 200_000));
+        lengths("=", (19_999, 200_000));
         assert_eq!(store.0.get(), 2);
     }
 }

@@ -4,6 +4,7 @@
 //! find. Each `.json` in `recorded/` has a `verdict` of `synod explain --output json`, and what a reader needs:
 //! the end of the `title`, and a part of the `cause` and of the `action`.
 
+use crate::round::State;
 use crate::trace::{LabelPairs, Round};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -73,16 +74,16 @@ fn files(extension: &str) -> Vec<PathBuf> {
 /// Returns the incidents of each round by its time. With `--nocapture`, it prints them.
 fn replay(rounds: &[Round]) -> BTreeMap<u64, Vec<Incident>> {
     let mut samples = Samples::default();
-    let mut state: Option<crate::ranking::State> = None;
+    let mut state: Option<State> = None;
     let mut incidents = BTreeMap::new();
 
     for round in rounds {
         round.series.iter().for_each(|(pairs, new)| samples.add(pairs, new));
 
         let now_ms = round.inputs.now_ms;
-        let start = || crate::ranking::replay(&samples, now_ms, Some(round)).unwrap();
+        let start = || State::new(&samples, round, &round.inputs);
         let state = state.get_or_insert_with(start);
-        let found = state.judge(&samples, round, &round.inputs, || round.jobs.clone());
+        let found = state.judge(&samples, round, &round.inputs);
 
         let mut own = analyze_with(Vec::new(), &[], &found).incidents;
         own.retain(|incident| incident.cause == Cause::ClientsSuffer);

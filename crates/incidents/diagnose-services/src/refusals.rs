@@ -3,11 +3,14 @@
 //! **Invariant**: a password, an allow list or a maintenance opens no incident, because refusing is
 //! its purpose. Nor does a rate limit in front of a password, which guessing would trigger.
 
-use crate::ranking::Reader;
+use crate::EXAMINED_MAX;
+use crate::reader::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use std::collections::BTreeMap;
 use synod_api_records::routes::{ROUTES, RouteOptions, RouteTarget};
-use synod_diagnose::{Evidence, EvidenceKind, MonitorFindings, ServiceVerdict};
+use synod_diagnose::{Evidence, EvidenceKind, ServiceVerdict};
+use synod_diagnose_comparison::PIECES_MIN;
+use synod_diagnose_ranker::HOLD_MS_MAX;
 use synod_formats::format_age;
 use synod_jobs::ReadRange;
 use synod_jobs::model::history::{History, Kind};
@@ -15,13 +18,8 @@ use synod_metrics::requests::REFUSED;
 use synod_promql::quoted;
 
 const WINDOW: &str = "30s";
-/// The fewest refusals in the window that are mentioned, and the most settings.
-const REFUSALS_MIN: u32 = 5;
-const SETTINGS_MAX: u32 = 50;
 /// A limit is harmful if it refuses this many requests for each that succeeds.
 const HARMFUL_RATIO: f64 = 4.0;
-/// A limit that has stood for this long is what its owner wants, ms.
-const SETTLED_MS: u64 = 86_400_000;
 
 /// The recent refusals of one setting.
 #[derive(Clone, Default)]
@@ -62,11 +60,12 @@ impl Refusal {
         Evidence::new(kind, service, words)
     }
 
+    /// A limit that has stood for a day is what its owner wants.
     fn is_harmful(&self) -> bool {
         self.setting == "rate_limit"
             && self.options.basic_auth.is_empty()
             && self.count >= HARMFUL_RATIO * self.successes
-            && self.change.as_ref().is_some_and(|(_, age_ms)| *age_ms < SETTLED_MS)
+            && self.change.as_ref().is_some_and(|(_, age_ms)| *age_ms < HOLD_MS_MAX)
     }
 
     fn verdict(&self, subject: &str, since_ms: u64) -> ServiceVerdict {
@@ -85,7 +84,7 @@ impl Refusal {
             since_ms,
             headline: format!("Requests to {service} are refused by {subject}"),
             facts: vec![harm, cause],
-            fingerprint: [(subject.to_owned(), 100)].into(),
+            fingerprint: [(subject.to_owned(), 1)].into(),
             is_refusal: true,
             ..ServiceVerdict::default()
         }
@@ -112,11 +111,10 @@ impl Refusal {
     }
 }
 
-fn measure(reader: &mut Reader<'_>) -> Vec<Refusal> {
+fn measure(reader: &Reader<'_>) -> Vec<Refusal> {
     let sums = format!("sum by ({SERVICE}, route, setting) (increase({REFUSED}[{WINDOW}]))");
     let mut refusals = Vec::new();
-    for (labels, count) in reader.query(&format!("topk({SETTINGS_MAX}, {sums} >= {REFUSALS_MIN})"))
-    {
+    for (labels, count) in reader.query(&format!("topk({EXAMINED_MAX}, {sums} > {PIECES_MIN})")) {
         let service = labels.get(SERVICE);
         let served =
             format!(r#"{REQUESTS}{{{SERVICE}={}, code_class=~"2xx|3xx"}}"#, quoted(service));
@@ -139,33 +137,36 @@ fn measure(reader: &mut Reader<'_>) -> Vec<Refusal> {
 pub(crate) struct Refusals(BTreeMap<String, u64>);
 
 impl Refusals {
-    /// Adds a verdict or a notice for each setting that refuses requests.
-    pub fn report(
+    /// Returns a verdict or an anomaly for each setting that refuses requests. A service that is in
+    /// one of the `others` gets no second verdict.
+    pub fn find(
         &mut self,
-        found: &mut MonitorFindings,
-        mut reader: Reader<'_>,
+        reader: &Reader<'_>,
         read: ReadRange<'_>,
-    ) {
+        others: &[ServiceVerdict],
+    ) -> (Vec<ServiceVerdict>, Vec<Evidence>) {
         let known = std::mem::take(&mut self.0);
-        for mut refusal in measure(&mut reader) {
-            if let Err(e) = refusal.look_up(read, reader.at_ms) {
-                reader.problem = Some(format!("cannot read the route {}: {e}", refusal.route));
-            }
+        let mut verdicts = Vec::<ServiceVerdict>::new();
+        let mut anomalies = Vec::new();
+
+        for mut refusal in measure(reader) {
+            let result = refusal.look_up(read, reader.now_ms);
+            reader.or_report(result, &format!("the route {}", refusal.route));
             let Some(subject) = refusal.subject() else { continue };
 
             let service = &refusal.service;
-            let has_verdict = found.verdicts.iter().any(|verdict| verdict.involves(service));
+            let has_verdict =
+                others.iter().chain(&verdicts).any(|verdict| verdict.involves(service));
             if has_verdict || !refusal.is_harmful() {
-                found.anomalies.push(refusal.describe(EvidenceKind::Context, &subject));
+                anomalies.push(refusal.describe(EvidenceKind::Context, &subject));
                 continue;
             }
 
-            let since_ms = known.get(service).copied().unwrap_or(reader.at_ms);
+            let since_ms = known.get(service).copied().unwrap_or(reader.now_ms);
             self.0.insert(service.clone(), since_ms);
-            found.verdicts.push(refusal.verdict(&subject, since_ms));
+            verdicts.push(refusal.verdict(&subject, since_ms));
         }
-
-        found.problem = found.problem.take().or(reader.problem);
+        (verdicts, anomalies)
     }
 }
 
@@ -188,7 +189,7 @@ mod tests {
             Refusal { options, ..limit.clone() },
             Refusal { successes: 11.0, ..limit.clone() },
             Refusal { setting: "allow".into(), ..limit.clone() },
-            Refusal { change: Some(("ann".into(), SETTLED_MS)), ..limit.clone() },
+            Refusal { change: Some(("ann".into(), HOLD_MS_MAX)), ..limit.clone() },
         ] {
             assert!(!harmless.is_harmful());
         }

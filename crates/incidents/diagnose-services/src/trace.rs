@@ -1,8 +1,8 @@
 //! Writes the inputs of each round to a file, so that a test can replay an incident (`recorded.rs`).
 
-use crate::causes::Jobs;
+use crate::jobs::Jobs;
 use crate::peers::Addresses;
-use crate::ranking::{Calls, Inputs, Registry};
+use crate::round::{Calls, Inputs, Registry};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
+use synod_diagnose::Evidence;
 use synod_monitor::Monitor;
 use synod_promql::{Matcher, Series, SeriesSource};
 
@@ -20,7 +21,7 @@ const FILE_BYTES_MAX: usize = 256 << 20;
 pub(crate) type LabelPairs = Vec<(String, String)>;
 
 /// One line of a trace.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Round {
     pub inputs: Inputs,
     pub declared_calls: Calls,
@@ -38,6 +39,14 @@ impl Registry for Round {
 
     fn addresses(&self) -> Addresses {
         self.addresses.clone()
+    }
+
+    fn jobs(&self) -> Jobs {
+        self.jobs.clone()
+    }
+
+    fn changed_settings(&self, _: &str, _: u64) -> Vec<Evidence> {
+        Vec::new()
     }
 }
 
@@ -69,7 +78,7 @@ impl Trace {
         Some(Trace { monitor: monitor.clone(), state: Mutex::new(state) })
     }
 
-    pub fn write(&self, inputs: Inputs, registry: &dyn Registry, jobs: Jobs) -> io::Result<()> {
+    pub fn write(&self, inputs: Inputs, registry: &dyn Registry) -> io::Result<()> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.bytes >= FILE_BYTES_MAX {
             return Ok(());
@@ -79,7 +88,7 @@ impl Trace {
             inputs,
             declared_calls: registry.declared_calls(),
             addresses: registry.addresses(),
-            jobs,
+            jobs: registry.jobs(),
             series: std::mem::take(&mut state.unwritten).into_iter().collect(),
         };
         let line = serde_json::to_string(&round)? + "\n";

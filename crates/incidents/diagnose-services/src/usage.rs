@@ -2,7 +2,7 @@
 //! calls. The console, `synod top SERVICE` and `synod explain service` show it.
 
 use crate::peers::{self, Addresses};
-use crate::ranking::Reader;
+use crate::reader::Reader;
 use crate::statements;
 use http::StatusCode;
 use serde_json::json;
@@ -83,7 +83,7 @@ fn mark_slow(rows: &mut [InstanceUsage]) {
     }
 }
 
-fn calls(reader: &mut Reader<'_>, service: &str) -> Vec<CallUsage> {
+fn calls(reader: &Reader<'_>, service: &str) -> Vec<CallUsage> {
     let rate = |matchers: String| {
         let rate = format!("rate(synod_service_requests_total{{{matchers}}}[{WINDOW_SECS}s])");
         format!("sum by (caller, service, code_class) ({rate}) > 0")
@@ -113,7 +113,7 @@ fn report(
     service: String,
     at_ms: u64,
 ) -> ServiceUsage {
-    let mut reader = Reader::new(source, at_ms);
+    let reader = Reader::new(source, at_ms);
     let quoted = synod_promql::quoted(&service);
     let mut rows = BTreeMap::<String, InstanceUsage>::new();
     for (set, query) in queries(&quoted) {
@@ -126,16 +126,13 @@ fn report(
     let usages = rows.into_iter().map(|(instance, row)| InstanceUsage { instance, ..row });
     let mut instances: Vec<InstanceUsage> = usages.collect();
     mark_slow(&mut instances);
-    let calls = calls(&mut reader, &quoted);
-    let mut connections = peers::read(&mut reader, || Addresses::read(handle));
+    let calls = calls(&reader, &quoted);
+    let mut connections = peers::read(&reader, || Addresses::read(handle));
     connections.retain(|row| row.caller == service || row.peer == service);
-    let mut warnings: Vec<String> = reader.problem.into_iter().collect();
     // A container calls only the services of its own application.
-    let statements = match viewer.audience.reads_output(&service) {
-        true => statements::report(source, &service, at_ms as i64),
-        false => Ok(None),
-    };
-    let statements = statements.map_err(|e| warnings.push(e)).unwrap_or_default();
+    let may_read = viewer.audience.reads_output(&service);
+    let statements = may_read.then(|| statements::report(&reader, &service)).flatten();
+    let warnings = Vec::from_iter(reader.take_problem());
     ServiceUsage {
         service,
         window_seconds: WINDOW_SECS,

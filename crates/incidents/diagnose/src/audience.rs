@@ -343,7 +343,6 @@ impl Audience {
             since_ms: verdict.since_ms,
             lost_machine: verdict.lost_machine.clone(),
             affected: verdict.affected.iter().filter(is_own).cloned().collect(),
-            also_harmed: verdict.also_harmed.iter().filter(is_own).cloned().collect(),
             candidates: verdict.candidates.iter().filter(is_own).cloned().collect(),
             related: verdict.related.iter().filter(is_own).cloned().collect(),
             errors: self.limit_errors(&verdict.errors),

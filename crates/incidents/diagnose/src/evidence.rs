@@ -66,8 +66,6 @@ pub enum EvidenceKind {
     MemoryKills,
     OtherHarm,
 
-    /// A second candidate for the origin, which is the subject.
-    Rival,
     BlindSpot,
     /// A remark that explains nothing, or a kind of a later release.
     #[default]
@@ -91,7 +89,7 @@ impl EvidenceKind {
             Measurement | Memory | Demand | LogRate => 0.5,
             ErrorRate | Waiting | Traffic | Symptom | Page | Context => 0.25,
             Failures | Refusals | Slowness | MemoryKills | OtherHarm => 0.0,
-            Rival | BlindSpot | Note => 0.0,
+            BlindSpot | Note => 0.0,
         }
     }
 

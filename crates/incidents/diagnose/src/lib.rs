@@ -97,7 +97,7 @@ pub use sites::{
 };
 pub use suffering::{MonitorFindings, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline, service_state};
-pub use traffic::{Facet, TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
+pub use traffic::{TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
 pub use unbacked::{BackupGap, BackupPolicy, UnbackedData};
 pub use verdict::{RUNNERS_UP_MAX, Sentences, ServiceVerdict, Signature, TOP_FACTS};
 pub use volumes::{DamagedStandby, FullVolume, VolumeDisk, WaitingVolume};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub const OPEN_INCIDENTS: &str = "synod/keyring/incident/open/";
 
 /// The respect in which a service was harmed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Aspect {
     /// The shares of 5xx and of 4xx responses.

@@ -86,10 +86,7 @@ impl MonitorFindings {
     /// Returns the verdicts without their evidence, which not every reader of a node's signals may see.
     pub fn outlines(&self) -> Vec<ServiceVerdict> {
         let outline = |verdict: &ServiceVerdict| {
-            let kept = verdict
-                .facts
-                .iter()
-                .filter(|fact| fact.kind.is_harm() || fact.kind == EvidenceKind::Rival);
+            let kept = verdict.facts.iter().filter(|fact| fact.kind.is_harm());
             ServiceVerdict {
                 origin: verdict.origin.clone(),
                 is_probable: verdict.is_probable,
@@ -97,7 +94,6 @@ impl MonitorFindings {
                 headline: verdict.headline.clone(),
                 facts: kept.cloned().map(Evidence::without_quote).collect(),
                 affected: verdict.affected.clone(),
-                also_harmed: verdict.also_harmed.clone(),
                 lost_machine: verdict.lost_machine.clone(),
                 since_ms: verdict.since_ms,
                 ..ServiceVerdict::default()
@@ -243,7 +239,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         context: IncidentContext {
             errors: verdict.errors.clone(),
             lost_machine: verdict.lost_machine.clone(),
-            harmed: verdict.affected.iter().chain(&verdict.also_harmed).cloned().collect(),
+            harmed: verdict.affected.iter().cloned().collect(),
             subject: verdict.affected.first().cloned().unwrap_or_default(),
             top_facts: verdict.top_facts(),
             has_cause: verdict.cause().is_some(),

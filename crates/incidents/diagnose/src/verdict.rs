@@ -9,8 +9,6 @@ use crate::recurrence::{self, Fingerprint, KnownIncident};
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeSet;
 
-/// Maximum facts that one source adds to a verdict.
-const ADDED_MAX: usize = 8;
 /// Maximum harms that a verdict describes.
 const HARMS_MAX: usize = 6;
 /// Maximum other candidates in a verdict.
@@ -35,9 +33,6 @@ pub struct ServiceVerdict {
     /// Whether the balancer refuses the requests, so that the service's logs say nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refusal: bool,
-    /// Whether it is being prepared for [`crate::MonitorFindings::inquiries`].
-    #[serde(skip)]
-    pub is_inquiry: bool,
     /// Whether this is a team's part of a verdict whose origin is in another application.
     #[serde(skip)]
     pub has_foreign_origin: bool,
@@ -47,9 +42,6 @@ pub struct ServiceVerdict {
     /// The services whose clients are affected. The headline is about the first.
     #[serde(rename = "suffering")]
     pub affected: Vec<String>,
-    /// The other services that are harmed, which the texts leave out for brevity.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub also_harmed: BTreeSet<String>,
     /// The candidates for the origin and the affected services, in rank order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub candidates: Vec<String>,
@@ -142,30 +134,11 @@ impl Signature {
 impl ServiceVerdict {
     /// Returns whether a service is the origin or is affected.
     pub fn involves(&self, service: &str) -> bool {
-        self.origin == service || self.affected.iter().any(|name| name == service)
+        self.origin == service || self.harms(service)
     }
 
     pub fn harms(&self, service: &str) -> bool {
-        self.affected.iter().chain(&self.also_harmed).any(|name| name == service)
-    }
-
-    pub fn has_fact(&self, kind: EvidenceKind) -> bool {
-        self.facts.iter().any(|fact| fact.kind == kind)
-    }
-
-    pub fn add_candidate(&mut self, service: &str) {
-        if self.candidates.iter().all(|name| name != service) {
-            self.candidates.push(service.into());
-        }
-    }
-
-    /// Adds the strongest facts of one source, except for those that it has already.
-    pub fn add(&mut self, facts: impl IntoIterator<Item = Evidence>) {
-        let mut facts = Vec::from_iter(facts);
-        facts.retain(|fact| !self.facts.contains(fact));
-
-        Evidence::rank(&mut facts, Some(&self.origin), self.since_ms);
-        self.facts.extend(facts.into_iter().take(ADDED_MAX));
+        self.affected.iter().any(|name| name == service)
     }
 
     /// Returns whether it has sentences, but none of the facts from which they are written.
@@ -277,13 +250,10 @@ impl ServiceVerdict {
             return format!("{headline}. The problem may begin at the machine {lost_machine}");
         }
 
-        let is_rival =
-            |fact: &&Evidence| fact.kind == EvidenceKind::Rival && fact.subject != *origin;
-        let ending = match (self.facts.iter().find(is_rival), cause) {
+        let ending = match cause {
             _ if self.has_foreign_origin => ", or in another application".to_owned(),
-            (Some(rival), _) => format!(" or at {}", rival.subject),
-            (None, Some(cause)) => format!(", with {}", cause.label),
-            (None, None) => String::new(),
+            Some(cause) => format!(", with {}", cause.label),
+            None => String::new(),
         };
         let verb = if self.is_probable { "probably begins" } else { "may begin" };
         format!("{headline}. The problem {verb} at {origin}{ending}")

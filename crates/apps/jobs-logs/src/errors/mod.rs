@@ -153,10 +153,6 @@ pub struct ErrorExample {
     /// under it, so the group inherits its past.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outer_id: Option<String>,
-    /// The words of its latest occurrences that look like request IDs. They may be secrets instead, so
-    /// only one that a balancer knows as a request's ID is ever shown.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub request_ids: Vec<String>,
 }
 
 fn is_type_name(word: &str) -> bool {

@@ -7,7 +7,6 @@ const LATENCY: usize = 1;
 const CPU: usize = 2;
 const DEMAND: usize = 3;
 const DETAIL: usize = 4;
-const PAGE: usize = 5;
 
 /// A signal, an owner with an optional `/instance`, and a value.
 type Value = (usize, &'static str, f64);
@@ -20,29 +19,22 @@ struct Application {
 
 impl Application {
     fn new(calls: &[(&str, &str)]) -> Application {
-        let signal = |name, kind: Kind, unit, harm, ceiling| Signal {
+        let signal = |name, kind: Kind, unit, ceiling| Signal {
             name,
             query: String::new(),
-            owner_label: "service",
             instance_label: None,
             kind,
-            evidence: match kind {
-                Kind::Errors => EvidenceKind::Failures,
-                Kind::Latency => EvidenceKind::Slowness,
-                _ => EvidenceKind::Measurement,
-            },
+            evidence: EvidenceKind::Measurement,
             unit,
-            thresholds: Thresholds { impact_threshold: harm, ceiling, ..Thresholds::NONE },
+            thresholds: Thresholds { ceiling, ..Thresholds::NONE },
         };
-        let mut signals = vec![
-            signal("the error rate", Kind::Errors, Unit::Share, 0.01, 0.05),
-            signal("the latency", Kind::Latency, Unit::Seconds, 0.05, f64::INFINITY),
-            signal("the CPU use", Kind::Other, Unit::Number(" cores"), 0.0, f64::INFINITY),
-            signal("the calls per request to", Kind::Demand, Unit::Number(""), 0.0, f64::INFINITY),
-            signal("the gauge", Kind::Detail, Unit::Number(""), 0.0, f64::INFINITY),
-            signal("the latency", Kind::Latency, Unit::Seconds, 0.1, f64::INFINITY),
+        let signals = vec![
+            signal("the error rate", Kind::Errors, Unit::Share, 0.05),
+            signal("the latency", Kind::Latency, Unit::Seconds, f64::INFINITY),
+            signal("the CPU use", Kind::Other, Unit::Number(" cores"), f64::INFINITY),
+            signal("the calls per request to", Kind::Demand, Unit::Number(""), f64::INFINITY),
+            signal("the gauge", Kind::Detail, Unit::Number(""), f64::INFINITY),
         ];
-        signals[PAGE].thresholds.is_by_part = true;
         let calls = calls.iter().map(|(from, to)| ((*from).into(), (*to).into())).collect();
         Application { tracker: Tracker::new(signals), calls, now_ms: 0 }
     }
@@ -64,64 +56,41 @@ impl Application {
     }
 }
 
-fn origins(report: &Report) -> Vec<&str> {
-    report.verdicts.iter().map(|verdict| &verdict.origin[..]).collect()
+fn first(report: &Report) -> &str {
+    &report.suspects[0].service
+}
+
+fn lines(report: &Report) -> Vec<String> {
+    report.suspects[0].facts.iter().map(Evidence::to_string).collect()
 }
 
 #[test]
-fn service_that_fails_from_the_start_is_an_incident_for_good() {
-    let mut app = Application::new(&[]);
-    let report = app.run(2, &[(ERRORS, "web", 0.26)]);
-    let verdict = &report.verdicts[0];
-    assert_eq!(
-        verdict.sentences().summary,
-        "Requests to web fail. The problem probably begins at web"
-    );
-    assert_eq!(verdict.sentences().impact, "the error rate of web is 26 %");
-    assert!(verdict.sentences().blind_spots.contains(&"how web behaves when healthy".into()));
-    let later_result = app.run(1_000, &[(ERRORS, "web", 0.26)]);
-    assert_eq!(later_result.verdicts[0].since_ms, verdict.since_ms);
-    assert_eq!(app.run(2, &[(ERRORS, "web", 0.0)]), Report::default());
+fn failures_never_become_usual() {
+    let mut app = Application::new(&[("web", "db")]);
+    let report = app.run(200, &[(ERRORS, "web", 0.26), (ERRORS, "db", 0.26)]);
+    assert_eq!(lines(&report), ["the error rate of db is 26 %"]);
+    assert_eq!(app.run(2, &[(ERRORS, "web", 0.0), (ERRORS, "db", 0.0)]), Report::default());
 }
 
 #[test]
-fn slow_callee_is_blamed_until_it_recovers() {
+fn slow_callee_comes_first_for_as_long_as_it_is_held() {
     let mut app = Application::new(&[("shop", "cart"), ("cart", "pay")]);
     let state = |delay: f64, cpu| {
         let latency = |owner, usual: f64| (LATENCY, owner, usual + delay);
         [latency("shop", 0.09), latency("cart", 0.05), latency("pay", 0.02), (CPU, "pay/0", cpu)]
     };
     assert_eq!(app.run(30, &state(0.0, 0.03)), Report::default());
+
     // Longer than the past, which must not absorb the incident.
-    let report = app.run(2 * PAST_ROUNDS, &state(0.75, 0.95));
-    let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
-    assert_eq!(
-        verdict.sentences().summary,
-        "Requests to shop are slow. The problem probably begins at pay"
-    );
-    assert!(verdict.sentences().impact.starts_with("the latency of shop is 840 ms, usually 90 ms"));
-    assert!(
-        verdict
-            .sentences()
-            .evidence
-            .contains(&"the CPU use of pay (instance 0) is 0.95 cores, usually 0.03 cores".into())
-    );
-    assert_eq!(verdict.affected, ["shop", "cart", "pay"]);
-    assert_eq!(verdict.sentences().runners_up[0], "cart", "the harm has its latency");
-    assert_eq!(app.run(2, &state(0.0, 0.03)), Report::default());
-}
+    for _ in 0..2 * PAST_ROUNDS {
+        app.run(1, &state(0.75, 0.95));
+        ["shop", "cart", "pay"].into_iter().for_each(|name| app.tracker.hold(name, app.now_ms));
+    }
+    let report = app.run(1, &state(0.75, 0.95));
+    let cause = "the CPU use of pay (instance 0) is 0.95 cores, usually 0.03 cores".to_owned();
+    assert!(lines(&report).contains(&cause), "{report:?}");
 
-#[test]
-fn second_incident_has_its_own_start_although_requests_have_stayed_slower() {
-    let mut app = Application::new(&[]);
-    app.run(30, &[(LATENCY, "shop", 0.2)]);
-    let first = app.run(10, &[(LATENCY, "shop", 9.0)]).verdicts.remove(0);
-
-    assert_eq!(app.run(8, &[(LATENCY, "shop", 0.27)]).verdicts, []);
-    let recovered_ms = app.now_ms - 5 * ROUND_MS;
-
-    let second = app.run(3, &[(LATENCY, "shop", 9.0)]).verdicts.remove(0);
-    assert!(first.since_ms < recovered_ms && recovered_ms < second.since_ms, "{second:?}");
+    assert_eq!(app.run(2 * PAST_ROUNDS, &state(0.75, 0.95)), Report::default());
 }
 
 #[test]
@@ -136,11 +105,11 @@ fn caller_that_multiplies_its_calls_goes_before_the_service_that_it_overloads() 
         ]
     };
     app.run(30, &state(0.05, 0.1, 1.0));
-    assert_eq!(origins(&app.run(3, &state(0.9, 1.0, 1.0))), ["db"]);
+    assert_eq!(first(&app.run(3, &state(0.9, 1.0, 1.0))), "db");
     let report = app.run(3, &state(0.9, 1.0, 8.0));
-    assert_eq!(origins(&report), ["shop"]);
+    assert_eq!(first(&report), "shop");
     let cause = "the calls per request to db of shop is 8, usually 1".to_owned();
-    assert!(report.verdicts[0].sentences().evidence.contains(&cause), "{report:?}");
+    assert!(lines(&report).contains(&cause), "{report:?}");
 }
 
 #[test]
@@ -156,95 +125,15 @@ fn details_explain_the_origin_and_do_not_accuse_its_victim() {
     };
     app.run(30, &state(0.05, 1.0, 1.0));
     let report = app.run(3, &state(0.9, 5.0, 9_000.0));
-    assert_eq!(origins(&report), ["db"]);
-    assert!(
-        report.verdicts[0]
-            .sentences()
-            .evidence
-            .contains(&"the gauge locks of db is 5, usually 1".into())
-    );
+    assert!(lines(&report).contains(&"the gauge locks of db is 5, usually 1".into()));
 }
 
 #[test]
-fn lasting_latency_becomes_usual() {
-    let mut app = Application::new(&[]);
-    app.run(30, &[(LATENCY, "web", 0.1)]);
-    let held = (HOLD_MS_MAX / ROUND_MS) as usize;
-    assert_eq!(origins(&app.run(held - 10, &[(LATENCY, "web", 0.5)])), ["web"]);
-    assert_eq!(app.run(30, &[(LATENCY, "web", 0.5)]), Report::default());
-}
-
-#[test]
-fn deviation_without_harm_is_only_unusual() {
-    let mut app = Application::new(&[]);
-    app.run(30, &[(LATENCY, "web", 0.002), (CPU, "batch/0", 0.1)]);
-    let report = app.run(3, &[(LATENCY, "web", 0.01), (CPU, "batch/0", 2.0)]);
-    assert_eq!((report.verdicts.len(), report.anomalies.len()), (0, 2), "{report:?}");
-}
-
-#[test]
-fn slow_leak_is_unusual_until_it_is_freed() {
-    let mut app = Application::new(&[]);
-    let mut report = Report::default();
-    for round in 0..150 {
-        let leak = 1.0 + f64::from(round) / 100.0;
-        let sawtooth = 1.0 + f64::from(round % 20) / 100.0;
-        report = app.run(1, &[(CPU, "web/0", leak), (CPU, "db/0", sawtooth)]);
-    }
-    let expected = "the CPU use of web (instance 0) has grown steadily from 1 cores to 2.2 cores in 20 minutes";
-    assert_eq!(report.verdicts, []);
-    assert_eq!(Vec::from_iter(report.anomalies.iter().map(Evidence::to_string)), [expected]);
-    assert_eq!(app.run(1, &[(CPU, "web/0", 1.0)]), Report::default());
-}
-
-#[test]
-fn single_bad_round_is_no_incident() {
+fn single_bad_round_is_no_deviation() {
     let mut app = Application::new(&[]);
     app.run(30, &[(ERRORS, "web", 0.0)]);
     assert_eq!(app.run(1, &[(ERRORS, "web", 0.5)]), Report::default());
     assert_eq!(app.run(1, &[(ERRORS, "web", 0.0)]), Report::default());
-}
-
-#[test]
-fn unrelated_busy_service_is_not_blamed() {
-    let mut app = Application::new(&[]);
-    app.run(30, &[(LATENCY, "web", 0.1), (CPU, "batch/0", 0.01)]);
-    let report = app.run(3, &[(LATENCY, "web", 0.3), (CPU, "batch/0", 8.0)]);
-    assert_eq!((origins(&report), report.anomalies.len()), (vec!["web"], 1));
-}
-
-#[test]
-fn instance_without_a_past_is_compared_with_its_siblings() {
-    let values =
-        [(ERRORS, "web", 0.3), (CPU, "web/0", 0.1), (CPU, "web/1", 2.0), (CPU, "web/2", 0.1)];
-    let report = Application::new(&[]).run(3, &values);
-    let figure = &report.verdicts[0].sentences().evidence[0];
-    assert!(figure.starts_with("the CPU use of web (instance 1) is 2 cores"), "{figure}");
-    assert!(figure.ends_with("a typical instance has 0.1 cores"), "{figure}");
-}
-
-#[test]
-fn failures_without_known_calls_are_grouped_by_onset() {
-    let samples = [(ERRORS, "a", 1.0), (ERRORS, "b", 0.5)];
-    let report = Application::new(&[]).run(3, &samples);
-    let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
-    assert!(!verdict.is_probable && verdict.sentences().blind_spots[0].contains("call each other"));
-    let mut app = Application::new(&[]);
-    app.run(30, &samples[..1]);
-    assert_eq!(origins(&app.run(3, &samples)), ["a", "b"]);
-}
-
-#[test]
-fn failing_callee_is_blamed_unless_calls_form_a_cycle() {
-    let values = [(ERRORS, "web", 1.0), (ERRORS, "db", 1.0)];
-    let report = Application::new(&[("web", "db")]).run(2, &values);
-    assert_eq!(
-        report.verdicts[0].sentences().summary,
-        "Requests to web fail. The problem probably begins at db"
-    );
-    assert_eq!(report.calls, [("web".to_owned(), "db".to_owned())]);
-    let report = Application::new(&[("web", "db"), ("db", "web")]).run(2, &values);
-    assert!(report.verdicts.len() == 1 && !report.verdicts[0].is_probable, "{report:?}");
 }
 
 #[test]
@@ -260,18 +149,4 @@ fn series_are_limited_and_forgotten() {
     assert_eq!(report.dropped, 7);
     (0..=PAST_ROUNDS).for_each(|_| app.tracker.advance(0));
     assert!(app.tracker.tracks.is_empty());
-}
-
-#[test]
-fn one_slow_page_is_an_incident_but_a_page_that_was_always_slow_is_not() {
-    let mut app = Application::new(&[]);
-    let state = |cart| [(LATENCY, "web", 0.03), (PAGE, "web/cart", cart), (PAGE, "web/pdf", 2.0)];
-    assert_eq!(app.run(30, &state(0.06)), Report::default());
-    assert_eq!(app.run(3, &state(0.17)), Report::default(), "it is not three times as slow");
-    app.run(PAST_ROUNDS, &state(0.06));
-    let report = app.run(3, &state(0.5));
-    assert_eq!(
-        report.verdicts[0].sentences().impact,
-        "the latency of cart at web is 500 ms, usually 60 ms"
-    );
 }

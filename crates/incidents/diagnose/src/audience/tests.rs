@@ -61,7 +61,6 @@ fn facts_of_every_kind(service: &str) -> Vec<Evidence> {
         Slowness,
         MemoryKills,
         OtherHarm,
-        Rival,
         BlindSpot,
         Note,
     ];
@@ -343,7 +342,8 @@ fn nothing_is_well_while_a_part_is_missing() {
     let web = || BTreeSet::from(["web".to_owned()]);
     let mut silent_leader = cluster();
     silent_leader[0].signals = None;
-    let verdicts = vec![ServiceVerdict { also_harmed: web(), ..ServiceVerdict::default() }];
+    let verdicts =
+        vec![ServiceVerdict { affected: web().into_iter().collect(), ..ServiceVerdict::default() }];
     let service =
         ServiceSummary { name: "web".into(), instances: 1, healthy: 1, ..Default::default() };
     for (nodes, findings, is_well) in [

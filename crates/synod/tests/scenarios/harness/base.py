@@ -218,6 +218,8 @@ def isolate(work: Path) -> None:
     for name in list(os.environ):
         if name.startswith(prefixes) or name.lower().endswith("_proxy"):
             del os.environ[name]
+    if "TRACES" in os.environ:
+        os.environ["SYNOD_TRACE_DIAGNOSIS"] = os.environ["TRACES"]
     programs = [("docker.io", "usr/bin"), ("docker.io", "usr/sbin"), ("containerd", "usr/bin")]
     dirs = [str(packaged(*one)) for one in [*programs, ("runc", "usr/sbin")]]
     libraries = PEERS.glob("deb/lib*/usr/lib/*-linux-gnu")

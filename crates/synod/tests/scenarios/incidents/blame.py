@@ -81,7 +81,7 @@ def check(name: str) -> None:
     def probe() -> Any:
         found = json.loads(synod("explain", "--output=json"))["incidents"]
         own = [one for one in found if one["node"] == origin and quote in json.dumps(one)]
-        assert own and f"{name}-web" in own[0]["what"] and " or at " not in own[0]["what"], found
+        assert own and f"{name}-web" in own[0]["what"], found
         assert origin == provider or provider not in [one["node"] for one in found], found
         return own
 

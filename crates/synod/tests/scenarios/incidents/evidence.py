@@ -2,7 +2,7 @@
 
 Each site is an application of its own, has one worker, and gets a request every two seconds.
 - crawl: a crawler asks for a costly page.
-- shell: a command breaks a page, whose error has the request's ID.
+- shell: a command breaks a page.
 - stop: a signal stops the server, and connections queue.
 - hog: a second program takes memory.
 - drift: after a command, a rare page is slower, which harms nobody.
@@ -71,14 +71,14 @@ else:
 EXPECTED = {
     "crawl": (
         "incidents",
-        ["a user agent of crawl-web (GreedyBot) accounts", "(GET /export)"],
+        ["a user agent of crawl-web (GreedyBot) is new", "rate_limit"],
     ),
     "shell": (
         "incidents",
         [
             "of shell-web (touch) was started",
             "(GET /cart) answers",
-            "shell-web logged the error",
+            "no cart for request",
         ],
     ),
     "stop": ("incidents", ["was stopped by a signal", "accept queue of stop-web"]),

@@ -86,7 +86,7 @@ def test() -> None:
 
     check_hung_worker(began)
     check_disk_of_volumes(chat, volumes)
-    assert "KeyError" in chat.wait("job/shop-web", "requests to shop-web got a 5xx status", 400).text
+    assert "KeyError" in chat.wait("job/shop-web", "the 5xx share of shop-web", 400).text
     assert "All is well" not in synod("explain")
     check_life_of_an_error(chat, team)
     subjects = [one.subject.rsplit("/", one.subject.count("/") - 1)[0] for one in chat.about("job/") + chat.about("error/")]

@@ -7,7 +7,6 @@
 import contextlib
 import http.client
 import json
-import os
 import re
 import shlex
 import sys
@@ -137,8 +136,6 @@ def deploy(name: str) -> None:
 
 
 def test() -> None:
-    if "TRACES" in os.environ:
-        os.environ["SYNOD_TRACE_DIAGNOSIS"] = os.environ["TRACES"]
     [machine] = start_cluster(1, "--jobs", "--job-offer=cores=16,memory=32GiB", is_apart=True)
     start("balancer", *machine.enter, SYNOD, "proxy", f"--listen={BALANCER}")
     run(sys.executable, REFERENCE / "push.py", f"{machine.address}:9000", *ARCHIVES, input=synod("object", "key", "--output=json"))

@@ -61,7 +61,7 @@ async fn only_a_redirect_to_the_very_page_counts_as_a_loop() {
         get(proxy.address(), "shop", target).await;
 
         let digests = catalog.access_log.digests();
-        let (.., all) = &digests[0].rows[0];
+        let (_, all) = &digests[0].pages[0];
         assert_eq!(
             (all.redirected, all.looped),
             (1.0, f64::from(is_loop)),

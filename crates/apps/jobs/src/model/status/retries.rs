@@ -1,7 +1,7 @@
 //! Finds the batch jobs that keep failing.
 
 use std::collections::BTreeSet;
-use synod_jobs_records::{Attempt, JobRecord, JobSnapshot, RunEnd, TaskState};
+use synod_jobs_records::{Attempt, JobSnapshot, RunEnd, TaskState};
 
 /// A task is retried again and again if this many of its runs have failed within the window.
 const RETRIES_MIN: usize = 3;
@@ -25,21 +25,11 @@ pub fn retried_jobs(view: &JobSnapshot, now_ms: u64) -> BTreeSet<String> {
     retried.map(|((job, _), _)| job.clone()).collect()
 }
 
-/// Counts the latest runs of a schedule that have failed in a row. A stopped run says nothing.
-pub fn failed_runs_in_a_row(view: &JobSnapshot, schedule: &str) -> usize {
-    let has_failed = |run: &&JobRecord| {
-        let mut tasks = (0..run.job.count).filter_map(|number| view.task(&run.job.name, number));
-        tasks.any(|task| matches!(&task.state, TaskState::Ended { end, .. } if !end.is_success()))
-    };
-    let runs = view.runs_of(schedule).into_iter().rev().map(|stored| &stored.record);
-    runs.filter(|run| !run.stopped && view.has_ended(run)).take_while(has_failed).count()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::model::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
-    use synod_jobs_records::{Job, Stored};
+    use synod_jobs_records::{Job, JobRecord, Stored};
 
     fn stored<T>(record: T) -> Stored<T> {
         Stored { record, created: 1, modified: 1, session: 0 }
@@ -73,16 +63,5 @@ mod tests {
         add(&mut view, "done", Some(9), &[1, 1, 1, 0]);
         assert_eq!(Vec::from_iter(retried_jobs(&view, 1)), ["often"]);
         assert!(retried_jobs(&view, WINDOW_MS).is_empty());
-    }
-
-    #[test]
-    fn schedule_counts_the_failures_since_its_last_success() {
-        let mut view = JobSnapshot::default();
-        add(&mut view, "mail", None, &[]);
-        add(&mut view, "mail.20260109T000000Z", None, &[]);
-        for (day, code, expected) in [(1, 1, 1), (2, 0, 0), (3, 1, 1), (4, 1, 2)] {
-            add(&mut view, &format!("mail.2026010{day}T000000Z"), None, &[code]);
-            assert_eq!(failed_runs_in_a_row(&view, "mail"), expected);
-        }
     }
 }
