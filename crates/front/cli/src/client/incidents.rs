@@ -10,6 +10,7 @@ use std::time::Duration;
 use synod_cli_base::{printable, scoped};
 use synod_formats::format_age;
 use synod_jobs_client::now_ms;
+use synod_jobs_logs::ErrorParser;
 use synod_notify::api::{INCIDENTS_PATH, IncidentInfo, IncidentState};
 use synod_notify::{Ending, RETENTION_DAYS};
 
@@ -88,6 +89,16 @@ fn state(incident: &IncidentInfo) -> String {
     }
 }
 
+/// Returns the last error in a program's output, which a stack trace would bury.
+fn last_error(output: &str) -> Option<String> {
+    let mut parser = ErrorParser::default();
+    let earlier = output.lines().filter_map(|line| parser.push(line).ended).last();
+    let message = parser.finish().or(earlier)?.message;
+
+    let is_first_line = output.lines().next()?.contains(&message);
+    (!is_first_line).then_some(message)
+}
+
 fn format_incident(incident: &IncidentInfo) -> String {
     let IncidentInfo { title, since_ms, harms, service, origin, details, output, remedy, .. } =
         incident;
@@ -105,6 +116,7 @@ fn format_incident(incident: &IncidentInfo) -> String {
     add("harmed", vec![&services.join(", ")]);
     add("origin", vec![origin]);
     add("worst", details.iter().map(String::as_str).collect());
+    add("error", Vec::from_iter(last_error(output).as_deref()));
     add("output", output.lines().collect());
     add("do", vec![&scoped(remedy)]);
     let middle_ms = since_ms.midpoint(incident.until_ms.unwrap_or_else(now_ms));
@@ -144,5 +156,23 @@ impl IncidentsArgs {
             table::print(["ID", "BEGAN (UTC)", "STATE", "WHAT"], incidents.iter().map(row));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reason_of_a_crash_is_taken_from_within_its_output() {
+        let python = "Traceback (most recent call last):\n  File \"/app/a.py\", line 2, in <module>\n    run()\nKeyError: 'URL'";
+        let node = "node:internal/modules/esm/resolve:283\n\nError: Cannot find module 'kit'\n    at load (node:internal/a:1:1)\nNode.js v20";
+
+        assert_eq!(last_error(python).as_deref(), Some("KeyError: 'URL'"));
+        assert_eq!(last_error(node).as_deref(), Some("Error: Cannot find module 'kit'"));
+        assert_eq!(
+            [last_error("ERROR: no database"), last_error("bye"), last_error("")],
+            [None, None, None]
+        );
     }
 }
