@@ -33,6 +33,8 @@ def answer(path: str) -> int:
         case "tax", "/order":
             raise ValueError("the tax rate is missing")
 
+    if path not in ("/", "/cart", "/order"):
+        return 404
     if "BACKEND" in os.environ and path == "/order":
         urllib.request.urlopen(os.environ["BACKEND"] + path).close()
     return 200
