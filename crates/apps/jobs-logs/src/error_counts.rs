@@ -8,7 +8,6 @@ pub const OTHER: &str = "(other)";
 /// How long a template or an error is reported after its last line.
 pub const COUNT_RETENTION_MS: u64 = 600_000;
 pub const ERRORS_MAX: usize = 30;
-/// Maximum request IDs that are reported with a group of errors.
 
 /// The errors with one ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -239,7 +239,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         context: IncidentContext {
             errors: verdict.errors.clone(),
             lost_machine: verdict.lost_machine.clone(),
-            harmed: verdict.affected.iter().cloned().collect(),
+            harmed: verdict.affected.clone(),
             subject: verdict.affected.first().cloned().unwrap_or_default(),
             top_facts: verdict.top_facts(),
             has_cause: verdict.cause().is_some(),

@@ -27,7 +27,9 @@ pub(crate) fn read(
     // An error is not new if it was routine under the ID without its cause.
     for (_, example) in examples.iter().filter(|(_, example)| example.service == service) {
         let outer = example.outer_id.clone().and_then(|id| counters.get(&[id]).cloned());
-        if let Some((own, mut outer)) = counters.get_mut(&[example.id.clone()]).zip(outer) {
+        if let Some((own, mut outer)) =
+            counters.get_mut(std::array::from_ref(&example.id)).zip(outer)
+        {
             outer.increases.retain(|(at_ms, _)| Some(*at_ms) < own.first_ms);
             own.merge(outer);
         }

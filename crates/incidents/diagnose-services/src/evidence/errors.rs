@@ -34,7 +34,7 @@ fn quotes_of(case: &Case, scene: &Scene<'_>, service: &str) -> Vec<Quote> {
         error.service == service && !is_ignored && !is_noise
     });
     let shifts = heeded.filter_map(|(_, error)| {
-        Some((error, periods.compare(counters.get(&[error.id.clone()])?)))
+        Some((error, periods.compare(counters.get(std::array::from_ref(&error.id))?)))
     });
 
     // No known call links a bystander to the incident, so only its new errors count.

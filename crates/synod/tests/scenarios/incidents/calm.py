@@ -96,8 +96,8 @@ def test() -> None:
         release(name, number)
 
     print(synod("explain", check=False))
-    assert 'code_class="4xx"' in synod("query", "synod_service_requests_total > 0"), "no scanner has come"
     assert not chat.about(""), chat.about("")
+    assert "-web" in synod("query", 'synod_service_requests_total{code_class="4xx"} > 0'), "no scanner has come"
 
 
 main(test)

@@ -109,6 +109,9 @@ def request(name: str, path: str, agent: str = "Browser") -> None:
 
 
 def visit(name: str) -> None:
+    # A page gets its own series only after a few requests.
+    for _ in range(10):
+        request(name, "/search")
     for path in itertools.cycle(["/search", "/cart", "/", "/cart", "/"]):
         threading.Thread(target=request, args=[name, path], daemon=True).start()
         time.sleep(2)
