@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use synod_diagnose::{ProbeAnswer, Tally, TrafficDigest};
-use synod_diagnose_databases::DatabaseDigest;
+use synod_diagnose_databases::{DatabaseDigest, Finding};
 use synod_jobs::digest::{CommandRun, ConditionDigest, NodeDigest, ProgramUsage, TaskDigest};
 
 #[derive(Default)]
@@ -39,6 +39,11 @@ impl Digests {
             }
         }
         digests
+    }
+
+    pub fn findings(&self, database: &str) -> impl Iterator<Item = &Finding> {
+        let own = self.databases.iter().filter(move |digest| digest.database == database);
+        own.flat_map(|digest| &digest.findings)
     }
 
     pub fn programs(&self, service: &str) -> impl Iterator<Item = &ProgramUsage> {

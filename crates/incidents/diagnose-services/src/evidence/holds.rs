@@ -10,6 +10,7 @@ use crate::service_signals::{CALLER, SERVICE};
 use crate::wire_series::{LOCAL_HOLDS, Pair, REMOTE_HOLDS};
 use crate::{GRADUAL_MS, NEAR_MS};
 use synod_diagnose::{Evidence, EvidenceKind};
+use synod_diagnose_databases::Finding;
 use synod_diagnose_ranker::Unit;
 use synod_jobs::HoldKind;
 use synod_promql::{Labels, quoted};
@@ -144,9 +145,14 @@ pub(crate) fn find(case: &Case, scene: &Scene<'_>, service: &str) -> Vec<Evidenc
         let waited = Unit::Seconds.format(*waited_s);
         let suffix =
             format!(", while statements of {service} have waited there for up to {waited}");
-        facts.extend(
-            holder.fact(case, scene, service, &suffix).map(|fact| fact.pointing_to(database)),
-        );
+        let fact =
+            holder.fact(case, scene, service, &suffix).map(|fact| fact.pointing_to(database));
+
+        // This is a guess, so the database's own answer comes first.
+        let is_known =
+            scene.digests.findings(database).any(|found| matches!(found, Finding::Blocker { .. }));
+        let points = Evidence::NEW - f64::from(is_known);
+        facts.extend(fact.map(|fact| fact.with_surprise(points)));
     }
 
     let mut own = rows(reader, LOCAL_HOLDS, SERVICE, service);

@@ -118,8 +118,7 @@ fn connections(case: &Case, scene: &Scene<'_>, server: &str) -> Option<Evidence>
         "{holder} holds {open:.0} of the {total:.0} connections to {server}, usually {usual:.0}"
     );
 
-    let surveys = scene.digests.databases.iter().filter(|digest| digest.database == server);
-    let is_full = surveys.flat_map(|digest| &digest.findings).any(|finding| {
+    let is_full = scene.digests.findings(server).any(|finding| {
         matches!(finding, Finding::Connections { .. } | Finding::RefusesConnections)
     });
     Some(match is_full && is_sibling {
