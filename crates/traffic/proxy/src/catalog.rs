@@ -309,6 +309,9 @@ impl Catalog {
         }
         self.record_contact();
         let mut current = instances;
+
+        // The end of the grace period must not bring back a table that this one replaces.
+        let mut actual_table = None;
         if self.lock_contact().reconnected.is_some_and(|back| back.elapsed() < REREGISTER_GRACE) {
             let services = self.services();
             let before = services.values().flat_map(|service| service.instances());
@@ -321,10 +324,10 @@ impl Catalog {
             let active_active =
                 before.map(|(i, _)| i).filter(|i| i.record.mode == ServiceMode::ActiveActive);
             let retained: Vec<Instance> = active_active.filter(is_gone).collect();
-            let actual_table = (!retained.is_empty()).then(|| current.clone());
-            *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = actual_table;
+            actual_table = (!retained.is_empty()).then(|| current.clone());
             current.extend(retained);
         }
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = actual_table;
         self.replace(current);
     }
 
@@ -606,5 +609,39 @@ impl Catalog {
         }
         let service_names: Vec<String> = services.keys().cloned().collect();
         Err(ProxyError::no_service(service_name.as_deref(), &service_names))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_coordination::InstanceRecord;
+
+    fn instance(name: &str) -> Instance {
+        let record = InstanceRecord {
+            address: "127.0.0.1:1".into(),
+            mode: ServiceMode::ActiveActive,
+            ..InstanceRecord::default()
+        };
+        Instance { service: "web".into(), instance: name.into(), record, ..Instance::default() }
+    }
+
+    #[tokio::test]
+    async fn instance_that_registers_just_after_the_grace_period_is_kept() {
+        let catalog = Catalog::new(Settings::default());
+        let names = || {
+            let all = catalog.services().get("web").map(|web| web.instances()).unwrap_or_default();
+            Vec::from_iter(all.into_iter().map(|(instance, _)| instance.instance))
+        };
+
+        catalog.set(vec![instance("0@n1")]);
+        catalog.mark_unreachable("the leader is lost".into());
+        catalog.set(Vec::new());
+        assert_eq!(names(), ["0@n1"]);
+
+        catalog.lock_contact().reconnected = None;
+        catalog.set(vec![instance("0@n2")]);
+        catalog.end_grace_period();
+        assert_eq!(names(), ["0@n2"]);
     }
 }
