@@ -2,6 +2,7 @@
 
 use crate::{GRADUAL_MS, NEAR_MS, SHOWN_MAX};
 use synod_diagnose::{Evidence, EvidenceKind};
+use synod_diagnose_comparison::LEAD_MS;
 use synod_diagnose_ranker::ROUND_MS;
 use synod_formats::format_age;
 use synod_jobs::model::history::{Entry, History, Kind, Verb};
@@ -64,7 +65,8 @@ fn suspects(history: &History, job: &Job, since_ms: u64) -> Vec<Evidence> {
 
         // A later change is somebody's repair.
         let lead_ms = since_ms.checked_sub(entry.at_ms).filter(|ms| *ms <= GRADUAL_MS)?;
-        let subject = subject(entry, job)?;
+        let is_settled = entry.verb == Verb::Added && lead_ms > LEAD_MS;
+        let subject = subject(entry, job).filter(|_| !is_settled)?;
 
         // A release has a fact of its own.
         let leads = lead_ms <= NEAR_MS && entry.is_manual && entry.verb != Verb::Added;
