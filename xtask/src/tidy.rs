@@ -50,7 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // Parts: stores and work that services use.
     ("4d", &[
         "backup", "changes", "diagnose-collector", "event-service", "jobs-containers", "jobs-output", "jobs-sampler",
-        "jobs-secrets", "migrations", "monitor", "s3", "supervisor",
+        "jobs-secrets", "migrations", "monitor", "resources", "s3", "supervisor",
     ]),
     // Services: APIs, loops and operations. Only programs use them.
     ("4e", &[
@@ -138,6 +138,7 @@ pub const PURE: &[&str] = &[
     "diagnose-ranker",
     "forecast",
     "remedies",
+    "resources",
     "notify",
     "proxy-balance",
     "public-dns",

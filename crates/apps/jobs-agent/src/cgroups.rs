@@ -18,7 +18,7 @@ use synod_jobs::{Job, RunEnd, now_ms};
 /// The least limit on the processes and threads of a task that sets none.
 const PIDS_LIMIT_MIN: u64 = 4_096;
 /// The period over which a CPU limit applies, as in Docker.
-pub(crate) const CPU_PERIOD_US: u64 = 100_000;
+const CPU_PERIOD_US: u64 = 100_000;
 /// Timeout for a killed cgroup to become empty.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -35,7 +35,6 @@ pub(crate) struct Reading {
     pub oom_kills: u64,
     /// Time for which the CPU limit has held the task back.
     pub throttled_us: u64,
-    pub throttled_periods: u64,
     pub pids: BTreeSet<i32>,
     pub processes: BTreeMap<i32, Process>,
 }
@@ -60,6 +59,7 @@ impl Stat {
                 is_stopped: stat.state == 'T',
                 cpu_us: (stat.utime + stat.stime) * TICK_US,
                 resident_bytes: stat.rss * rustix::param::page_size() as u64,
+                open_files: 0,
             },
             reaped_us: u64::try_from(stat.cutime + stat.cstime).ok()? * TICK_US,
             threads: stat.num_threads.try_into().ok()?,
@@ -145,7 +145,6 @@ impl Reading {
         let cpu = read(dirs.get(1).unwrap_or(dir).join("cpu.stat")).unwrap_or_default();
         let throttled_ns = number_after(&cpu, "throttled_time").unwrap_or(0);
         reading.throttled_us = number_after(&cpu, "throttled_usec").unwrap_or(throttled_ns / 1_000);
-        reading.throttled_periods = number_after(&cpu, "nr_throttled").unwrap_or(0);
         // The kernel drops inactive file pages before it kills anything.
         let stat = file("memory.stat");
         reading.cache_bytes =
@@ -173,7 +172,7 @@ impl Reading {
             let open_files = count_open_files(pid);
             reading.open_files += open_files;
             reading.most_open_files = reading.most_open_files.max((open_files, pid));
-            reading.processes.insert(pid, stat.process);
+            reading.processes.insert(pid, Process { open_files, ..stat.process });
         }
 
         reading.open_files_limit = open_files_limit(reading.most_open_files.1);

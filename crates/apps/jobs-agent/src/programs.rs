@@ -11,6 +11,7 @@ pub(crate) struct Process {
     pub is_stopped: bool,
     pub cpu_us: u64,
     pub resident_bytes: u64,
+    pub open_files: u64,
 }
 
 /// Compares the successive measurements of a run.
@@ -35,6 +36,7 @@ impl ProgramTracker {
             let program = self.programs.entry(process.name.clone()).or_default();
             program.processes += 1;
             program.resident_bytes += process.resident_bytes;
+            program.open_files = program.open_files.max(process.open_files);
             let stopped_ms = stopped_at.map_or(0, |ms| now_ms.saturating_sub(ms));
             program.stopped_ms = program.stopped_ms.max(stopped_ms);
             if elapsed_ms > 0 {
@@ -51,16 +53,23 @@ impl ProgramTracker {
         self.backlogs = [self.backlogs[1], backlog];
     }
 
-    /// Returns the program that is busiest, the largest one, and the one that was stopped last.
-    pub fn digest(&self, job: &str) -> TaskDigest {
+    /// Returns the programs that hold most of each resource, and the one that was stopped last.
+    pub fn digest(&self, job: &str, instance: &str) -> TaskDigest {
         let all = || self.programs.values();
         let notable = [
             all().max_by(|a, b| a.cores.total_cmp(&b.cores)),
             all().max_by_key(|one| one.resident_bytes),
+            all().filter(|one| one.open_files > 0).max_by_key(|one| one.open_files),
+            all().max_by_key(|one| one.processes),
             all().filter(|one| one.stopped_ms > 0).max_by_key(|one| Reverse(one.stopped_ms)),
         ];
         let programs = all().filter(|one| notable.contains(&Some(*one))).cloned().collect();
-        TaskDigest { job: job.into(), programs, backlog: self.backlogs[0].min(self.backlogs[1]) }
+        TaskDigest {
+            job: job.into(),
+            instance: instance.into(),
+            programs,
+            backlog: self.backlogs[0].min(self.backlogs[1]),
+        }
     }
 }
 
@@ -75,11 +84,16 @@ mod tests {
             let busy =
                 Process { name: "gzip".into(), cpu_us: second * 1_000_000, ..Process::default() };
             let idle = Process { name: "init".into(), ..Process::default() };
-            let stopped =
-                Process { name: "php".into(), is_stopped: true, cpu_us: 7, resident_bytes: 9 };
+            let stopped = Process {
+                name: "php".into(),
+                is_stopped: true,
+                cpu_us: 7,
+                resident_bytes: 9,
+                open_files: 0,
+            };
             tracker.observe(&[(1, busy), (2, idle), (3, stopped)].into(), backlog, second * 1_000);
         }
-        let digest = tracker.digest("web");
+        let digest = tracker.digest("web", "0@n1");
         let rows = digest.programs.iter().map(|one| (&*one.name, one.cores, one.stopped_ms));
         assert_eq!(Vec::from_iter(rows), [("gzip", 0.5, 0), ("php", 0.0, 4_000)]);
         assert_eq!(digest.backlog, 0);

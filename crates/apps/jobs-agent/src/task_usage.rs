@@ -115,7 +115,6 @@ struct Totals {
     cpu_us: u64,
     waiting_us: u64,
     programs: ProgramTracker,
-    limits: limits::LimitTracker,
 }
 
 impl Totals {
@@ -295,9 +294,15 @@ impl TaskUsage {
 
     /// Describes the inside of the services' tasks as of the last sample.
     pub fn digests(&self) -> Vec<TaskDigest> {
-        let digest = |((job, _), entry): (&TaskName, &Entry)| {
+        let digest = |((job, instance), entry): (&TaskName, &Entry)| {
             let run = entry.run.as_ref().filter(|run| !entry.is_batch && run.watch.is_some())?;
-            Some(run.totals.lock().unwrap_or_else(PoisonError::into_inner).programs.digest(job))
+            Some(
+                run.totals
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .programs
+                    .digest(job, instance),
+            )
         };
         self.lock().iter().filter_map(digest).take(TASKS_MAX).collect()
     }
@@ -318,9 +323,6 @@ impl TaskUsage {
         for ((_, run, _), backlog) in running.iter().zip(&finder.backlogs) {
             let Some(watch) = &run.watch else { continue };
             let mut totals = run.totals.lock().unwrap_or_else(PoisonError::into_inner);
-            let Totals { limits, last, .. } = &mut *totals;
-            let cgroup = run.cgroup.as_ref().map(|(_, dirs)| dirs.as_slice()).unwrap_or_default();
-            limits.observe(last, cgroup, run.memory_limit, now_ms);
             let processes = std::mem::take(&mut totals.last.processes);
             totals.programs.observe(&processes, *backlog, now_ms);
             let own = processes.into_iter().filter(|(pid, _)| *pid != run.shim_pid);

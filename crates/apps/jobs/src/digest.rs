@@ -17,6 +17,7 @@ pub enum NodeDigest {
 #[serde(default)]
 pub struct TaskDigest {
     pub job: String,
+    pub instance: String,
     pub programs: Vec<ProgramUsage>,
     /// The connections that wait to be accepted: the lower of the last two counts.
     pub backlog: u32,
@@ -31,6 +32,8 @@ pub struct ProgramUsage {
     pub cores: f64,
     /// The sum of their resident memory, in which shared pages count for each process.
     pub resident_bytes: u64,
+    /// The most file descriptors that one of them has.
+    pub open_files: u64,
     /// The longest time for which a signal has kept one of them stopped.
     pub stopped_ms: u64,
 }
@@ -83,13 +86,10 @@ pub struct FileChange {
     pub others: u32,
 }
 
+/// Why the file system of a volume takes no more writes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReachedLimit {
-    OpenFiles { program: String, used: u64, limit: u64 },
-    Processes { used: u64, limit: u64 },
-    Memory { used: u64, limit: u64 },
-    Cpu { millicores: u64 },
     Space { volume: String, limit: u64 },
     Inodes { volume: String, limit: u64 },
     ReadOnly { volume: String },

@@ -228,6 +228,9 @@ impl Convertible for Span {
         let peer = text(&self.attributes, &peer_names)
             .and_then(|name| origin.sender.peer(origin.label(label::APPLICATION), name));
         let route = text(&self.attributes, &["http.route"]).unwrap_or_default();
+        let queue =
+            text(&self.attributes, &["messaging.destination.name", "messaging.destination"])
+                .filter(|_| self.kind_name() == "producer" && !self.has_failed());
         let http_status = number(&self.attributes, &HTTP_STATUS).map(|status| status as u16);
 
         let outline = synod_monitor::Span {
@@ -245,6 +248,7 @@ impl Convertible for Span {
             instance: origin.label(label::INSTANCE).into(),
             route: shortened(route, ROUTE_BYTES_MAX).into(),
             peer: peer.unwrap_or_default().into(),
+            queue: shortened(queue.unwrap_or_default(), ROUTE_BYTES_MAX).into(),
             status: request_status(http_status, self.has_failed()),
             duration_us: if self.waits_by_design() { 0 } else { duration_us },
             weight,

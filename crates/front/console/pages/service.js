@@ -23,7 +23,7 @@ import { releases_tab } from "./tab_releases.js";
 import { settings_tab } from "./tab_settings.js";
 import { traffic_tab } from "./tab_traffic.js";
 import { with_requests } from "./traffic.js";
-import { usage_charts, usage_of, usage_table } from "./usage.js";
+import { resources_section, usage_charts, usage_of, usage_table } from "./usage.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
@@ -60,7 +60,7 @@ async function overview_tab(scope, part) {
 }
 
 /** @param {Scope} scope */
-const metrics_tab = ({ route }) => [usage(route)[0], usage_charts(route, ""), calls_section(route), statements_section(route)];
+const metrics_tab = ({ route }) => [usage(route)[0], usage_charts(route, ""), resources_section(route), calls_section(route), statements_section(route)];
 
 /** @type {(scope: Scope) => Promise<import("./base.js").Part[]>} */
 async function instances_tab({ route, part }) {
@@ -85,6 +85,7 @@ async function outside_service(route) {
     incidents_section(incidents.filter(({ cause, node }) => SERVICE_CAUSES.includes(cause) && origins.includes(node))),
     instances,
     usage_charts(route, ""),
+    resources_section(route),
     calls_section(route),
     statements_section(route),
     history(route),

@@ -13,7 +13,8 @@ import { ERRORS_HIGH } from "./service_map.js";
  * @typedef {{instance: string, requests_per_second: number | null, error_share: number | null, p50_seconds: number | null,
  *   p99_seconds: number | null, cpu_cores: number | null, memory_bytes: number | null, memory_limit_bytes: number | null,
  *   times_slower: number | null}} Row
- * @typedef {{window_seconds: number, instances: Row[], warnings: string[],
+ * @typedef {{resource: string, name: string, used: number, limit: number | null, amount: string, is_reached: boolean, holder: string | null}} Resource
+ * @typedef {{window_seconds: number, instances: Row[], resources?: Resource[], warnings: string[],
  *   calls: {caller: string, service: string, requests_per_second: number, error_share: number}[]}} Usage
  */
 
@@ -22,6 +23,7 @@ const TABLE_EVERY_MS = 4000;
 const MEMORY_HIGH = 0.9;
 /** The limit of a Compose service that sets none. */
 const MEMORY_UNLIMITED = 2 ** 40;
+const RESOURCES_SHOWN = 20;
 const NO_INSTANCE = "no instance";
 
 /**
@@ -87,6 +89,19 @@ export function usage_table(route, registered) {
   const hint = rows.length && rows.every(({ requests_per_second }) => requests_per_second === null) ? quiet("No balancer reports requests for this service.") : "";
   const slow = rows.filter(({ times_slower }) => times_slower).length;
   return [section(`Instances in the last ${value.window_seconds} seconds`, make("div.usage", all), hint, ...value.warnings.map((text) => make("p", warn(text))), pages), slow ? bad(plural(slow, "slow instance")) : ""];
+}
+
+/** The table of what can run out, with the fullest first. @param {Route} route */
+export function resources_section(route) {
+  const share = (/** @type {Resource} */ { used, limit }) => (limit ? used / limit : 0);
+  const all = [...(usage_of(route).value?.resources ?? [])].sort((a, b) => +b.is_reached - +a.is_reached || share(b) - share(a));
+  const row = (/** @type {Resource} */ one) => {
+    const amount = one.is_reached ? warn(`${one.amount}, at its limit`) : one.amount;
+    return [one.resource.replace("_", " "), one.name, one.limit ? meter(amount, share(one)) : amount, one.holder ?? ""];
+  };
+
+  const rest = all.length > RESOURCES_SHOWN ? quiet(`${all.length - RESOURCES_SHOWN} more are further from their limits.`) : "";
+  return all.length ? section("Resources", make("div.usage", table(["Resource", "Of", "Used", "Largest holder"], all.slice(0, RESOURCES_SHOWN).map(row), "")), rest) : "";
 }
 
 /**

@@ -92,7 +92,12 @@ pub fn route(
         Arc::new((local_node.0.to_owned(), local_node.1.clone(), local_node.2.clone()));
     let metrics_monitor = monitor.clone();
     router.register_metrics(move |page| metrics_monitor.write_metrics(page));
-    synod_diagnose_services::usage::route(router, monitor, viewers, local_node.1.handle());
+    let sources = synod_diagnose_services::usage::Sources {
+        monitor: monitor.clone(),
+        handle: local_node.1.handle().clone(),
+        jobs: synod_api_jobs::status::read_production,
+    };
+    synod_diagnose_services::usage::route(router, sources, viewers);
     for path in Monitor::PATHS {
         let shared = (monitor.clone(), viewers.clone(), local_node.clone());
         router.route(path, permission, move |request: Request, caller: Caller| {

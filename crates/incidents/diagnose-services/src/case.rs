@@ -121,9 +121,20 @@ impl LostMachines {
 
         self.current.clear();
         for (labels, _) in scene.reader.query(&format!("({earlier}) unless on (node) ({alive})")) {
-            let service = labels.get(SERVICE);
-            for name in scene.graph.upstream(service).into_iter().chain([service]) {
-                self.current.insert(name.into(), labels.get("node").into());
+            let [service, node] = [SERVICE, "node"].map(|name| labels.get(name));
+            let from_ms = scene.reader.now_ms.saturating_sub(NEAR_MS);
+            let reports =
+                scene.reader.select(THREADS, &[(SERVICE, service), ("node", node)], from_ms);
+            let last = reports.iter().filter_map(|series| series.samples.last());
+            let lost_ms = last.map(|sample| sample.timestamp_ms as u64).max().unwrap_or(0);
+
+            // A cause precedes its harm.
+            let is_earlier = |name: &str| {
+                harms.iter().any(|harm| harm.service == name && harm.since_ms + LEAD_MS < lost_ms)
+            };
+            let names = scene.graph.upstream(service).into_iter().chain([service]);
+            for name in names.filter(|name| !is_earlier(name)) {
+                self.current.insert(name.into(), node.into());
             }
         }
 

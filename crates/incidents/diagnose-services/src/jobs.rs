@@ -7,6 +7,7 @@ use synod_diagnose_comparison::HISTORY_MS;
 use synod_diagnose_ranker::{PAST_ROUNDS, ROUND_MS};
 use synod_jobs::model::releases::way_back_from_failure;
 use synod_jobs::{Job, JobRecord, JobSnapshot, RunEnd};
+use synod_resources::{StatedLimits, stated_limits};
 
 /// Maximum variables of a release that a verdict names.
 const VARIABLES_MAX: usize = 8;
@@ -39,6 +40,7 @@ pub struct JobFacts {
     pub(crate) changes: String,
     /// The time and the node, if the last runs of all instances were lost with their nodes.
     pub(crate) last_loss: Option<(u64, String)>,
+    pub(crate) limits: StatedLimits,
 }
 
 pub(crate) type Jobs = BTreeMap<String, JobFacts>;
@@ -73,6 +75,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
         let first_ms = started.entry(job).or_insert(u64::MAX);
         *first_ms = grant.record.since_ms.min(*first_ms);
     }
+    let limits = stated_limits(view);
     let facts = |name: &String, record: &JobRecord| {
         let job = &record.job;
         let older = record.specs().nth(1);
@@ -96,6 +99,7 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
             is_service: job.is_service,
             is_stopped: record.stopped,
             last_loss: last_loss(view, job),
+            limits: limits.get(name).cloned().unwrap_or_default(),
             is_running: started.contains_key(name),
             period_ms: schedule.and_then(|stored| {
                 let schedule = stored.record.job.schedule.as_ref()?;

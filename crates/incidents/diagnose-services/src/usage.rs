@@ -1,19 +1,23 @@
 //! `/synod/usage`: the requests, errors, latency, CPU and memory of a service's instances, and its
 //! calls. The console, `synod top SERVICE` and `synod explain service` show it.
 
+use crate::digests::Digests;
 use crate::peers::{self, Addresses};
 use crate::reader::Reader;
 use crate::statements;
 use http::StatusCode;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod_api_records::usage::ResourceUsage;
 pub use synod_api_records::usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
+use synod_diagnose::Audience;
 use synod_diagnose_collector::viewer::{Viewer, Viewers};
 use synod_http::{Caller, Request, Router, query_param, respond};
+use synod_jobs::JobSnapshot;
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_runtime::MemberHandle;
-use synod_monitor::Monitor;
-use synod_promql::SeriesSource;
+use synod_monitor::{Monitor, ReportKind};
+use synod_resources::{Resource, Row, stated_limits};
 
 /// The window of rates and percentiles, in seconds.
 const WINDOW_SECS: f64 = 30.0;
@@ -106,14 +110,55 @@ fn calls(reader: &Reader<'_>, service: &str) -> Vec<CallUsage> {
     sums.into_iter().map(call).collect()
 }
 
-fn report(
-    source: &dyn SeriesSource,
-    handle: &MemberHandle,
-    viewer: &Viewer,
-    service: String,
-    at_ms: u64,
-) -> ServiceUsage {
-    let reader = Reader::new(source, at_ms);
+/// What a report is made from.
+#[derive(Clone)]
+pub struct Sources {
+    pub monitor: Monitor,
+    pub handle: MemberHandle,
+    /// Reads the jobs from this node's replica.
+    pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+}
+
+fn resources(
+    Sources { monitor, handle, jobs }: &Sources,
+    reader: &Reader<'_>,
+    audience: &Audience,
+    service: &str,
+) -> Vec<ResourceUsage> {
+    // The nodes keep only their latest digests, and the jobs their present limits.
+    let is_present = synod_jobs::now_ms() < reader.now_ms + WINDOW_SECS as u64 * 1_000;
+    let digests = if is_present { monitor.digests(ReportKind::Tasks) } else { Vec::new() };
+    let tasks = Digests::parse(&[], &digests).tasks;
+    let stated = jobs(handle).filter(|_| is_present).map(|jobs| stated_limits(&jobs));
+    let stated = stated.as_ref().and_then(|all| all.get(service));
+
+    let usage = |Row { subject, used, limit, is_reached, holder }: Row| {
+        let resource = subject.resource;
+        let limit = limit.map(|limit| limit.amount);
+        let amounts = [used].into_iter().chain(limit).map(|amount| resource.format(amount));
+
+        let holder = holder.filter(|holder| match resource {
+            Resource::Connections => audience.sees_service(holder),
+            _ => audience.reads_output(service),
+        });
+        ResourceUsage {
+            resource: resource.name().into(),
+            name: subject.name,
+            amount: Vec::from_iter(amounts).join(" of "),
+            used,
+            limit,
+            is_reached,
+            holder,
+        }
+    };
+    let rows = synod_resources::rows(monitor, (service, stated), &tasks, reader.now_ms);
+    reader.or_report(rows, "the resources").into_iter().map(usage).collect()
+}
+
+fn report(sources: &Sources, viewer: &Viewer, service: String, at_ms: u64) -> ServiceUsage {
+    let Sources { monitor, handle, .. } = sources;
+    let audience = viewer.audience.at(at_ms);
+    let reader = Reader::new(monitor, at_ms);
     let quoted = synod_promql::quoted(&service);
     let mut rows = BTreeMap::<String, InstanceUsage>::new();
     for (set, query) in queries(&quoted) {
@@ -130,13 +175,15 @@ fn report(
     let mut connections = peers::read(&reader, || Addresses::read(handle));
     connections.retain(|row| row.caller == service || row.peer == service);
     // A container calls only the services of its own application.
-    let may_read = viewer.audience.reads_output(&service);
+    let may_read = audience.reads_output(&service);
     let statements = may_read.then(|| statements::report(&reader, &service)).flatten();
+    let resources = resources(sources, &reader, &audience, &service);
     let warnings = Vec::from_iter(reader.take_problem());
     ServiceUsage {
         service,
         window_seconds: WINDOW_SECS,
         instances,
+        resources,
         calls,
         connections,
         statements,
@@ -145,8 +192,7 @@ fn report(
 }
 
 async fn handle_request(
-    monitor: Monitor,
-    handle: MemberHandle,
+    sources: Sources,
     viewer: Viewer,
     request: Request,
 ) -> Result<ServiceUsage, (StatusCode, String)> {
@@ -161,23 +207,21 @@ async fn handle_request(
         Some(Ok(at_ms)) if at_ms < 1 << 53 => at_ms,
         Some(_) => return Err(invalid("`at` is not a Unix time in milliseconds")),
     };
-    if !monitor.is_ready() {
+    if !sources.monitor.is_ready() {
         return Err((StatusCode::SERVICE_UNAVAILABLE, "the monitor is starting".into()));
     }
-    let found =
-        synod_task::spawn_blocking(move || report(&monitor, &handle, &viewer, service, at_ms))
-            .await;
+    let found = synod_task::spawn_blocking(move || report(&sources, &viewer, service, at_ms)).await;
     found.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 /// Registers the report's route. Responses use the JSON envelope of the Prometheus API.
-pub fn route(router: &mut Router, monitor: &Monitor, viewers: &Viewers, handle: &MemberHandle) {
-    let shared = (monitor.clone(), viewers.clone(), handle.clone());
+pub fn route(router: &mut Router, sources: Sources, viewers: &Viewers) {
+    let shared = (sources, viewers.clone());
     let handler = move |request: Request, caller: Caller| {
-        let (monitor, viewers, handle) = shared.clone();
+        let (sources, viewers) = shared.clone();
         async move {
             let viewer = viewers.of(&caller.identity).await;
-            let (status, body) = match handle_request(monitor, handle, viewer, request).await {
+            let (status, body) = match handle_request(sources, viewer, request).await {
                 Ok(usage) => (StatusCode::OK, json!({"status": "success", "data": usage})),
                 Err((status, reason)) => (status, json!({"status": "error", "error": reason})),
             };

@@ -1,10 +1,12 @@
 //! Keeps the history of each subject, and the list of forecasts.
 
-use crate::sources::{Limits, Subject};
+use crate::subjects::{self, Followed};
 use std::collections::BTreeMap;
 use synod_forecast::{Forecast, History, REACH_MS, Resource, Trend, forecast};
+use synod_jobs::JobSnapshot;
 use synod_jobs::model::releases::{Archive, Cluster};
 use synod_promql::SeriesSource;
+use synod_resources::{Subject, Table, stated_limits};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -22,9 +24,9 @@ const SILENCE_MS: u64 = HOUR_MS;
 const ENDED_MS: u64 = 6 * HOUR_MS;
 
 pub(crate) struct Forecaster {
-    histories: BTreeMap<Subject, History>,
+    histories: BTreeMap<Followed, History>,
     /// The trends that are not announced yet. They know when the growth began.
-    warming: BTreeMap<Subject, Trend>,
+    warming: BTreeMap<Followed, Trend>,
     /// The current ones by urgency, and then those that have ended.
     pub forecasts: Vec<Forecast>,
     started_ms: u64,
@@ -47,8 +49,8 @@ fn release_at(cluster: Cluster<'_>, application: &str, at_ms: u64) -> Option<(u6
 }
 
 /// Completes a new forecast with its owner and its release.
-fn attribute(forecast: &mut Forecast, limits: &Limits<'_>, cluster: Cluster<'_>) {
-    let Some(record) = limits.service(&forecast.service) else { return };
+fn attribute(forecast: &mut Forecast, cluster: Cluster<'_>) {
+    let Some(record) = subjects::service(cluster.jobs, &forecast.service) else { return };
     forecast.application = record.job.application_name().to_owned();
 
     // An instance runs the release that has last changed its service.
@@ -74,7 +76,7 @@ pub(crate) fn is_worth_storing(old: &[Forecast], new: &[Forecast], now_ms: u64) 
             let is_close = old_ms.abs_diff(new_ms) <= MINUTE_MS.max(new_ms / 4)
                 && (old.used - new.used).abs() <= 0.1 * old.used
                 && old.is_full() == new.is_full();
-            Subject::of(old) == Subject::of(new) && old.ended_ms == new.ended_ms && is_close
+            subjects::of(old) == subjects::of(new) && old.ended_ms == new.ended_ms && is_close
         })
     };
     old.len() != new.len() || !new.iter().all(is_stored)
@@ -96,7 +98,8 @@ impl Forecaster {
 
     /// Lists the nodes whose disk is forecast. There are none until the past is read.
     pub fn watched_disks(&self) -> Vec<String> {
-        let disks = self.histories.keys().filter(|subject| subject.resource == Resource::Disk);
+        let disks = self.histories.keys().map(|(subject, _)| subject);
+        let disks = disks.filter(|subject| subject.resource == Resource::Disk);
         disks.filter(|_| !self.is_catching_up()).map(|subject| subject.name.clone()).collect()
     }
 
@@ -107,14 +110,19 @@ impl Forecaster {
 
     fn read(
         &mut self,
-        source: &dyn SeriesSource,
-        limits: &Limits<'_>,
+        table: &Table<'_>,
+        jobs: &JobSnapshot,
         times_ms: (u64, u64),
     ) -> Result<(), String> {
-        limits.read_samples(source, times_ms, &mut |subject, samples| {
-            if self.histories.len() < SUBJECTS_MAX || self.histories.contains_key(&subject) {
-                let history = self.histories.entry(subject).or_default();
-                samples.for_each(|(at_ms, value)| history.add(at_ms, value));
+        table.read_samples(times_ms, &mut |subject, samples| {
+            let Some((run, since_ms)) = subjects::current(jobs, &subject) else { return };
+            let key = (subject, run);
+
+            if self.histories.len() < SUBJECTS_MAX || self.histories.contains_key(&key) {
+                let history = self.histories.entry(key).or_default();
+                for (at_ms, value) in samples.filter(|(at_ms, _)| *at_ms >= since_ms) {
+                    history.add(at_ms, value);
+                }
             }
         })
     }
@@ -125,70 +133,78 @@ impl Forecaster {
         source: &dyn SeriesSource,
         cluster: Cluster<'_>,
     ) -> Result<(), String> {
-        let now_ms = cluster.now_ms;
-        let limits = Limits::read(source, cluster.jobs, now_ms)?;
+        let Cluster { jobs, now_ms, .. } = cluster;
+        let stated = stated_limits(jobs);
+        let stated = stated.iter().map(|(service, limits)| (service.as_str(), limits));
+        let table = Table::read(source, stated, None, now_ms)?;
 
         let from_ms = self.newest_ms.clamp(now_ms.saturating_sub(RECENT_MS), now_ms);
-        self.read(source, &limits, (from_ms.saturating_sub(OVERLAP_MS), now_ms))?;
+        self.read(&table, jobs, (from_ms.saturating_sub(OVERLAP_MS), now_ms))?;
         self.newest_ms = now_ms;
 
         for _ in 0..SLICES_PER_ROUND {
             if !self.is_catching_up() {
                 break;
             }
-            self.read(source, &limits, (self.oldest_ms.saturating_sub(SLICE_MS), self.oldest_ms))?;
+            self.read(&table, jobs, (self.oldest_ms.saturating_sub(SLICE_MS), self.oldest_ms))?;
             self.oldest_ms =
                 self.oldest_ms.saturating_sub(slice_distance_ms(self.started_ms - self.oldest_ms));
         }
 
         self.histories.retain(|subject, history| {
-            !limits.is_gone(subject)
+            !subjects::is_gone(jobs, subject)
                 && history.latest().is_some_and(|(at_ms, _)| now_ms < at_ms + SILENCE_MS)
         });
-        self.update(&limits, cluster);
+        self.update(&table, cluster);
         Ok(())
     }
 
-    fn update(&mut self, limits: &Limits<'_>, cluster: Cluster<'_>) {
-        let now_ms = cluster.now_ms;
+    fn update(&mut self, table: &Table<'_>, cluster: Cluster<'_>) {
+        let Cluster { jobs, now_ms, .. } = cluster;
         let (current, mut ended): (Vec<_>, Vec<_>) = std::mem::take(&mut self.forecasts)
             .into_iter()
             .partition(|forecast| forecast.ended_ms.is_none());
         let mut earlier = BTreeMap::from_iter(
-            current.into_iter().map(|forecast| (Subject::of(&forecast), forecast)),
+            current.into_iter().map(|forecast| (subjects::of(&forecast), forecast)),
         );
 
         let mut warming = std::mem::take(&mut self.warming);
-        for (subject, history) in &self.histories {
+        for (key @ (subject, run), history) in &self.histories {
             let Some((_, used)) = history.latest() else { continue };
-            let Some((limit, is_machine_limit)) = limits.of(subject, used) else { continue };
-            let old = earlier.remove(subject);
+            let limit = table.limit(subject, used);
+            if limit.is_none() && subject.resource != Resource::Queue {
+                continue;
+            }
+            let is_machine_limit = limit.is_some_and(|limit| limit.is_of_machine);
+            let limit = limit.map(|limit| limit.amount);
+
+            let old = earlier.remove(key);
             if old.is_none() && self.is_catching_up() {
                 continue;
             }
 
-            let known = old.as_ref().map(|old| old.trend).or(warming.remove(subject));
+            let known = old.as_ref().map(|old| old.trend).or(warming.remove(key));
             let Some(trend) = forecast(history, limit, known, now_ms) else {
                 ended.extend(old.map(|old| Forecast { ended_ms: Some(now_ms), ..old }));
                 continue;
             };
             if old.is_none() && subject.resource.may_be_warming(used, limit) {
-                self.warming.insert(subject.clone(), trend);
+                self.warming.insert(key.clone(), trend);
                 continue;
             }
 
             let base = old.unwrap_or_else(|| {
-                let Subject { resource, service, name, run } = subject.clone();
+                let Subject { resource, service, name } = subject.clone();
                 let mut new = Forecast {
                     resource,
                     service,
                     name,
-                    run,
+                    run: *run,
                     trend,
                     made_ms: now_ms,
                     ..Forecast::default()
                 };
-                attribute(&mut new, limits, cluster);
+                attribute(&mut new, cluster);
                 new
             });
             self.forecasts.push(Forecast { used, limit, is_machine_limit, trend, ..base });
@@ -197,7 +213,7 @@ impl Forecaster {
         // These have no samples or no limit at present.
         for (subject, old) in earlier {
             let is_silent = now_ms > self.started_ms.max(old.trend.at_ms) + SILENCE_MS;
-            match limits.is_gone(&subject) || is_silent {
+            match subjects::is_gone(jobs, &subject) || is_silent {
                 true => ended.push(Forecast { ended_ms: Some(now_ms), ..old }),
                 false => self.forecasts.push(old),
             }
@@ -207,8 +223,7 @@ impl Forecaster {
         ended.sort_by_key(|forecast| std::cmp::Reverse(forecast.ended_ms));
         for old in ended {
             let has_owner = old.service.is_empty()
-                || limits
-                    .service(&old.service)
+                || subjects::service(jobs, &old.service)
                     .is_some_and(|record| record.job.application_name() == old.application);
             let is_recent = old.ended_ms.is_some_and(|ended_ms| now_ms < ended_ms + ENDED_MS);
             if has_owner

@@ -1,6 +1,6 @@
 //! The leader's loop that forecasts the limits of services and machines from its monitor's series.
 //!
-//! `sources.rs` reads the series, and `forecaster.rs` keeps their histories and makes the forecasts.
+//! `forecaster.rs` keeps the histories of the table of resources, and makes the forecasts.
 //! `loads.rs` measures the instances for the remedies. This file stores and publishes the results.
 //!
 //! **Invariants**
@@ -11,7 +11,7 @@
 
 mod forecaster;
 mod loads;
-mod sources;
+mod subjects;
 
 use forecaster::Forecaster;
 use std::collections::BTreeSet;

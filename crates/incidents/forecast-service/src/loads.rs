@@ -1,10 +1,10 @@
 //! Measures the instances of the services that allow a restart.
 
-use crate::sources::{MEMORY, parse_instance};
 use std::collections::BTreeMap;
 use synod_jobs::{Fault, JobSnapshot, TaskState};
 use synod_promql::{Limits, QueryRange, QueryValue, SeriesSource};
 use synod_remedies::InstanceLoad;
+use synod_resources::{MEMORY, parse_instance};
 
 /// The mean time from which unsuccessful requests count as timeouts, s.
 const TIMEOUT_SECONDS: f64 = 1.0;

@@ -31,8 +31,10 @@ pub enum Resource {
     Disk,
     /// A separate disk that holds a machine's volumes, bytes.
     VolumeDisk,
-    /// The items in a queue of Redis or RabbitMQ, which has no limit.
+    /// The items in a queue, which has no limit.
     Queue,
+    /// An instance's CPU time, in cores.
+    Cpu,
 }
 
 impl Resource {
@@ -46,6 +48,7 @@ impl Resource {
             Resource::Disk => "disk",
             Resource::VolumeDisk => "volume_disk",
             Resource::Queue => "queue",
+            Resource::Cpu => "cpu",
         }
     }
 
@@ -72,6 +75,7 @@ impl Resource {
             Resource::OpenFiles | Resource::Processes | Resource::Connections | Resource::Queue => {
                 format!("{amount:.0}")
             }
+            Resource::Cpu => format!("{amount:.2} cores"),
             _ => {
                 // A fraction of a MiB would claim more than a trend knows.
                 let unit = if amount >= MIB { MIB } else { 1024.0 };
@@ -145,6 +149,7 @@ impl Forecast {
                 (service.clone(), "use up its machine's memory")
             }
             Resource::Memory => (service.clone(), "reach its memory limit"),
+            Resource::Cpu => (service.clone(), "reach its CPU limit"),
             Resource::OpenFiles => (service.clone(), "reach its limit on open files"),
             Resource::Processes => (service.clone(), "reach its limit on processes and threads"),
             Resource::Connections => (service.clone(), "reach its limit on connections"),
@@ -220,6 +225,7 @@ impl Forecast {
             Resource::Connections => {
                 "`synod top` on each caller shows who holds them. Restart that one, or limit its pool".into()
             }
+            Resource::Cpu => "raise `cpus`, or add instances".into(),
             Resource::Volume => "deploy a larger size, or let the program remove its own data".into(),
             Resource::Disk => {
                 "`synod volume list` and `synod image list` show what takes the room. Free some, or enlarge the disk".into()

@@ -16,6 +16,8 @@ pub struct ServiceUsage {
     pub window_seconds: f64,
     /// Its instances, by name.
     pub instances: Vec<InstanceUsage>,
+    /// What it uses of everything that can run out.
+    pub resources: Vec<ResourceUsage>,
     /// The calls that it receives from, and makes to, other services.
     pub calls: Vec<CallUsage>,
     /// The connections that it has opened, and that other services have opened to it.
@@ -47,6 +49,24 @@ pub struct InstanceUsage {
     pub memory_limit_bytes: Option<u64>,
     /// Its median latency relative to its siblings', if that stands out.
     pub times_slower: Option<f64>,
+}
+
+/// One resource of a service.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ResourceUsage {
+    /// `memory`, `open_files`, `processes`, `connections`, `volume`, `queue` or `cpu`.
+    pub resource: String,
+    /// The instance, the volume or the queue.
+    pub name: String,
+    /// In bytes, cores or items.
+    pub used: f64,
+    pub limit: Option<f64>,
+    /// The use and the limit with their unit, such as `88 MiB of 128 MiB`.
+    pub amount: String,
+    pub is_reached: bool,
+    /// The program or the calling service that holds most of it, if the viewer may see that.
+    pub holder: Option<String>,
 }
 
 /// The requests from one service to another.

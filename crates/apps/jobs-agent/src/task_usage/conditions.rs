@@ -1,4 +1,4 @@
-//! Reports the services' changed files, reached limits and foreign locks. A thread of its own examines
+//! Reports the services' changed files, full disks and foreign locks. A thread of its own examines
 //! the volumes, so that a stalled disk delays no report.
 
 use super::file_history::FileHistory;
@@ -145,9 +145,8 @@ impl TaskUsage {
         for (job, run) in runs {
             let Some(watch) = &run.watch else { continue };
             pids.entry(job.clone()).or_default().extend(locked(watch).processes.keys());
-            let limits = locked(&run.totals).limits.reached();
             let blind_spots = locked(watch).blind_spots();
-            digests.push(ConditionDigest { job, limits, blind_spots, ..Default::default() });
+            digests.push(ConditionDigest { job, blind_spots, ..Default::default() });
         }
         let Volumes { mounts, found, .. } = &mut *locked(&self.volumes);
         for ((job, key), (mount, ran_ms)) in mounts.iter_mut() {

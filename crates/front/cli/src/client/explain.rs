@@ -198,14 +198,25 @@ impl ExplainArgs {
                 )),
             };
         }
-        let mut recent = None;
+        let (mut recent, mut records) = (None, None);
         let mut diagnosis = match (&self.data_dir, self.at) {
             (Some(dir), _) if self.changes => {
                 serde_json::json!(load_timeline(&recorder_dir(dir)?)?.all())
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
             (Some(dir), time_ms) => diagnose_records(dir, time_ms.unwrap_or(u64::MAX))?,
-            (None, Some(time_ms)) => diagnosis_at(&self.connect, Some(time_ms)).await?,
+            (None, Some(time_ms)) => {
+                let diagnosis;
+                (diagnosis, records) = tokio::join!(
+                    diagnosis_at(&self.connect, Some(time_ms)),
+                    incidents::open_at(&self.connect, time_ms)
+                );
+                // The records outlast the nodes' recordings, so they are shown even if those are gone.
+                if !self.connect.is_json() {
+                    print!("{}", incidents::format_records(records.as_deref().unwrap_or_default()));
+                }
+                diagnosis?
+            }
             (None, None) => {
                 let past = async { Ok(incidents::recent(&self.connect).await) };
                 let diagnosis;
@@ -213,8 +224,10 @@ impl ExplainArgs {
                 diagnosis
             }
         };
-        if let Some((fields, recent)) = diagnosis.as_object_mut().zip(recent.as_ref()) {
-            fields.insert("last_day".into(), serde_json::json!(recent));
+        for (name, list) in [("last_day", &recent), ("records", &records)] {
+            if let Some((fields, list)) = diagnosis.as_object_mut().zip(list.as_ref()) {
+                fields.insert(name.into(), serde_json::json!(list));
+            }
         }
         match self.connect.output {
             OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),

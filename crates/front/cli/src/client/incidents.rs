@@ -56,6 +56,18 @@ pub(super) async fn recent(connect: &ConnectArgs) -> Option<Vec<IncidentInfo>> {
     Some(all)
 }
 
+/// Returns the incidents that were open at a time, or `None` if no node lists them in time.
+pub(super) async fn open_at(connect: &ConnectArgs, at_ms: u64) -> Option<Vec<IncidentInfo>> {
+    let mut all = tokio::time::timeout(RECENT_TIMEOUT, fetch(connect, at_ms)).await.ok()?.ok()?;
+    all.retain(|one| one.since_ms <= at_ms && one.state != IncidentState::Event);
+    Some(all)
+}
+
+/// Formats the result of [`open_at`] as the first paragraphs of a past diagnosis.
+pub(super) fn format_records(records: &[IncidentInfo]) -> String {
+    records.iter().take(RECENT_MAX).map(|one| format_incident(one) + "\n").collect()
+}
+
 /// Formats the result of [`recent`] as the last paragraph of a diagnosis.
 pub(super) fn format_recent(recent: &[IncidentInfo]) -> String {
     if recent.is_empty() {

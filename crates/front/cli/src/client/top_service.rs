@@ -4,7 +4,8 @@ use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
 use crate::CliResult;
 use synod_api_records::usage::{
-    CallUsage, InstanceUsage, PeerUsage, ServiceUsage, StatementUsage, Statements, USAGE_PATH,
+    CallUsage, InstanceUsage, PeerUsage, ResourceUsage, ServiceUsage, StatementUsage, Statements,
+    USAGE_PATH,
 };
 use synod_cli_base::printable;
 use synod_formats::format_bytes;
@@ -37,6 +38,32 @@ fn instance_cells(row: &InstanceUsage) -> [String; 9] {
         bytes(row.memory_limit_bytes),
         row.times_slower.map_or(String::new(), |n| format!("{n:.0} times slower")),
     ]
+}
+
+/// Formats one row for each resource of the instances, that of the fullest, and the other resources.
+fn format_resources(resources: &[ResourceUsage]) -> Vec<String> {
+    let fullness = |row: &ResourceUsage| row.used / row.limit.unwrap_or(1.0);
+    let mut shown = Vec::new();
+    for rows in resources.chunk_by(|one, next| one.resource == next.resource) {
+        match rows[0].resource.as_str() {
+            "queue" | "volume" => shown.extend(rows),
+            _ => shown.extend(rows.iter().max_by(|a, b| {
+                a.is_reached.cmp(&b.is_reached).then(fullness(a).total_cmp(&fullness(b)))
+            })),
+        }
+    }
+
+    let cells = |row: &ResourceUsage| {
+        [
+            row.resource.replace('_', " "),
+            if row.name.is_empty() { "-".into() } else { row.name.clone() },
+            row.amount.clone(),
+            row.holder.clone().unwrap_or("-".into()),
+            if row.is_reached { "at its limit".into() } else { String::new() },
+        ]
+    };
+    let rows = Vec::from_iter(shown.into_iter().map(cells));
+    table::lines(Some(["resource", "of", "used", "largest holder", ""]), &rows)
 }
 
 fn call_cells(call: &CallUsage) -> [String; 3] {
@@ -85,6 +112,10 @@ pub(super) fn render(usage: &ServiceUsage) -> String {
     let headings =
         ["instance", "requests/s", "errors", "p50", "p99", "cores", "memory", "limit", ""];
     lines.extend(table::lines(Some(headings), &rows));
+    if !usage.resources.is_empty() {
+        lines.push(String::new());
+        lines.extend(format_resources(&usage.resources));
+    }
     if !usage.calls.is_empty() {
         let calls: Vec<[String; 3]> = usage.calls.iter().map(call_cells).collect();
         lines.push(String::new());

@@ -8,8 +8,8 @@ use synod_diagnose::{Evidence, EvidenceKind};
 use synod_diagnose_comparison::{HISTORY_MS, SHARE_MIN};
 use synod_diagnose_ranker::{CallGraph, HOLD_MS_MAX};
 use synod_formats::format_age;
-use synod_jobs::QUEUE_METRIC;
 use synod_promql::Sample;
+use synod_resources::QUEUES;
 
 /// A shorter queue is no backlog.
 const ITEMS_MIN: f64 = 100.0;
@@ -47,30 +47,34 @@ fn start(samples: &[Sample]) -> Option<&Sample> {
     None
 }
 
-/// Returns a harm for each backlog. The harm is that of the worker,
-/// which calls the broker and is called by nobody.
+/// Returns a harm for each backlog. The harm is that of the worker. Traces name it, and otherwise it
+/// is the service that calls the broker and is called by nobody.
 pub(super) fn find(reader: &Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> {
-    let long = reader.query(&format!("{QUEUE_METRIC} >= {ITEMS_MIN}"));
+    let long = QUEUES.into_iter().flat_map(|metric| {
+        let long = reader.query(&format!("{metric} >= {ITEMS_MIN}"));
+        long.into_iter().map(move |(labels, items)| (metric, labels, items))
+    });
     let workers = |broker: &str| {
         let callers = graph.callers(broker).into_iter();
         BTreeSet::from_iter(callers.filter(|name| graph.callers(name).is_empty()))
     };
 
     let mut found = Vec::new();
-    for (labels, items) in long {
+    for (metric, labels, items) in long {
         let [broker, database, queue] = [SERVICE, "database", "queue"].map(|name| labels.get(name));
         let labels = [(SERVICE, broker), ("database", database), ("queue", queue)];
 
         // The window is longer than a day, so that it has the last run of a nightly batch.
         let from_ms = reader.now_ms.saturating_sub(HOLD_MS_MAX + HISTORY_MS);
-        let series = reader.select(QUEUE_METRIC, &labels, from_ms);
+        let series = reader.select(metric, &labels, from_ms);
         let mut samples = Vec::from_iter(series.into_iter().flat_map(|series| series.samples));
         samples.retain(|sample| sample.value.is_finite());
         samples.sort_by_key(|sample| sample.timestamp_ms);
         let Some(start) = start(&samples) else { continue };
 
         let mut workers = workers(broker);
-        let service = workers.pop_first().filter(|_| workers.is_empty()).unwrap_or(broker);
+        let worker = workers.pop_first().filter(|_| workers.is_empty() && metric == QUEUES[0]);
+        let service = worker.unwrap_or(broker);
         let since_ms = start.timestamp_ms as u64;
         let age = format_age(reader.now_ms.saturating_sub(since_ms));
 
@@ -91,20 +95,21 @@ pub(super) fn find(reader: &Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_promql::{Labels, Matcher, NAME, Series, SeriesSource};
+    use synod_promql::{Labels, Matcher, NAME, Series, SeriesSource, all_match};
 
     /// The lengths of a queue, 10 s apart.
     struct Lengths<'a>(&'a [u32]);
 
     impl SeriesSource for Lengths<'_> {
-        fn select(&self, _: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
             let all = self.0.iter().zip((0..).step_by(10_000));
             let all =
                 all.map(|(items, timestamp_ms)| Sample { timestamp_ms, value: f64::from(*items) });
             let samples = all.filter(|sample| (from..=to).contains(&sample.timestamp_ms));
 
-            let labels = [(NAME, QUEUE_METRIC), (SERVICE, "redis"), ("queue", "celery")];
-            Ok(vec![Series::new(Labels::new(labels), samples.collect())])
+            let labels = Labels::new([(NAME, QUEUES[0]), (SERVICE, "redis"), ("queue", "celery")]);
+            let is_selected = all_match(matchers, &labels);
+            Ok(Vec::from_iter(is_selected.then(|| Series::new(labels, samples.collect()))))
         }
     }
 

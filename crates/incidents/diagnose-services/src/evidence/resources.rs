@@ -6,64 +6,76 @@ use crate::digests::Digests;
 use crate::jobs::{Jobs, restart_advice};
 use crate::peers::PeerUsage;
 use crate::round::Scene;
-use std::mem::discriminant;
 use synod_diagnose::{Evidence, EvidenceKind, is_outside};
 use synod_diagnose_comparison::{PIECES_MIN, RISE_FACTOR, SHARE_MIN};
 use synod_diagnose_databases::Finding;
 use synod_diagnose_ranker::{Unit, surprise};
 use synod_jobs::digest::{ProgramUsage, ReachedLimit};
+use synod_resources::{Resource, Row};
 
 /// A smaller rise of a service's use is ordinary work.
 const CORES_RISE_MIN: f64 = 0.1;
 const BYTES_RISE_MIN: f64 = 64e6;
 
-fn describe_limit(service: &str, limit: &ReachedLimit, jobs: &Jobs) -> Evidence {
-    let bytes = |count: &u64| Unit::Bytes.format(*count as f64);
-    let rest = match limit {
-        ReachedLimit::OpenFiles { program, used, limit } => {
+/// Describes a row of the table whose limit is reached. A database reports its own connections.
+fn describe_row(row: &Row, jobs: &Jobs) -> Option<Evidence> {
+    let (resource, service) = (row.subject.resource, &row.subject.service);
+    let [used, limit] = [row.used, row.limit?.amount].map(|amount| resource.format(amount));
+    let of_instance = |kind, rest: String| {
+        Evidence::new(kind, service, format!("an instance of {service} {rest}"))
+    };
+
+    let (fact, label) = match resource {
+        Resource::OpenFiles => {
             let rest = format!("is at its limit of {limit} open files, with {used} in use");
-            return Evidence::quoting(EvidenceKind::Obstacle, "a process", service, program, &rest)
-                .with_label("too many open files")
-                .with_remedy(restart_advice(jobs, service));
+            let quoting = |program: &String| {
+                Evidence::quoting(EvidenceKind::Obstacle, "a process", service, program, &rest)
+            };
+            let fact = row.holder.as_ref().map(quoting);
+            (
+                fact.unwrap_or_else(|| of_instance(EvidenceKind::Obstacle, rest)),
+                "too many open files",
+            )
         }
-        ReachedLimit::Processes { used, limit } => {
-            format!("is at its limit of {limit} processes and threads, with {used} in use")
+        Resource::Processes => {
+            let rest =
+                format!("is at its limit of {limit} processes and threads, with {used} in use");
+            (of_instance(EvidenceKind::Obstacle, rest), "too many processes")
         }
-        ReachedLimit::Memory { used, limit } => {
-            format!("uses {} of its memory limit of {}", bytes(used), bytes(limit))
+        // Healthy programs reach these two as well.
+        Resource::Memory => {
+            let rest = format!("uses {used} of its memory limit of {limit}");
+            return Some(of_instance(EvidenceKind::Context, rest));
         }
-        ReachedLimit::Cpu { millicores } => {
-            format!("is throttled at its CPU limit of {:.2} cores", *millicores as f64 / 1e3)
+        Resource::Cpu => {
+            let rest = format!("is throttled at its CPU limit of {limit}");
+            return Some(of_instance(EvidenceKind::Context, rest));
         }
+        _ => return None,
+    };
+    Some(fact.with_label(label).with_remedy(restart_advice(jobs, service)))
+}
+
+fn describe_disk(service: &str, limit: &ReachedLimit) -> Evidence {
+    let on = |volume: &str, disk: &str| {
+        let words = format!("an instance of {service} has its volume {volume} on {disk}");
+        Evidence::new(EvidenceKind::Obstacle, service, words)
+    };
+
+    let fact = match limit {
         ReachedLimit::Space { volume, limit } => {
-            format!("has its volume {volume} on a full disk of {}", bytes(limit))
+            on(volume, &format!("a full disk of {}", Unit::Bytes.format(*limit as f64)))
         }
         ReachedLimit::Inodes { volume, limit } => {
-            format!("has its volume {volume} on a disk that is at its limit of {limit} files")
+            on(volume, &format!("a disk that is at its limit of {limit} files"))
         }
         ReachedLimit::ReadOnly { volume } => {
-            format!("has its volume {volume} on a read-only file system")
+            return on(volume, "a read-only file system").with_label("a read-only disk");
         }
     };
-    let fact =
-        Evidence::new(EvidenceKind::Obstacle, service, format!("an instance of {service} {rest}"));
-
-    match limit {
-        // Healthy programs reach these two as well.
-        ReachedLimit::Memory { .. } | ReachedLimit::Cpu { .. } => {
-            Evidence { kind: EvidenceKind::Context, ..fact }
-        }
-        ReachedLimit::OpenFiles { .. } | ReachedLimit::Processes { .. } => {
-            fact.with_label("too many processes").with_remedy(restart_advice(jobs, service))
-        }
-        ReachedLimit::Space { .. } | ReachedLimit::Inodes { .. } => {
-            let command = synod_advice::volume_move("VOLUME", "NODE");
-            let remedy =
-                format!("enlarge the disk, or take the volume to another machine with {command}");
-            fact.with_label("a full disk").with_remedy(remedy)
-        }
-        ReachedLimit::ReadOnly { .. } => fact.with_label("a read-only disk"),
-    }
+    let command = synod_advice::volume_move("VOLUME", "NODE");
+    let remedy = format!("enlarge the disk, or take the volume to another machine with {command}");
+    fact.with_label("a full disk").with_remedy(remedy)
 }
 
 /// Names the programs that use more of the CPU or of memory than their whole service usually does.
@@ -137,20 +149,24 @@ fn connections(case: &Case, scene: &Scene<'_>, server: &str) -> Option<Evidence>
 }
 
 pub(crate) fn find(case: &Case, scene: &Scene<'_>, service: &str) -> Vec<Evidence> {
-    let mut facts = Vec::new();
-    let mut kinds = Vec::new();
-    let own = scene.digests.conditions.iter().filter(|digest| digest.job == service);
-    for limit in own.flat_map(|digest| &digest.limits) {
-        if !kinds.contains(&discriminant(limit)) {
-            kinds.push(discriminant(limit));
-            facts.push(describe_limit(service, limit, scene.jobs));
-        }
-    }
+    let Scene { reader, digests, jobs, .. } = scene;
+    let stated = jobs.get(service).map(|job| &job.limits);
+    let rows =
+        synod_resources::rows(reader.source, (service, stated), &digests.tasks, reader.now_ms);
 
-    facts.extend(connections(case, scene, service));
+    // One instance stands for all that have reached a limit.
+    let mut rows = reader.or_report(rows, "the resources");
+    rows.retain(|row| row.is_reached);
+    rows.dedup_by_key(|row| row.subject.resource);
+    let mut facts = Vec::from_iter(rows.iter().filter_map(|row| describe_row(row, jobs)));
+
+    let own = digests.conditions.iter().filter(|digest| digest.job == service);
+    let disk = own.flat_map(|digest| &digest.limits).next();
+    facts.extend(disk.map(|limit| describe_disk(service, limit)));
 
     // A program that uses more makes no request fail, unless a limit is reached.
-    let matters = case.is_slow() || !kinds.is_empty() || !case.kind().is_of_requests();
+    let matters = case.is_slow() || !facts.is_empty() || !case.kind().is_of_requests();
+    facts.extend(connections(case, scene, service));
     facts.extend(greedy(scene.digests, scene.activity, service).into_iter().map(
         |fact| match matters {
             true => fact,

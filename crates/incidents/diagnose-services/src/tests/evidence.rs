@@ -303,6 +303,30 @@ fn command_that_investigated_an_incident_is_not_blamed_for_the_next() {
 }
 
 #[test]
+fn reached_limit_of_several_instances_is_one_fact_that_names_its_holder() {
+    let instance = |world: World, task| {
+        let labels = [(SERVICE, "web"), ("task", task)];
+        let program =
+            ProgramUsage { name: "gunicorn".into(), open_files: 64, ..Default::default() };
+        world
+            .gauge("synod_task_process_open_files", &labels, 64.0, FAULT)
+            .gauge("synod_task_process_open_files_limit", &labels, 64.0, ALWAYS)
+            .digest(NodeDigest::Task(TaskDigest {
+                job: "web".into(),
+                instance: task.into(),
+                programs: vec![program],
+                backlog: 0,
+            }))
+    };
+    let world = ["0@n1", "1@n2"].into_iter().fold(shop().breaks("web", FAILED, 2.0), instance);
+
+    assert_eq!(
+        lines(&world.verdict(), "is at its limit"),
+        ["a process of web (gunicorn) is at its limit of 64 open files, with 64 in use"]
+    );
+}
+
+#[test]
 fn verdict_gets_each_limit_once_and_only_the_files_that_changed_near_its_start() {
     let change = |(path, second): (&str, u64)| FileChange {
         path: path.into(),
@@ -316,7 +340,7 @@ fn verdict_gets_each_limit_once_and_only_the_files_that_changed_near_its_start()
             changes: [("/old", ONSET - 300), ("/a", ONSET), ("/late", ONSET + 50)]
                 .map(change)
                 .into(),
-            limits: vec![ReachedLimit::Cpu { millicores: 500 }],
+            limits: vec![ReachedLimit::ReadOnly { volume: "data".into() }],
             locks: Vec::new(),
             blind_spots: vec!["sessions".into()],
         }))
@@ -331,10 +355,9 @@ fn verdict_gets_each_limit_once_and_only_the_files_that_changed_near_its_start()
         ["a file in a volume of web (/a) was emptied 5 s before the incident"]
     );
     assert_eq!(
-        [lines(&verdict, "CPU limit").len(), lines(&verdict, "not visible in web: sessions").len()],
+        [lines(&verdict, "read-only").len(), lines(&verdict, "not visible in web: sessions").len()],
         [1, 1]
     );
-    assert!(!verdict.is_probable);
 
     let findings = MonitorFindings { verdicts: vec![verdict], ..MonitorFindings::default() };
     let seen = [true, false].map(|reads_all_jobs| {
@@ -353,7 +376,11 @@ fn process_is_named_only_for_memory_that_it_holds() {
                 .add("synod_task_memory_bytes", &[(SERVICE, "web")], |s| {
                     if s < ONSET { 2e8 } else { 5e8 }
                 })
-                .digest(NodeDigest::Task(TaskDigest { job: "web".into(), programs, backlog: 0 }))
+                .digest(NodeDigest::Task(TaskDigest {
+                    job: "web".into(),
+                    programs,
+                    ..Default::default()
+                }))
                 .after(20);
         anomalies(&found).iter().any(|line| line.starts_with("a process"))
     };

@@ -124,7 +124,7 @@ fn only_a_process_that_stopped_with_the_incident_moves_the_origin() {
             failing_shop().digest(NodeDigest::Task(TaskDigest {
                 job: "db".into(),
                 programs,
-                backlog: 0,
+                ..TaskDigest::default()
             })),
             &[],
         )
@@ -178,4 +178,13 @@ fn applications_on_a_lost_machine_share_a_verdict_for_as_long_as_they_suffer() {
 
     assert_eq!(found.verdicts.len(), 1, "{found:?}");
     assert!(found.verdicts[0].sentences().summary.ends_with("may begin at the machine n1"));
+}
+
+#[test]
+fn application_that_was_harmed_before_a_machine_was_lost_keeps_its_verdict() {
+    let labels = [(SERVICE, "web"), ("node", "n1")];
+    let world = shop().breaks("web", FAILED, 2.0);
+    let found = world.gauge(THREADS, &labels, 1.0, ALWAYS.start..ONSET + 150).after(200);
+
+    assert_eq!(Vec::from_iter(found.verdicts.iter().map(|one| &*one.lost_machine)), [""]);
 }

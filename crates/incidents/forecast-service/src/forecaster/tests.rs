@@ -12,8 +12,9 @@ type Curve = (&'static str, &'static [(&'static str, &'static str)], fn(f64) -> 
 
 const WEB: &[(&str, &str)] = &[("service", "web"), ("task", "0@n1")];
 const NODE: &[(&str, &str)] = &[("node", "n1")];
-const CURVES: [Curve; 10] = [
-    (crate::sources::MEMORY, WEB, |hours| 1e7 + 3e6 * hours),
+const CURVES: [Curve; 11] = [
+    (synod_resources::MEMORY, WEB, |hours| 1e7 + 3e6 * hours),
+    ("synod_task_memory_limit_bytes", WEB, |_| Job::service("web").memory as f64),
     ("synod_task_process_open_files", WEB, |hours| 10.0 + 12.0 * hours),
     ("synod_task_process_open_files_limit", WEB, |_| 1_024.0),
     ("synod_task_connections", &[("service", "web"), ("task", "0@n1"), ("peer", "db")], |hours| {

@@ -95,7 +95,8 @@ impl ReportKind {
     /// series, so they must not be able to write any other metric.
     fn includes(self, metric: &str) -> bool {
         let prefixes: &[&str] = match self {
-            ReportKind::Requests | ReportKind::Traces => &["synod_service_request"],
+            ReportKind::Requests => &["synod_service_request"],
+            ReportKind::Traces => &["synod_service_request", "synod_service_queue_"],
             ReportKind::Tasks => &["synod_task_", "synod_worker_", "synod_service_request"],
             ReportKind::Logs => &["synod_service_log_"],
             ReportKind::Statements => &["synod_service_statement"],

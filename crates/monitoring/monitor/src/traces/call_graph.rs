@@ -5,6 +5,7 @@
 //!   and perhaps twice.
 //! - The numbers of spans and rows are bounded, whatever the spans contain.
 
+use super::queues::{MessageId, Queues};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -53,6 +54,9 @@ pub struct Span {
     pub route: Box<str>,
     /// The service or database that a client span says it called, if any.
     pub peer: Box<str>,
+    /// The queue to which a producer span has published, if it says.
+    #[serde(default)]
+    pub queue: Box<str>,
     /// The HTTP status, or 200 or 500 in other protocols.
     pub status: u16,
     pub duration_us: u64,
@@ -99,6 +103,8 @@ struct Call {
     latency_us: u64,
     weight: u32,
     is_run: bool,
+    /// The message that it has consumed.
+    message: Option<MessageId>,
 }
 
 impl Trace {
@@ -113,6 +119,7 @@ impl Trace {
             latency_us,
             weight: span.weight,
             is_run: span.is_run(),
+            message: (span.kind == SpanKind::Consumer).then_some((span.trace, span.parent)),
         };
 
         if span.kind == SpanKind::Client {
@@ -186,12 +193,13 @@ pub(super) struct CallGraph {
     routes: BTreeMap<String, BTreeSet<String>>,
     /// The services that serve requests, with the time of their last span that did.
     servers: BTreeMap<Arc<str>, i64>,
+    queues: Queues,
 }
 
 impl CallGraph {
     /// Adds a span. Returns `false` if the span belongs to a call and exceeds a limit.
     pub fn add(&mut self, span: Span, now_ms: i64) -> bool {
-        let names = [&*span.service, &*span.instance, &*span.route, &*span.peer];
+        let names = [&*span.service, &*span.instance, &*span.route, &*span.peer, &*span.queue];
         if names.map(str::len).iter().sum::<usize>() > NAMES_BYTES_MAX {
             return false;
         }
@@ -209,6 +217,10 @@ impl CallGraph {
         let new_trace = || Trace { spans: BTreeMap::new(), first_ms: now_ms, last_ms: now_ms };
         let trace = self.traces.entry(span.trace).or_insert_with(new_trace);
         trace.last_ms = now_ms;
+        if !span.queue.is_empty() && !trace.spans.contains_key(&span.id) {
+            self.queues.publish(&span, now_ms);
+        }
+
         let before = trace.spans.len();
         trace.spans.entry(span.id).or_insert(HeldSpan {
             span,
@@ -233,6 +245,7 @@ impl CallGraph {
             self.routes.entry(edge.service.clone()).or_default().insert(edge.route.clone());
         }
         self.servers.retain(|_, used_ms| now_ms - *used_ms <= ROW_RETENTION_MS);
+        self.queues.expire(now_ms);
 
         let mut traces = std::mem::take(&mut self.traces);
         let mut refused = 0;
@@ -240,8 +253,12 @@ impl CallGraph {
             let is_finished = now_ms - trace.last_ms >= TRACE_IDLE_MS
                 || now_ms - trace.first_ms >= TRACE_AGE_MAX_MS;
             for call in trace.take_calls(if is_finished { i64::MAX } else { now_ms }) {
-                // A server's background work would distort the rate and latency of its requests.
                 let service = call.edge.service.as_str();
+                if let Some(message) = call.message {
+                    self.queues.consume(message, service, now_ms);
+                }
+
+                // A server's background work would distort the rate and latency of its requests.
                 let is_background = call.is_run && self.servers.contains_key(service);
 
                 if !is_background
@@ -282,13 +299,13 @@ impl CallGraph {
     }
 
     /// Renders the rows in the Prometheus text format.
-    pub fn render(&self) -> String {
+    pub fn render(&self, now_ms: i64) -> String {
         let row = |(edge, (tally, _)): (&Edge, &(Tally, i64))| {
             let [service, task, caller, route] =
                 [&edge.service, &edge.task, &edge.caller, &edge.route].map(|text| quoted(text));
             (format!("service={service},task={task},caller={caller},route={route}"), *tally)
         };
-        render(&self.rows.iter().map(row).collect::<Vec<_>>())
+        render(&self.rows.iter().map(row).collect::<Vec<_>>()) + &self.queues.render(now_ms)
     }
 }
 
@@ -307,6 +324,7 @@ mod tests {
             instance: "".into(),
             route: "".into(),
             peer: "".into(),
+            queue: "".into(),
             status: 200,
             weight: 1,
             duration_us: 1_000,

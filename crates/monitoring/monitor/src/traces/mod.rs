@@ -5,6 +5,7 @@
 //! as a balancer does.
 
 mod call_graph;
+mod queues;
 
 use crate::ingest::reports::ReportKind;
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
@@ -69,7 +70,7 @@ impl Monitor {
         let mut graph = lock_ignoring_poison(&self.0.traces.0);
         let was_idle = graph.is_idle();
         self.metrics().series_rejected.add(graph.advance(now_ms(), &counted_elsewhere));
-        (!was_idle).then(|| graph.render())
+        (!was_idle).then(|| graph.render(now_ms()))
     }
 }
 
