@@ -513,6 +513,13 @@ groups:
         annotations:
           summary: 'Clients are affected by a fault that most likely began at service {{ $labels.service }}'
           description: 'synod explain service {{ $labels.service }} shows the impact and the evidence.'
+      - alert: SynodErrorBudgetBurns
+        expr: max by (cluster, job, service, route) (synod_route_alarming_burn_rate)
+        keep_firing_for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The route {{ $labels.route }} spends its error budget {{ $value | printf "%.0f" }} times too fast'
+          description: 'synod route availability shows what is left of it, and synod explain service {{ $labels.service }} why.'
   - name: synod-dns
     interval: 1m
     rules:

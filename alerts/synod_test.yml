@@ -506,6 +506,23 @@ tests:
               summary: 'Clients are affected by a fault that most likely began at service db'
               description: 'synod explain service db shows the impact and the evidence.'
 
+  - name: two nodes see one error budget burn
+    interval: 15s
+    input_series:
+      - series: 'synod_route_alarming_burn_rate{job="synod-etcd",cluster="c",node="a",service="web",route="shop.example"}'
+        values: '20.4x4 stale'
+      - series: 'synod_route_alarming_burn_rate{job="synod-etcd",cluster="c",node="b",service="web",route="shop.example"}'
+        values: '19x4 stale'
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: SynodErrorBudgetBurns
+        exp_alerts:
+          - exp_labels: {severity: critical, job: synod-etcd, cluster: c, service: web, route: shop.example}
+            exp_annotations:
+              summary: 'The route shop.example spends its error budget 20 times too fast'
+              description: 'synod route availability shows what is left of it, and synod explain service web why.'
+      - {eval_time: 4m, alertname: SynodErrorBudgetBurns}
+
   - name: jobs
     interval: 15s
     input_series:

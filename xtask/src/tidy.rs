@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ]),
     // Decisions: pure code that turns records into writes.
     ("4c", &[
-        "adoption", "compose", "jobs", "jobs-rules", "remedies", "sim",
+        "adoption", "availability", "compose", "jobs", "jobs-rules", "remedies", "sim",
     ]),
     // Parts: stores and work that services use.
     ("4d", &[
@@ -131,6 +131,7 @@ pub const PURE: &[&str] = &[
     "oci",
     "compose",
     "adoption",
+    "availability",
     "kv-twophase",
     "diagnose",
     "diagnose-comparison",

@@ -124,6 +124,7 @@ fn route_options(section: &mut Section, findings: &mut Findings) -> RouteOptions
         ("timeout_ms", section.parse("timeout", findings, duration_ms).map(Value::from)),
         ("redirect_to", section.parse("redirect_to", findings, scalar).map(Value::from)),
         ("rate_limit", section.parse("rate_limit", findings, scalar).map(Value::from)),
+        ("objective", section.parse("objective", findings, scalar).map(Value::from)),
         ("compress", section.flag("compress", findings).then(|| Value::from(true))),
         (
             "maintenance_s",

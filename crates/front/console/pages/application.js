@@ -12,6 +12,7 @@ import { timeline_tab } from "./incidents.js";
 import { fetch_application, kind_of, release_label, runs_table, short_name } from "./parts.js";
 import { remedy_sections } from "./remedies.js";
 import { application_health, health_label, is_service, lasting_parts, part_health } from "./service_health.js";
+import { availability_tab } from "./tab_availability.js";
 import { data_tab } from "./tab_data.js";
 import { marks_of, releases_tab } from "./tab_releases.js";
 import { settings_tab } from "./tab_settings.js";
@@ -88,6 +89,7 @@ export async function one_application(route) {
   return tabbed_page(scope_of(route, application), [
     ["Overview", overview_tab],
     application.routes.length > 0 && ["Traffic", traffic_tab],
+    application.routes.length > 0 && ["Availability", availability_tab],
     ["Errors", errors_tab],
     ["Logs", logs_tab],
     ["Timeline", timeline_tab],

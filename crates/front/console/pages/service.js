@@ -17,6 +17,7 @@ import { profile_tab } from "./profile.js";
 import { is_service, part_health } from "./service_health.js";
 import { all_instances, calls_section, instances_of, one_instance, registry_sections, state } from "./service_registry.js";
 import { statements_section } from "./statements.js";
+import { availability_tab } from "./tab_availability.js";
 import { data_tab } from "./tab_data.js";
 import { remedy_sections } from "./remedies.js";
 import { releases_tab } from "./tab_releases.js";
@@ -114,6 +115,7 @@ export async function one_service(given) {
   return tabbed_page(scope_of(route, application, part), [
     ["Overview", (scope) => overview_tab(scope, part)],
     application.routes.some(([, job]) => job === part.job) && ["Traffic", traffic_tab],
+    application.routes.some(([, job]) => job === part.job) && ["Availability", availability_tab],
     ["Errors", errors_tab],
     ["Logs", logs_tab],
     ["Timeline", timeline_tab],

@@ -83,12 +83,13 @@ fn removal(reason: impl Into<String>) -> Error {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 20] = [
+pub const METRICS: [&[Family]; 21] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
     synod_http::METRICS,
     synod_monitor::METRICS,
+    synod_monitor_service::METRICS,
     synod_diagnose_services::ranking::METRICS,
     synod_forecast_service::METRICS,
     synod_api_jobs::status::METRICS,

@@ -72,6 +72,7 @@ const READS: &[&str] = &[
     "/synod/job/errors",
     "/synod/job/lines",
     "/synod/jobs",
+    "/synod/monitor/availability",
     "/synod/monitor/document",
     "/synod/monitor/documents",
     "/synod/monitor/history",

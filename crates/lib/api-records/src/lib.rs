@@ -5,6 +5,7 @@
 //! **Where to look**
 //! - `routes.rs`, `routes/options.rs`: routes and their options.
 //! - `routes/front_proxy.rs`: the proxy in front of the balancers.
+//! - `availability.rs`: the outcomes of a route's requests, its objective, and the report on both.
 //! - `dashboard.rs`: Grafana's dashboards.
 //! - `monitoring.rs`: stored rules, scrape targets and retention.
 //! - `usage.rs`, `zones.rs`: the reports on services and zones.
@@ -12,6 +13,7 @@
 //!
 //! **Must not know**: any server.
 
+pub mod availability;
 pub mod console;
 pub mod dashboard;
 pub mod monitoring;

@@ -1,5 +1,6 @@
 //! Stores the monitor's *documents* in the cluster: rule files, scrape configurations and the retention.
-//! Each node loads those, and the rules of the applications' releases, into its monitor.
+//! Each node loads those, and the rules of the applications' releases, into its monitor. It also keeps the
+//! availability of routes.
 //!
 //! **Invariants**
 //! - Loading reads only this node's replica, so rules work without a quorum.
@@ -12,11 +13,16 @@
 //! - `loader.rs`: hands them to the monitor. `event_rules.rs` answers its LogQL queries.
 //! - `routes.rs`: the API. `rights.rs` says who may do what, and `changes.rs` checks a change.
 //! - `nodes.rs`: compares the nodes' own files.
+//! - `accounts.rs`: stores the routes' availability. `availability.rs` reports it, and `burns.rs` watches
+//!   the objectives.
 //!
-//! **Manual**: `docs/operate/rules.md`.
+//! **Manual**: `docs/operate/rules.md`, `docs/operate/objectives.md`.
 //!
 //! **Must not know**: the node's settings, how a rule is evaluated, or who is told about an alert.
 
+mod accounts;
+mod availability;
+mod burns;
 mod catalog;
 mod changes;
 mod event_rules;
@@ -26,6 +32,7 @@ mod rights;
 mod routes;
 mod store;
 
+pub use burns::METRICS;
 pub use store::SCHEMAS;
 
 use std::sync::Arc;
@@ -61,6 +68,8 @@ pub fn start(router: &mut Router, keyspace: &Keyspace, config: Config) {
     if let Some(monitor) = service.config.monitor.clone() {
         let Config { events, viewers, .. } = &service.config;
         monitor.set_event_source(event_rules::source(events.clone(), viewers.clone()));
+        burns::start(router, service.clone(), monitor.clone());
+        synod_kv_services::access::spawn_as_member(accounts::run(service.clone(), monitor.clone()));
         synod_kv_services::access::spawn_as_member(loader::run(service, monitor));
     }
 }

@@ -7,6 +7,7 @@ use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_api_records::availability::AVAILABILITY_PATH;
 use synod_api_records::monitoring::{
     Action, CHANGE_PATH, ChangeRequest, DOCUMENT_PATH, DOCUMENTS_PATH, Document, DocumentId,
     HISTORY_PATH, Listing, MONITOR_PATH, NODE_PATH, NODES_PATH, TEXT_BYTES_MAX,
@@ -90,7 +91,7 @@ impl Service {
                 return config.ok_or_else(|| not_found("this node has no monitor".into()));
             }
             NODES_PATH => return Ok(json!(self.node_reports().await)),
-            DOCUMENTS_PATH | DOCUMENT_PATH | HISTORY_PATH => {}
+            AVAILABILITY_PATH | DOCUMENTS_PATH | DOCUMENT_PATH | HISTORY_PATH => {}
             _ => return Err(unknown_path()),
         }
 
@@ -106,6 +107,7 @@ impl Service {
         let users = self.store.0.users();
         let rights = Rights { users: &users, caller: &caller.identity };
         match path.as_str() {
+            AVAILABILITY_PATH => Ok(json!(self.availability(&caller.identity, application).await?)),
             DOCUMENTS_PATH => Ok(json!(self.list(&rights, is_current).await?)),
             HISTORY_PATH => {
                 rights.check_list(application.as_deref())?;

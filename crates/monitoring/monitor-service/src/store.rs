@@ -21,7 +21,8 @@ use synod_kv_state::{Command, KeyRange, KeyValue, Outcome, TxnRequest};
 
 const CURRENT: Table<Record> = Table::new(CURRENT_KEYS);
 const HISTORY: Table<Record> = Table::new("synod/keyring/monitor/history/");
-pub const SCHEMAS: &[Schema] = &[CURRENT.schema(), HISTORY.schema()];
+pub const SCHEMAS: &[Schema] =
+    &[CURRENT.schema(), HISTORY.schema(), crate::accounts::ACCOUNTS.schema()];
 
 /// The number of changes that are kept of the cluster, and of each application.
 const HISTORY_MAX: u64 = 100;
@@ -126,7 +127,7 @@ impl Basis {
 pub(crate) struct Store(pub Keyspace);
 
 impl Store {
-    fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>, Error> {
+    pub fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>, Error> {
         self.0.handle().published().page(range, usize::MAX, usize::MAX).map_err(unavailable)
     }
 

@@ -195,6 +195,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/notify/report", "root"),
     ("GET", "/synod/monitor/documents", "series"),
     ("GET", "/synod/monitor/nodes", "series"),
+    ("GET", "/synod/monitor/availability", "series"),
     ("POST", "/synod/monitor/change", "jobs"),
     ("GET", "/synod/problems", "*"),
     ("GET", "/synod/silences", "metrics"),

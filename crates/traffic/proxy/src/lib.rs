@@ -61,6 +61,7 @@ mod proxy_protocol;
 mod readiness;
 mod request_series;
 mod route;
+mod route_outcomes;
 mod route_table;
 mod settings;
 mod stream_set;

@@ -7,6 +7,7 @@
 use crate::admin::exposition::escape_label;
 use crate::error::Unregistered;
 use crate::path_series::{PageOutcome, Paths};
+use crate::route_outcomes::{self, RouteOutcomes};
 use crate::settings::Settings;
 use crate::upstream::service::micros;
 use http::StatusCode;
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
+use synod_api_records::availability::ROUTE_BYTES_MAX;
 use synod_call_parser::path_pattern::Page;
 use synod_metrics::requests::{BOUNDS_US, CLASSES, FAMILIES, LATENCY, REQUESTS, class_of};
 use synod_metrics::{
@@ -24,8 +26,6 @@ use synod_metrics::{
 const ROWS_MAX: usize = 1_000;
 /// Maximum sources across all rows. Further requests are counted without caller and route.
 const SOURCES_MAX: usize = 500;
-/// Maximum bytes of a route's pattern in a label.
-const ROUTE_BYTES_MAX: usize = 100;
 /// How long a source is reported after its last request.
 const SOURCE_RETENTION: Duration = Duration::from_secs(600);
 /// How long an instance's row outlives it, so that its last requests are reported.
@@ -36,6 +36,9 @@ const SERVICE_RETENTION: Duration = Duration::from_secs(600);
 
 /// nginx's status for a client that gave up.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
+/// A client that gives up after this long has found the route unavailable. Otherwise a site that hangs
+/// would never fail.
+const PATIENCE_US: u64 = 5_000_000;
 const ABANDONED: &str = "synod_service_requests_abandoned_total";
 const ABANDONED_FAMILY: &[Family] = &[counter(ABANDONED, "Requests whose client gave up.")];
 
@@ -82,14 +85,16 @@ pub(crate) struct RequestCounters {
     /// Sorted by caller and route.
     sources: RwLock<Vec<((String, String), Source)>>,
     abandoned: Counter,
-    /// Only a service's row has any.
+    /// Only a service's row has any of these two.
     paths: Paths,
+    outcomes: RouteOutcomes,
 }
 
 impl RequestCounters {
     fn new() -> Arc<RequestCounters> {
-        let (sources, abandoned, paths) = Default::default();
-        Arc::new(RequestCounters { plain: Arc::new(Counts::new()), sources, abandoned, paths })
+        let (sources, abandoned, paths, outcomes) = Default::default();
+        let plain = Arc::new(Counts::new());
+        Arc::new(RequestCounters { plain, sources, abandoned, paths, outcomes })
     }
 
     /// Drops the idle sources, and returns the labels and counters of the others.
@@ -182,6 +187,17 @@ impl RequestRecord<'_> {
         }
     }
 
+    fn count_outcome(&self, latency_us: u64) {
+        let (_, route) = self.source;
+        let has_failed =
+            self.status >= 500 || self.status == CLIENT_CLOSED_REQUEST && latency_us >= PATIENCE_US;
+
+        if !route.is_empty() {
+            let answered_us = (!has_failed).then_some(latency_us);
+            self.unassigned.outcomes.add(route, answered_us, &self.series.routes);
+        }
+    }
+
     fn count_in(&self, row: &RequestCounters, latency_us: Option<u64>) {
         if self.status == CLIENT_CLOSED_REQUEST {
             row.abandoned.inc();
@@ -217,6 +233,7 @@ impl Drop for RequestRecord<'_> {
             Some((instance, started)) => {
                 let latency_us = self.latency_us.unwrap_or_else(|| micros(*started));
                 self.count_in(instance, Some(latency_us));
+                self.count_outcome(latency_us);
                 self.count_page(match self.status {
                     CLIENT_CLOSED_REQUEST => PageOutcome::Abandoned { micros: latency_us },
                     status => PageOutcome::Answered { status, micros: latency_us },
@@ -224,6 +241,9 @@ impl Drop for RequestRecord<'_> {
             }
             None if self.is_enabled => {
                 self.count_in(self.unassigned, None);
+                // Its client has waited for an instance in vain, or the balancer has answered at once.
+                let has_left = self.status == CLIENT_CLOSED_REQUEST;
+                self.count_outcome(if has_left { PATIENCE_US } else { 0 });
                 if self.status >= 500 {
                     self.count_page(PageOutcome::Unserved);
                 }
@@ -279,8 +299,9 @@ pub(crate) struct RequestSeries {
     is_enabled: bool,
     /// The number of sources at the last report, plus those added since.
     sources: AtomicUsize,
-    /// The same for path patterns.
+    /// The same for path patterns, and for routes.
     patterns: AtomicUsize,
+    routes: AtomicUsize,
 }
 
 impl RequestSeries {
@@ -293,6 +314,7 @@ impl RequestSeries {
             is_enabled,
             sources: AtomicUsize::new(0),
             patterns: AtomicUsize::new(0),
+            routes: AtomicUsize::new(0),
         }
     }
 
@@ -369,6 +391,7 @@ impl RequestSeries {
         let mut sources = 0;
         let mut paths = Vec::new();
         let mut abandoned = Vec::new();
+        let (mut outcomes, mut routes) = (Vec::new(), 0);
         self.lock().retain(|(service, instance), row| {
             if Arc::strong_count(&row.counters) > 1 {
                 row.last_used = now;
@@ -377,6 +400,7 @@ impl RequestSeries {
             let retention = if is_instance { INSTANCE_RETENTION } else { SERVICE_RETENTION };
             let is_live = now.saturating_duration_since(row.last_used) <= retention;
             if is_live {
+                routes += row.counters.outcomes.report(service, now, &mut outcomes);
                 let service = escape_label(service);
                 let task = escape_label(instance);
                 let labels = format!("service=\"{service}\",task=\"{task}\"");
@@ -392,6 +416,7 @@ impl RequestSeries {
         });
         self.sources.store(sources, Relaxed);
         self.patterns.store(paths.len(), Relaxed);
+        self.routes.store(routes, Relaxed);
         if series.is_empty() {
             return String::new();
         }
@@ -410,7 +435,8 @@ impl RequestSeries {
         page.describe(ABANDONED_FAMILY);
         page.samples(ABANDONED, abandoned);
 
-        let mut text = page.into_text() + &pages::render(&paths);
+        let mut text =
+            page.into_text() + &pages::render(&paths) + &route_outcomes::render(outcomes);
         for (labels, _, row) in &series {
             let counts = row.fine.iter().map(|count| count.load(Relaxed));
             let name = format!("{LATENCY}{{{labels}}}");

@@ -1,5 +1,6 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
+mod availability;
 mod behind_proxy;
 pub(crate) mod certificates;
 pub(crate) mod https;
@@ -60,6 +61,8 @@ enum RouteCommand {
         #[command(flatten)]
         options: Box<options::OptionArgs>,
     },
+    /// Show the availability, latency and error budget of the routes, or of one by month
+    Availability(availability::AvailabilityArgs),
     /// Answer a site's requests with a maintenance page, or end that
     Maintenance(maintenance::MaintenanceArgs),
     /// Show or set the proxy through which visitors reach the cluster, such as Cloudflare
@@ -97,6 +100,7 @@ impl RouteCommand {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
+            RouteCommand::Availability(args) => args.run(connect).await?,
             RouteCommand::BehindProxy(args) => args.run(client, connect).await?,
             RouteCommand::Maintenance(args) => args.run(client, connect).await?,
             RouteCommand::Set {

@@ -3,6 +3,7 @@
 //! **Invariant**: a balancer that does not know one of them cannot read the route, and so does not serve it.
 
 use super::{ANY_HOST, RouteKind, RouteTarget, host_of};
+use crate::availability::Objective;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -98,6 +99,9 @@ pub struct RouteOptions {
     /// The HTML of the balancer's own responses with the status 502, 503 or 504.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_page: Option<String>,
+    /// The share of requests that must succeed, such as `99.9%` or `99% within 300ms`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub objective: Option<String>,
 }
 
 /// Returns the address and the prefix length of an address or a CIDR block.
@@ -258,6 +262,7 @@ impl RouteOptions {
             || !self.response_headers.is_empty()
             || self.policy.is_some()
             || self.sticky.is_some()
+            || self.objective.is_some()
             || self.pages().next().is_some();
         let lists =
             [&self.allow, &self.basic_auth, &self.basic_auth_paths, &self.maintenance_allow];
@@ -289,6 +294,8 @@ impl RouteOptions {
             format!("a page cannot be empty, or larger than {} KiB", PAGE_BYTES_MAX >> 10)
         } else if self.rate_limit.is_some() && self.rate().is_none() {
             "expected a rate limit such as 10/s, 100/m or 1000/h".into()
+        } else if let Some(Err(problem)) = self.objective.as_deref().map(Objective::parse) {
+            problem
         } else if self.policy.as_deref().is_some_and(|name| !POLICIES.contains(&name)) {
             format!("expected one of these policies: {}", POLICIES.join(", "))
         } else if self.sticky.as_deref().is_some_and(|text| !is_affinity(text)) {
@@ -345,6 +352,7 @@ impl RouteOptions {
             self.sticky.as_ref().map(|source| format!("sticky by {source}")),
             self.maintenance_page.as_ref().map(|_| "own maintenance page".to_owned()),
             self.error_page.as_ref().map(|_| "own error page".to_owned()),
+            self.objective.as_ref().map(|objective| format!("objective: {objective}")),
         ];
         notes.into_iter().flatten().collect()
     }

@@ -313,6 +313,19 @@ impl<'a> Fanout<'a> {
     }
 }
 
+impl Monitor {
+    /// Selects series from all nodes that respond. Blocks.
+    pub fn select_in_cluster(
+        &self,
+        matchers: &[Matcher],
+        (from_ms, to_ms): (u64, u64),
+    ) -> Result<Vec<Series>, String> {
+        let source =
+            Fanout::new(self, false, &CancelFlag::default(), Instant::now() + PEER_TIMEOUT * 2);
+        source.select(matchers, from_ms as i64, to_ms as i64)
+    }
+}
+
 impl SeriesSource for Fanout<'_> {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         if self.scope.is_everything() {

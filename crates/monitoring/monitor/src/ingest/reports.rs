@@ -31,7 +31,7 @@ pub const EXAMPLE_PREFIX: &str = "# EXAMPLE ";
 pub const EXAMPLES_MAX: usize = 500;
 const EXAMPLE_BYTES_MAX: usize = 8 << 10;
 /// Maximum samples in a report.
-pub const REPORT_SAMPLES_MAX: usize = 35_000;
+pub const REPORT_SAMPLES_MAX: usize = 43_000;
 /// Maximum distinct series of each kind within `SERIES_WINDOW`, which is about as long as a series
 /// stays in memory. Short-lived tasks therefore cannot crowd out the node's other series.
 const SERIES_MAX: usize = 40_000;

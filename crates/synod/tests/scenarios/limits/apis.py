@@ -581,7 +581,7 @@ def reports() -> None:
         name = f"a report of {kind}"
         check(
             (name, 8 * MIB, 8 * MIB + 1, "413", lambda n: send("#".ljust(n - 1) + "\n")),
-            (f"samples in {name}", 35_000, 35_001, "35000 samples", samples),
+            (f"samples in {name}", 43_000, 43_001, "43000 samples", samples),
             (f"the sender of {name}", 512, 513, "512 bytes", lambda n: send("", "s" * n)),
             (f"further series of {kind}", 5_000, 5_001, "40000", lambda n: samples(n, "t")),
         )

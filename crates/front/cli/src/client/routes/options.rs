@@ -9,7 +9,7 @@ use std::time::Duration;
 use synod_api_records::routes::{PAGE_BYTES_MAX, POLICIES, RouteKind, RouteOptions};
 use synod_jobs_records::spec::units::parse_bytes;
 
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 15] = [
     "response-timeout",
     "redirect-to",
     "allow",
@@ -24,6 +24,7 @@ const NAMES: [&str; 14] = [
     "maintenance-allow",
     "max-body",
     "response-headers",
+    "objective",
 ];
 
 #[derive(Args)]
@@ -73,6 +74,9 @@ pub(super) struct OptionArgs {
     /// The HTML file that visitors get when no instance answers
     #[arg(long, value_name = "FILE")]
     error_page: Option<PathBuf>,
+    /// The share of requests that must succeed, such as 99.9% or '99% within 300ms'. It brings an error budget and alerts
+    #[arg(long, value_name = "SHARE")]
+    objective: Option<String>,
     /// Give the host's other routes to this service the same allowed addresses, users and protected paths
     #[arg(long)]
     pub all_paths: bool,
@@ -114,7 +118,7 @@ impl OptionArgs {
     pub fn apply(&self, route: &str, old: RouteOptions) -> CliResult<RouteOptions> {
         let [timeout, redirect, allow, users, rate, compress, maintenance, error, rest @ ..] =
             NAMES.map(|name| self.keeps(name));
-        let [policy, sticky, paths, staff, max_body, headers] = rest;
+        let [policy, sticky, paths, staff, max_body, headers, objective] = rest;
         let list = |new: &[String], old: Vec<String>, is_kept: bool| {
             if new.is_empty() && is_kept { old } else { new.to_vec() }
         };
@@ -145,6 +149,7 @@ impl OptionArgs {
             compress: self.compress || old.compress && compress,
             policy: self.policy.clone().or(old.policy.filter(|_| policy)),
             sticky: self.sticky.clone().or(old.sticky.filter(|_| sticky)),
+            objective: self.objective.clone().or(old.objective.filter(|_| objective)),
             maintenance_s: old.maintenance_s,
             maintenance_page: page(&self.maintenance_page)?
                 .or(old.maintenance_page.filter(|_| maintenance)),
