@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 import urllib.request
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -30,6 +31,7 @@ METRICS_PORT = 9464
 #: The time in which the diagnosis learns what is usual, and that in which it must find a cause.
 CALM_S = 180
 PATIENCE_S = 120
+PRODUCER, CONSUMER = 4, 5
 
 
 def store(**environment: str) -> Service:
@@ -97,6 +99,17 @@ def function_blocks(_: Chat) -> None:
     assert "reserve_stock" in synod("profile", "blocked-web")
 
 
+def files_run_out(_: Chat) -> None:
+    open_site("files", web=site("files") | {"ulimits": {"nofile": 100}})
+    request("files", "/fault/files")
+    verdict("files", "web")
+    wait_until("the limit", lambda: incidents("files")[0], lambda found: "limit of 100 open files" in "".join(found["top_facts"][:2]), PATIENCE_S)
+
+    print(synod("top", "files-web", "--once"))
+    rows = json.loads(synod("top", "files-web", "--output=json"))["resources"]
+    assert [(row["resource"], row["holder"][:6]) for row in rows if row["is_reached"]] == [("open_files", "python")], rows
+
+
 def warning_explains(_: Chat) -> None:
     open_site("warning")
     request("warning", "/fault/warn")
@@ -135,6 +148,7 @@ def another_page_fails(chat: Chat) -> None:
     assert "the tax rate is missing" in incidents("pages")[0]["top_facts"][0], incidents("pages")
     chat.wait("job/pages-web", "the tax rate is missing", PATIENCE_S)
     wait_for("the record", lambda: "the tax rate is missing" in synod("incidents", "--application=pages", "--output=json"), PATIENCE_S)
+    assert "pages-web" in str(json.loads(synod("explain", "--at=5s", "--output=json"))["records"])
 
 
 def fault_returns(chat: Chat) -> None:
@@ -227,9 +241,28 @@ def consumer_waits(_: Chat) -> None:
         assert not incidents("worker"), incidents("worker")
 
 
+def consumer_lags(_: Chat) -> None:
+    waiting: deque[str] = deque()
+    published = [1]
+
+    def exchange() -> None:
+        traces = [os.urandom(16).hex() for _ in range(published[0])]
+        export("lag", "web", [span(trace, "1", "publish", 1, fields={"messaging.destination.name": "mail"}) | {"kind": PRODUCER} for trace in traces])
+        waiting.extend(traces)
+        export("lag", "sender", [span(waiting.popleft(), "11", "send_mail", 5) | {"kind": CONSUMER}])
+
+    repeat(exchange, 0.5)
+    time.sleep(CALM_S)
+    assert not incidents("lag"), incidents("lag")
+
+    published[0] = 10
+    verdict("lag", "sender", "(mail) has a backlog")
+
+
 CASES = {
     "replica": one_replica_refuses,
     "blocked": function_blocks,
+    "files": files_run_out,
     "warning": warning_explains,
     "second": release_follows_a_fault,
     "night": hang_at_night,
@@ -239,6 +272,7 @@ CASES = {
     "edge": gateway_dies,
     "traced": dependency_dies,
     "worker": consumer_waits,
+    "lag": consumer_lags,
 }
 
 

@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 FAULT = [os.environ.get("FAULT", "")]
 LEDGER = threading.Lock()
+LEAKED: list[int] = []
+LEAKED_AT_ONCE = 20
 
 
 def reserve_stock() -> None:
@@ -28,6 +30,8 @@ def answer(path: str) -> int:
             time.sleep(1)
         case "hang", _:
             LEDGER.acquire()
+        case "files", _:
+            LEAKED.extend(os.open("/dev/null", os.O_RDONLY) for _ in range(LEAKED_AT_ONCE))
         case "price", "/cart":
             raise KeyError("PRICE")
         case "tax", "/order":
