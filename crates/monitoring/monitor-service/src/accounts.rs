@@ -120,7 +120,7 @@ impl Service {
     }
 
     /// Returns the writes that are due, or `None` if no balancer has reported a route. Blocks.
-    fn plan(
+    fn plan_accounts(
         &self,
         monitor: &Monitor,
         from_ms: u64,
@@ -177,7 +177,8 @@ impl Service {
         let from_ms =
             from_ms.max(now_ms.saturating_sub(CATCH_UP_MS)).max(now_ms.min(*idle_until_ms));
         let monitor = monitor.clone();
-        let Some(writes) = self.run_blocking(move |it| it.plan(&monitor, from_ms, now_ms)).await?
+        let Some(writes) =
+            self.run_blocking(move |it| it.plan_accounts(&monitor, from_ms, now_ms)).await?
         else {
             *idle_until_ms = now_ms;
             return Ok(());
