@@ -134,14 +134,15 @@ fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     let deployed = synod(&[&["deploy", "web", "--endpoints", &endpoint], &service[..]].concat());
     assert!(deployed.status.success(), "{}", text(&deployed));
     let shipped = root().join("alerts/synod.yml");
-    // Only nodes with TLS, objects or backups export these, or nodes that see an incident, a forecast
-    // or a shortened retention.
+    // Only nodes with TLS, objects or backups export these, or nodes that see an incident, a forecast,
+    // an objective or a shortened retention.
     let other_prefixes = [
         "synod_service_incident",
         "synod_backup",
         "synod_certificate",
         "synod_events_shortened",
         "synod_forecast",
+        "synod_route",
         "synod_tls",
         "synod_object",
     ];

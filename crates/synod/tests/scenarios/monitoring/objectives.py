@@ -60,7 +60,7 @@ def test() -> None:
     chat = Chat()
     chat.add("chat")
     for application in ("shop", "blog"):
-        deploy_site(application, "--replicas=3")
+        deploy_site(application, "--count=3")
 
     command = (SYNOD, "proxy", f"--public-listen={BALANCER}")
     balancer = start("balancer", *command)
@@ -99,7 +99,7 @@ def test() -> None:
     for machine in machines:
         machine.node.kill()
         machine.node.wait()
-        shutil.rmtree(f"{machine.name}.synod/monitor")
+        shutil.rmtree(f"{machine.name}.synod/series")
     for machine in machines:
         machine.boot()
     assert any(one["months"] for one in wait_for("the stored counts", routes, 60).values())
