@@ -3,6 +3,7 @@
 
 import { error_message, fetch_json } from "./api.js";
 import { address, bad, element, make, make_with, plural, quiet, warn } from "./base.js";
+import { complete_promql } from "./completion.js";
 import { change, path_of } from "./documents.js";
 import { answer, ask, field, menu } from "./form_dialog.js";
 import { series_name, short } from "./graph.js";
@@ -13,6 +14,7 @@ import { all_applications, short_name } from "./parts.js";
 
 const DEBOUNCE_MS = 400;
 const SAMPLES_SHOWN = 5;
+const LAST_HOUR = { at: null, range_s: 3600 };
 /** @type {Record<string, [string, (value: number, limit: number) => boolean]>} */
 const COMPARISONS = { ">": ["above", (value, limit) => value > limit], "<": ["below", (value, limit) => value < limit], "==": ["equal to", (value, limit) => value === limit] };
 /** @type {[string, string][]} */
@@ -89,6 +91,8 @@ export function ask_for_alert(owners) {
   const name = field("Name", "alert", { required: "", maxlength: "60", placeholder: "such as FewOrders" });
   const source = menu("Based on", "source", [["metric", "a metric"], ["logs", "log lines"]]);
   const fields = make("div", name, owner, source, of_metric, of_logs, menu("Tell", "for", WAITS), field("Message", "summary", { placeholder: "by default, the query and its value" }));
+
+  of_metric.querySelectorAll("input[name=query]").forEach((query) => query instanceof HTMLInputElement && complete_promql(query, LAST_HOUR));
 
   let [timer, edits] = [0, 0];
   const update = () => {

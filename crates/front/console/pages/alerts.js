@@ -43,7 +43,7 @@ function item(problem) {
   return make_with(
     "li",
     { "data-cause": cause },
-    make("h3", (state === "firing" || state === "open" ? bad : warn)(abbreviate(problem.title)), " ", make("span.sure", `(${notes.join(", ")})`)),
+    make("h3", ((state === "firing" || state === "open") && !silenced ? bad : warn)(abbreviate(problem.title)), " ", make("span.sure", `(${notes.join(", ")})`)),
     definitions([
       ["Action", advice && (is_alert(problem) ? advice : sentence(advice))],
       ["Rule", is_alert(problem) ? link_to("alerts", cause) : ""],
@@ -95,10 +95,14 @@ function rule_parts(route) {
   if (!named.length) return [section("Rule", quiet(rule_groups().why ?? "This node has no such rule.")), charts(route, wanted)];
 
   const { value: all, why } = listing();
+  /** The graph is limited to an application's data, as its rule is. @type {string | undefined} */
+  let application;
   const sections = named.map((rule, i) => {
     const stored = all?.documents.find((one) => path_of(one) === rule.file);
-    // The graph would not be limited to an application's data, as its rule is.
-    if (!i && (all || why) && (!stored || (stored.kind === "rules" && !stored.application))) wanted.push(["Value while active", rule.query, "count"]);
+    if (!i && (all || why) && (!stored || stored.kind === "rules")) {
+      wanted.push(["Value while active", rule.query, "count"]);
+      application = stored?.application ?? undefined;
+    }
 
     return section("Rule", definitions([
       ["Expression", make("pre", rule.query)],
@@ -107,7 +111,8 @@ function rule_parts(route) {
       ["State", rule_state(rule)],
     ]));
   });
-  return [...sections, charts(route, wanted, (metric) => metric["alertstate"] ?? metric["node"] ?? metric["instance"] ?? "")];
+  const name_of = (/** @type {Record<string, string>} */ metric) => metric["alertstate"] ?? metric["node"] ?? metric["instance"] ?? "";
+  return [...sections, charts(route, wanted.slice(0, 1), name_of), charts({ ...route, application }, wanted.slice(1), name_of)];
 }
 
 /** @param {Problem[]} all */

@@ -4,7 +4,7 @@
 import { run_button, scale_button, start_button, stop_button } from "./action_services.js";
 import { heading, logs_tab, row, rows, scope_of, tabbed_page } from "./application_page.js";
 import { overview_tiles, pattern_of, request_queries } from "./application_tiles.js";
-import { format_time, link_to, make, section, title } from "./base.js";
+import { comma_list, format_time, link_to, make, section, title } from "./base.js";
 import { errors_tab, latest_errors } from "./errors.js";
 import { UNITS, charts } from "./graph.js";
 import { incident_notices } from "./incident.js";
@@ -66,7 +66,9 @@ function metrics_tab(scope) {
     ["CPU, in cores", `sum by (service) (rate(synod_task_cpu_seconds_total${of}[$w]))`, "count"],
     ["Memory", `sum by (service) (max by (service, task) (synod_task_memory_bytes${of}))`, "bytes"],
   ];
-  return [make("div.thirds", charts(route, wanted, ({ service = "" }) => short_name(name, service), marks_of(scope)))];
+  const links = parts.filter(is_service).map(({ job }) => link_to("services", job, short_name(name, job), { tab: "metrics" }));
+  const limits = links.length ? make("p", "How close each service is to its limits: ", comma_list(links)) : "";
+  return [limits, make("div.thirds", charts(route, wanted, ({ service = "" }) => short_name(name, service), marks_of(scope)))];
 }
 
 /** @param {Scope} scope */

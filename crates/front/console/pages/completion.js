@@ -236,7 +236,7 @@ for (const kind of ["focusout", "pointerdown"]) addEventListener(kind, (event) =
 for (const kind of ["submit", "hashchange"]) addEventListener(kind, close);
 addEventListener("resize", place);
 
-/** Makes a field complete PromQL, with the names of the route's time range. @type {(field: Field, route: import("./base.js").Route) => void} */
+/** Makes a field complete PromQL, with the names of the route's time range. @type {(field: Field, route: typeof time) => void} */
 export function complete_promql(field, route) {
   time = route;
   const attributes = { ...(field instanceof HTMLInputElement && { role: "combobox" }), "aria-autocomplete": "list", "aria-controls": "suggestions", autocapitalize: "off" };

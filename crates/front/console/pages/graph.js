@@ -343,14 +343,15 @@ export const instant = async (query, at) => (await instant_answer(query, at)).li
 /**
  * Runs a range query for the route's time range. `$w` stands for a window that suits the step.
  * @param {string} promql
- * @param {Route} route
+ * @param {Route & {application?: string}} route
  * @returns {Promise<Series>}
  */
-export async function series(promql, { at, range_s }, step = Math.max(1, Math.round(range_s / POINTS))) {
+export async function series(promql, { at, range_s, application }, step = Math.max(1, Math.round(range_s / POINTS))) {
   const to = Math.floor((at ?? Date.now()) / 1000);
   // The last step falls on the end of the range.
   const start = to - Math.floor(range_s / step) * step;
-  const answer = await fetch_query("query_range", { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) });
+  const params = { query: windowed(promql, range_s), start: String(start), end: String(to), step: String(step) };
+  const answer = await fetch_query("query_range", application ? { ...params, for_application: application } : params);
   return { lines: to_lines(answer.result), buckets: to_buckets(answer.result), warnings: warnings_of(answer), from: to - range_s, to, step };
 }
 
@@ -362,7 +363,7 @@ const windowed = (promql, range_s) => promql.replaceAll("[$w]", `[${Math.max(20,
 
 /**
  * Graphs with headings that link to their queries.
- * @param {Route} route
+ * @param {Route & {application?: string}} route with an application, only its series are read
  * @param {[string, string, Unit][]} wanted heading, PromQL, unit
  * @param {(metric: Record<string, string>) => string} name_of
  * @param {Mark[]} marks
@@ -371,7 +372,7 @@ const windowed = (promql, range_s) => promql.replaceAll("[$w]", `[${Math.max(20,
 export function charts(route, wanted, name_of = (metric) => Object.values(metric).join(" "), marks = [], color_of = () => undefined) {
   const every_ms = Math.max(GRAPHS_EVERY_MS, (route.range_s * 1000) / POINTS);
   const one = (/** @type {[string, string, Unit]} */ [heading, promql, unit]) => {
-    const { value, why } = cached(`${promql} ${route.at} ${route.range_s}`, every_ms, () => series(promql, route));
+    const { value, why } = cached(`${promql} ${route.at} ${route.range_s} ${route.application}`, every_ms, () => series(promql, route));
     const params = { find: windowed(promql, route.range_s), at: String(route.at ?? ""), range: String(route.range_s) };
     const head = make("h2", heading, " ", make("span.sure", link_to("query", "", "query", params)));
     if (!value?.lines.length) return make(why || value ? "section" : "section.loading", head, quiet(why ?? (value ? "No data." : "…")));

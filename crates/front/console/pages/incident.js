@@ -56,6 +56,9 @@ export function incident_status(incident, application) {
   return evidence ? { word: "Recovering", detail: evidence, state: "warn" } : { word: "Ongoing", detail: `since ${format_time(since_ms)}, for ${lasted}`, state: "bad" };
 }
 
+/** Whether a rule has made it. Its cause is then that rule's name. @param {Incident} incident */
+const is_alert = ({ harms }) => harms.some((key) => key.startsWith("alert/"));
+
 /** Splits a title into its first sentence and the rest. @param {Incident} incident */
 function split_title({ title: text }) {
   const [first = "", ...rest] = abbreviate(text).split(". ");
@@ -128,7 +131,7 @@ const draw_trace = (text) => make("pre.trace", ...text.split("\n").map((line) =>
 function exception_section(incident, scope) {
   const { id, application, since_ms, until_ms, details, output, harms } = incident;
   const recorded = output && section("Last output", draw_trace(output));
-  if (!scope || !incident.service) return recorded;
+  if (!scope || !incident.service || is_alert(incident)) return recorded;
   const { value, why } = find_errors(`incident ${id}`, { application, since_ms: String(since_ms - MARGIN_MS), until_ms: until_ms ? String(until_ms + MARGIN_MS) : "" });
   /** @type {(group: import("./errors.js").Group) => boolean} */
   const is_quoted = (group) => harms.includes(`error/${group.job}/${group.id}`) || [output, ...details].some((text) => text.includes(group.message));
@@ -202,7 +205,7 @@ export async function one_incident(route) {
   const found = name ? cached(`application ${name}`, REFRESH_MS, () => fetch_application({ name })) : {};
   const scope = found.value && scope_of(route, found.value);
   const { headline, verdict } = split_title(incident);
-  const links = [name && link_to("applications", name), service && link_to("services", service), service && logs_during("Logs", { job: service }, since_ms, until_ms)];
+  const links = [is_alert(incident) ? link_to("alerts", incident.cause, "Graph and silence") : "", name && link_to("applications", name), service && link_to("services", service), service && logs_during("Logs", { job: service }, since_ms, until_ms)];
   return [
     title(headline, make("span", verdict, make("span.whereabouts", ...links))),
     scope && incident.state !== "resolved" ? progress_section(scope) : "",

@@ -61,7 +61,7 @@ async function overview_tab(scope, part) {
 }
 
 /** @param {Scope} scope */
-const metrics_tab = ({ route }) => [usage(route)[0], usage_charts(route, ""), resources_section(route), calls_section(route), statements_section(route)];
+const metrics_tab = ({ route }) => [usage(route)[0], resources_section(route), usage_charts(route, ""), calls_section(route), statements_section(route)];
 
 /** @type {(scope: Scope) => Promise<import("./base.js").Part[]>} */
 async function instances_tab({ route, part }) {
@@ -85,8 +85,8 @@ async function outside_service(route) {
     title(name, comma_list([is_traced ? "not registered" : with_requests(name, state(all)), slow].filter(Boolean))),
     incidents_section(incidents.filter(({ cause, node }) => SERVICE_CAUSES.includes(cause) && origins.includes(node))),
     instances,
-    usage_charts(route, ""),
     resources_section(route),
+    usage_charts(route, ""),
     calls_section(route),
     statements_section(route),
     history(route),

@@ -2,9 +2,10 @@
 // The silences and the receivers of notifications, on the Alerts page.
 
 import { cached, fetch_json } from "./api.js";
-import { bad, duration, element, format_time, good, make, quiet, section, sentence, table } from "./base.js";
+import { bad, duration, element, format_time, good, make, make_with, quiet, section, sentence, table, warn } from "./base.js";
 import { answer, ask, dialog_button, field, menu } from "./form_dialog.js";
 import { may_add_silence, may_end_silence } from "./rights.js";
+import { rule_groups } from "./rules.js";
 
 /**
  * @typedef {{id: string, matchers: Record<string, string | null>, until_ms: number, author: string, comment: string}} Silence
@@ -51,6 +52,22 @@ export function receivers_section() {
   return section("Receivers", table(["Name", "Format", "Host", "Application", "Unresolved", "Delivery"], rows, ""));
 }
 
+/** Suggests the names of rules, and warns about a name that is none. A cause begins with a small letter. @param {HTMLElement[]} inputs */
+function check_names(inputs) {
+  const input = inputs.map((label) => label.querySelector("input")).find((one) => one?.name === "alert");
+  const groups = rule_groups().value?.data.groups;
+  if (!input || !groups) return [];
+
+  const names = new Set(groups.flatMap(({ rules }) => rules.filter(({ type }) => type === "alerting").map(({ name }) => name)));
+  input.setAttribute("list", "rule-names");
+  input.addEventListener("input", () => {
+    const name = input.value.trim();
+    const is_unknown = /^\p{Lu}/u.test(name) && !names.has(name);
+    element("preview").replaceChildren(is_unknown ? make("p", warn("No rule has this name, so the silence would mute nothing.")) : "");
+  });
+  return [make_with("datalist", { id: "rule-names" }, ...[...names].sort().map((value) => make_with("option", { value })))];
+}
+
 /** @param {Record<string, string | null>} given the matchers that the form starts with */
 function ask_to_add(given) {
   const inputs = [
@@ -58,8 +75,8 @@ function ask_to_add(given) {
     menu("Duration", "duration", Object.entries(DURATIONS)),
     field("Comment", "comment", { maxlength: "200" }),
   ];
-  const effect = "Problems that match every filled field make no message. One that outlasts the silence is sent then.";
-  ask({ prompt: "Silence notifications?", effect, do: "Silence" }, inputs, () => {
+  const effect = "Problems that match every filled field make no message. One that outlasts the silence is sent then, and so is the end of one that was sent already.";
+  ask({ prompt: "Silence notifications?", effect, do: "Silence" }, [...inputs, ...check_names(inputs)], () => {
     const matchers = Object.fromEntries(Object.keys(MATCHERS).map((name) => [name, answer(name) || null]));
     return fetch_json("/synod/silences/add", { matchers, duration_s: Number(answer("duration")), comment: answer("comment"), author: "console" });
   });

@@ -37,7 +37,7 @@ function route_section({ route, service, is_past, objective, last_30_days: { ava
     ["Error budget left", budget(budget_left)],
   ]);
   const by_day = days.length ? make("details", make("summary", "By day"), periods_table("Day (UTC)", days)) : "";
-  return section(route, facts, periods_table("Month (UTC)", months), by_day);
+  return section(route, facts, make("div.periods", periods_table("Month (UTC)", months)), by_day);
 }
 
 /** @param {import("./application_page.js").Scope} scope */

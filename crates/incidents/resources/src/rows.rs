@@ -62,6 +62,9 @@ pub fn rows(
         uses.extend(peak.reduce(f64::max).map(|peak| (subject, peak)));
     })?;
 
+    // A node without cgroups does not count processes.
+    uses.retain(|subject, used| subject.resource != Resource::Processes || *used > 0.0);
+
     let rates = |metric| -> Result<BTreeMap<Subject, f64>, String> {
         let all = table.of_services(metric, "service", times_ms)?;
         let row =
