@@ -79,6 +79,7 @@ def slow_instance_is_obvious(page: Browser) -> None:
     page.fill("#range", "300")
     page.expect(".charts .release", "release 2")
     page.expect("td", "shop → cart")
+    assert " of " in page.expect(".usage tr", "open files")
     page.check_layouts("service-metrics")
 
 

@@ -54,6 +54,14 @@ with Browser() as browser:
     assert "silenced" not in browser.expect("li[data-cause=Declined]")
     browser.check_layouts("alerts")
 
+    browser.click("[data-add-silence]")
+    enter(browser, alert="FewOders")
+    browser.expect("#preview", "would mute nothing")
+    browser.run("document.querySelector('dialog[open]').close()")
+    browser.click("li[data-cause=FewOrders] a[href^='#incidents/']")
+    browser.click(".whereabouts a[href^='#alerts/FewOrders']")
+    browser.expect(".charts h2", "Value while active")
+
     browser.open("#rules/rules/few-orders")
     original = synod("rules", "show", "few-orders")
     browser.click(".title [data-document=edit]")
