@@ -45,7 +45,9 @@ fn check_offer(oldest: Version, put: &PutRequest) -> Result<()> {
 /// An old scheduler would drop the fields that it does not know. A candidate proclaims its version.
 fn check_scheduler(oldest: Version, put: &PutRequest) -> Result<()> {
     let place = put.key.strip_prefix(LEADER_LOCK.as_bytes());
-    if !place.is_some_and(|place| place.starts_with(b"/")) {
+
+    // A candidate that resumes its place after an outage keeps the value with which it was admitted.
+    if !place.is_some_and(|place| place.starts_with(b"/")) || put.ignore_value {
         return Ok(());
     }
 
@@ -79,5 +81,12 @@ mod tests {
         assert!(may_enter(LEADER_LOCK, Version::CURRENT.to_string().into(), Version::CURRENT));
         assert!(may_enter(LEADER_LOCK, claim.guarding(7).encode(), Version::CURRENT));
         assert!(may_enter("another", claim.encode(), Version::CURRENT));
+    }
+
+    #[test]
+    fn candidate_may_resume_its_place() {
+        let key = format!("{LEADER_LOCK}/1f").into();
+        let resumption = PutRequest { key, ignore_value: true, ..Default::default() };
+        assert!(check_scheduler(Version::CURRENT, &resumption).is_ok());
     }
 }

@@ -6,6 +6,7 @@ use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
 use crate::{CliResult, ServerResult, consul, node, proxy_load, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -252,6 +253,8 @@ struct ClusterWork<'a> {
     /// The address that `--listen` resolved to.
     address: SocketAddr,
     balancer: Balancer<'a>,
+    /// The latest one, which also sends the last report.
+    reporter: Cell<Option<Reporter>>,
 }
 
 impl ClusterWork<'_> {
@@ -267,6 +270,7 @@ impl ClusterWork<'_> {
         loop {
             let client = connect(&endpoints).await?;
             let reporter = Reporter::new(&endpoints, access());
+            self.reporter.set(Some(reporter.clone()));
             let maintain = async {
                 let Some(identity) = &mut identity else { return std::future::pending().await };
                 match identity.maintain(access().clone(), endpoints.clone()).await {
@@ -346,8 +350,8 @@ async fn serve(mut args: ProxyArgs) -> ServerResult {
     let ports = own_ports(identity.as_ref(), [&public, &https]);
     let balancer = Balancer { name: &args.listen, exposed, probes: &probes, ports: &ports };
     let presence = public.as_ref().map(|public| presence(identity.as_ref(), public));
-    let work =
-        ClusterWork { catalog: &catalog, acme, presence, address: proxy.address(), balancer };
+    let (address, reporter) = (proxy.address(), Cell::default());
+    let work = ClusterWork { catalog: &catalog, acme, presence, address, balancer, reporter };
     let result = tokio::select! {
         () = run_probes(prober, &probes) => Ok(()),
         result = work.run(args.members.endpoints, identity) => result,
@@ -375,7 +379,12 @@ async fn serve(mut args: ProxyArgs) -> ServerResult {
     if !drained {
         tracing::warn!("stopped with requests still in flight");
     }
-    synod_proxy::log_shipping::flush(sender, &catalog.access_log).await;
+    let report = async {
+        if let Some(reporter) = work.reporter.take() {
+            reporter.finish_requests(&catalog, address).await;
+        }
+    };
+    tokio::join!(report, synod_proxy::log_shipping::flush(sender, &catalog.access_log));
     let deadline = Instant::now() + AGENT_STOP_TIMEOUT;
     while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -35,6 +35,8 @@ use tokio::time::MissedTickBehavior;
 const INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for one node to accept a report.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// A balancer that stops waits this long for each node.
+const LAST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a report was denied, because each denial is an entry in a node's audit log.
 const DENIED_PAUSE: Duration = Duration::from_secs(60);
 /// Consecutive failed reports before a warning is logged.
@@ -237,6 +239,16 @@ pub(crate) async fn report_sent_errors(monitor: Monitor, node: String, otlp: syn
     monitor.keep_reporting(ReportKind::Logs, format!("{node}/otlp"), render).await;
 }
 
+/// Balancers on different machines often have the same listen address.
+fn balancer_name(address: SocketAddr) -> String {
+    format!("{}/{address}", rustix::system::uname().nodename().to_string_lossy())
+}
+
+fn render_requests(catalog: &Catalog) -> String {
+    let answers = render_comments(catalog.probe_answers.borrow().iter());
+    catalog.request_series() + &render_comments(catalog.access_log.digests()) + &answers
+}
+
 /// The reason no node accepted a report.
 pub(crate) struct Failure {
     pub reason: String,
@@ -250,22 +262,43 @@ pub(crate) struct Reporter {
     access: Access,
     /// The index of the endpoint that is tried first.
     preferred: usize,
+    /// A node ignores the reports of an earlier reporter with the same name.
+    started_ms: u64,
 }
 
 impl Reporter {
     pub(crate) fn new(endpoints: &[String], access: &Access) -> Reporter {
-        Reporter { endpoints: endpoints.to_vec(), access: access.clone(), preferred: 0 }
+        Reporter {
+            endpoints: endpoints.to_vec(),
+            access: access.clone(),
+            preferred: 0,
+            started_ms: now_ms(),
+        }
     }
 
     /// Reports the requests of the balancer at `address`, for as long as the future is polled.
     pub(crate) async fn report_requests(self, catalog: Arc<Catalog>, address: SocketAddr) {
-        // Balancers on different machines often have the same listen address.
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let render = move || {
-            let answers = render_comments(catalog.probe_answers.borrow().iter());
-            catalog.request_series() + &render_comments(catalog.access_log.digests()) + &answers
-        };
-        self.run(ReportKind::Requests, format!("{host}/{address}"), render, drop).await;
+        let render = move || render_requests(&catalog);
+        self.run(ReportKind::Requests, balancer_name(address), render, drop).await;
+    }
+
+    /// Reports the last requests of a balancer that has stopped.
+    pub(crate) async fn finish_requests(mut self, catalog: &Catalog, address: SocketAddr) {
+        let page = render_requests(catalog);
+        let path = self.path(ReportKind::Requests, &balancer_name(address));
+        let path = format!("{path}&sequence={}", u64::MAX);
+
+        if !page.is_empty()
+            && let Err(Failure { reason, .. }) =
+                self.send(&path, page.as_bytes(), LAST_TIMEOUT).await
+        {
+            tracing::warn!(error = reason, "cannot report the last requests");
+        }
+    }
+
+    fn path(&self, kind: ReportKind, sender: &str) -> String {
+        let sender: String = form_urlencoded::byte_serialize(sender.as_bytes()).collect();
+        format!("{}?sender={sender}&started={}", kind.path(), self.started_ms)
     }
 
     /// Reports the tasks of `node`, which are in `dir`, for as long as the future is
@@ -317,8 +350,7 @@ impl Reporter {
         render: impl Fn() -> String + Clone + Send + Sync + 'static,
         on_answer: impl Fn(Vec<u8>),
     ) {
-        let sender: String = form_urlencoded::byte_serialize(sender.as_bytes()).collect();
-        let path = format!("{}?sender={sender}&started={}", kind.path(), now_ms());
+        let path = self.path(kind, &sender);
         let mut ticker = tokio::time::interval(INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sequence = 0_u64;

@@ -107,7 +107,12 @@ impl Service {
         let users = self.store.0.users();
         let rights = Rights { users: &users, caller: &caller.identity };
         match path.as_str() {
-            AVAILABILITY_PATH => Ok(json!(self.availability(&caller.identity, application).await?)),
+            AVAILABILITY_PATH => {
+                let mut report = self.availability(&caller.identity, application).await?;
+                let gap = "this node has no quorum, and may lack the requests that only the others have seen";
+                report.warnings.extend((!is_current).then(|| gap.into()));
+                Ok(json!(report))
+            }
             DOCUMENTS_PATH => Ok(json!(self.list(&rights, is_current).await?)),
             HISTORY_PATH => {
                 rights.check_list(application.as_deref())?;

@@ -189,10 +189,11 @@ impl RequestRecord<'_> {
 
     fn count_outcome(&self, latency_us: u64) {
         let (_, route) = self.source;
-        let has_failed =
-            self.status >= 500 || self.status == CLIENT_CLOSED_REQUEST && latency_us >= PATIENCE_US;
+        let has_left = self.status == CLIENT_CLOSED_REQUEST;
+        let has_failed = self.status >= 500 || has_left;
 
-        if !route.is_empty() {
+        // A visitor who moves on at once says nothing about the route.
+        if !route.is_empty() && (!has_left || latency_us >= PATIENCE_US) {
             let answered_us = (!has_failed).then_some(latency_us);
             self.unassigned.outcomes.add(route, answered_us, &self.series.routes);
         }

@@ -55,6 +55,20 @@ def count_without(machine: Machine) -> None:
     machine.restart(visit_meanwhile)
 
 
+def lose_the_quorum(machines: list[Machine]) -> None:
+    """The survivor's session outlasts the outage, and must get its place in the scheduler's queue back."""
+    for machine in machines[:2]:
+        machine.node.kill()
+        machine.node.wait()
+    assert "no quorum" in synod("route", "availability", check=False)
+    time.sleep(15)
+
+    for machine in machines[:2]:
+        machine.boot()
+    wait_for("the quorum", lambda: synod("put", "quorum", "back"), 60)
+    deploy_site("wiki")
+
+
 def test() -> None:
     machines = start_cluster(3, "--jobs", "--bcrypt-cost=4", "--job-offer=cores=4,memory=4GiB", is_apart=True)
     chat = Chat()
@@ -75,7 +89,8 @@ def test() -> None:
     time.sleep(50)
     assert not budget_messages(chat), "one failure pages nobody"
 
-    balancer.kill()
+    visit(3)
+    balancer.terminate()
     balancer.wait()
     balancer = start("balancer", *command)
     wait_for("the next balancer", lambda: get(BALANCER, "/cart", "blog.example") == "")
@@ -87,6 +102,8 @@ def test() -> None:
     assert len(budget_messages(chat)) == 1, budget_messages(chat)
     assert routes()[ROUTE]["last_30_days"]["budget_left"] < 0
     print(synod("route", "availability"), synod("route", "availability", ROUTE), sep="\n")
+
+    lose_the_quorum(machines)
 
     enable_passwords()
     team = add_team("ann")

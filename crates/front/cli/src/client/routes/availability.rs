@@ -5,7 +5,7 @@ use crate::client::notify::{Node, check_status, parse};
 use crate::client::{ConnectArgs, table};
 use clap::Args;
 use serde_json::json;
-use synod_api_records::availability::{AVAILABILITY_PATH, Period, Report, RouteReport};
+use synod_api_records::availability::{AVAILABILITY_PATH, Objective, Period, Report, RouteReport};
 use synod_api_records::routes::{ROUTES, route_key};
 use synod_cli_base::{note, printable};
 
@@ -19,7 +19,14 @@ pub(super) struct AvailabilityArgs {
     days: bool,
 }
 
-fn cells(period: &Period) -> [String; 6] {
+fn cells(route: &RouteReport, period: &Period) -> [String; 6] {
+    let objective = route.objective.as_deref().and_then(|text| Objective::parse(text).ok());
+    let failed =
+        match objective.map_or(0, |it| it.bad(&period.outcomes).saturating_sub(period.failed)) {
+            0 => period.failed.to_string(),
+            late => format!("{} (+{late} late)", period.failed),
+        };
+
     let or_dash = |text: &String| if text.is_empty() { "-".into() } else { text.clone() };
     let budget = |left: f64| match left {
         0.0.. => format!("{:.0} %", (100.0 * left).floor()),
@@ -27,7 +34,7 @@ fn cells(period: &Period) -> [String; 6] {
     };
     [
         period.requests.to_string(),
-        period.failed.to_string(),
+        failed,
         or_dash(&period.availability),
         or_dash(&period.p50),
         or_dash(&period.p99),
@@ -37,7 +44,7 @@ fn cells(period: &Period) -> [String; 6] {
 
 fn print_all(routes: &[RouteReport]) {
     let row = |route: &RouteReport| {
-        let [requests, failed, availability, p50, p99, budget] = cells(&route.last_30_days);
+        let [requests, failed, availability, p50, p99, budget] = cells(route, &route.last_30_days);
         let past = if route.is_past { " (earlier)" } else { "" };
         let objective = route.objective.clone().unwrap_or("-".into());
         let service = format!("{}{past}", route.service);
@@ -71,7 +78,7 @@ fn print_periods(route: &RouteReport, by_day: bool) {
     }
 
     let row = |period: &Period| {
-        let [requests, failed, availability, p50, p99, budget] = cells(period);
+        let [requests, failed, availability, p50, p99, budget] = cells(route, period);
         [period.name.clone(), requests, failed, availability, p50, p99, budget]
     };
     table::print(
