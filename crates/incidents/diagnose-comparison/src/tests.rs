@@ -276,3 +276,12 @@ fn queue_for_a_pool_leads_to_what_its_holders_wait_for() {
     assert_eq!(sink(2_000), Some(Sink::Peer("db".into())));
     assert!(matches!(sink(1), Some(Sink::Wait { function, .. }) if function == "borrow"));
 }
+
+#[test]
+fn little_cpu_time_explains_a_little_delay_but_no_earlier_failures() {
+    let incident = Incident::new(|is_harmed, _| vec![request(pick(is_harmed, 5, 45), 200, 0)]);
+    let incident = incident.running("web", 0.05, 0.0);
+
+    assert!(incident.lines(Measure::Seconds).concat().contains("the CPU time of web"));
+    assert!(!incident.lines(Measure::Failures).concat().contains("the CPU time of web"));
+}

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use synod_events::sample::State;
 
 /// Whatever keeps this much of one thread from its work can make any number of requests queue.
-const THREAD_SECONDS: f64 = 1.0;
+pub(crate) const THREAD_SECONDS: f64 = 1.0;
 /// A request that takes less than this longer than usual is not slow.
 const NOTICEABLE_SECONDS: f64 = 0.02;
 

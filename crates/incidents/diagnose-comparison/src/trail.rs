@@ -3,7 +3,7 @@
 use crate::describe::Subject;
 use crate::period::Period;
 use crate::table::Table;
-use crate::time::{Largest, Sink, Usage};
+use crate::time::{Largest, Sink, THREAD_SECONDS, Usage};
 use crate::work::{Field, Measure, Role};
 use crate::{RISE_FACTOR, SHARE_MIN};
 use std::collections::BTreeMap;
@@ -106,6 +106,13 @@ impl<'a> Comparison<'a> {
         let is_delayed = is_about_time || trail.len() > 1 || self.extra_seconds(service) > 0.0;
         let is_slow = is_delayed && self.is_slow(&end.service, end.measure);
         let largest = self.largest(&end.service).filter(|_| is_slow);
+
+        // Between its failures, a little more CPU time explains a little delay, and none of them.
+        let is_large = is_about_time
+            || has_failures
+            || self.extra_seconds(service) >= SHARE_MIN * THREAD_SECONDS
+            || trail.len() > 1;
+        let largest = largest.filter(|largest| is_large || largest.sink != Sink::Cpu);
         let cause = largest.as_ref().and_then(|largest| subject.cause(largest));
 
         // Load enters at the top, and may be invisible further down.
