@@ -9,7 +9,7 @@ import sys
 
 from browser import Browser, synod, wait_for
 
-PIDS = dict(zip(("n1", "n2", "n3"), map(int, sys.argv[1:]), strict=True))
+PIDS = dict(zip(("n0", "n1", "n2"), map(int, sys.argv[1:]), strict=True))
 
 
 def kill(node: str) -> None:
@@ -27,30 +27,30 @@ def dialog_closes_with_its_page(page: Browser) -> None:
 
 
 def dead_machine_names_its_tasks(page: Browser) -> None:
-    page.open("#nodes/n3")
-    page.expect(".machine-tasks tr", "runs on n3", 60)
-    kill("n3")
+    page.open("#nodes/n2")
+    page.expect(".machine-tasks tr", "runs on n2", 60)
+    kill("n2")
 
     page.expect(".machine-tasks h2", "What it ran", 60)
     page.expect(".machine-tasks tr:has([href*='services/web']):has(.good)", "runs on n", 120)
-    assert "runs on n3" not in page.expect(".machine-tasks")
+    assert "runs on n2" not in page.expect(".machine-tasks")
     page.check_layouts("dead-machine")
 
     def outage() -> str | None:
         incidents = map(json.loads, synod("incidents", "--output=json").splitlines())
-        return next((one["id"] for one in incidents if "node/n3" in one["harms"]), None)
+        return next((one["id"] for one in incidents if "node/n2" in one["harms"]), None)
 
     page.open(f"#incidents/{wait_for('the incident', outage, 120)}")
     page.expect(".machine-tasks tr:has([href*='services/web'])", "runs on n")
     page.check_layouts("dead-machine-incident")
 
     page.open("#machines?range=300")
-    page.expect(".legend", "n1")
+    page.expect(".legend", "n0")
 
     def figures() -> list[str]:
-        return [one for one in page.texts(".legend > span") if one.startswith("n3 ") and "no data" not in one]
+        return [one for one in page.texts(".legend > span") if one.startswith("n2 ") and "no data" not in one]
 
-    wait_for("the end of n3's values", lambda: not figures(), 60, lambda: str(figures()))
+    wait_for("the end of n2's values", lambda: not figures(), 60, lambda: str(figures()))
     page.check_layouts("dead-machine-legend")
 
 
@@ -59,7 +59,7 @@ def lost_quorum_comes_first(page: Browser) -> None:
     page.expect(".open-incidents")
     page.expect(".service-map .good")
     assert not page.texts("#outage section")
-    kill("n2")
+    kill("n1")
 
     page.expect("#outage", "no quorum", 60)
     page.check_layouts("no-quorum")
@@ -72,10 +72,10 @@ def lost_quorum_comes_first(page: Browser) -> None:
 def dead_console_links_to_the_others(page: Browser) -> None:
     page.run("location.hash = '#query?find=up'")
     page.expect("h1", "Query")
-    kill("n1")
+    kill("n0")
 
-    page.expect("#outage", "The node n1 has not answered since")
-    assert page.texts("#outage a[href$='/console#query?find=up']") == ["n2", "n3"], page.texts("#outage a")
+    page.expect("#outage", "The node n0 has not answered since")
+    assert page.texts("#outage a[href$='/console#query?find=up']") == ["n1", "n2"], page.texts("#outage a")
     page.run("location.hash = '#applications'")
     page.expect("#page", "The node does not answer")
     page.check_layouts("dead-console")

@@ -148,7 +148,7 @@ def look_around(page: Browser) -> None:
         ("releases", ".releases li", "by ann"),
         ("settings", ".rows li", "shop.example"),
         ("data", "section", "no volumes"),
-        ("availability", ".periods tbody tr", " %"),
+        ("availability", "dl", "Last 30 days"),
         ("metrics", ".legend", "web"),
         ("logs", ".viewport .source", "web/"),
         ("schedules", ".schedules button", "Run now"),

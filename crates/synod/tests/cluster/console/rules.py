@@ -24,6 +24,7 @@ def save(browser: Browser) -> None:
     browser.expect("dialog:not([open])")
 
 
+synod("notify", "add", "chat", "http://127.0.0.1:1/", "--no-test")
 send("PUT", "/metrics/job/shop", "open_orders 3\n", "text/plain")
 stream = {"stream": {"application": "shop", "service": "web"}, "values": [[str(time.time_ns()), f"card {PATTERN} for order 7"]]}
 send("POST", "/loki/api/v1/push", json.dumps({"streams": [stream]}), "application/json")

@@ -170,7 +170,7 @@ with tempfile.TemporaryDirectory() as temporary:
         templates_need_the_job(each)
     assert "blog" not in synod("query", "queue_length{exported_service='shop-web'}", login("ann"))
     printed = synod("job", "logs", "shop-web", "--templates", login("ann"))
-    assert "[31mconnected" in printed and "\x1b" not in printed, printed
+    assert "connected to" in printed and "\x1b" not in printed, printed
     autoscaling_sees_its_application()
     verdicts_are_apart(Path(temporary))
     buttons_work_on_own_jobs()
