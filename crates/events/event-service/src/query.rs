@@ -32,17 +32,22 @@ impl Events {
         )
     }
 
-    /// Answers a request with the events that an application has had since a time.
+    /// Like [`Events::query`], with only the events that one application has had since a time.
     pub fn query_application<'a>(
         &'a self,
-        application: &str,
-        since_ms: u64,
+        caller: &'a Principal,
+        (application, since_ms): (&'a str, u64),
         request: Request,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
-        let scope = Scope::Applications([(application.to_owned(), nanos(since_ms))].into());
-
         Box::pin(async move {
-            let question = self.question(&Principal::Member, Right::Read, request).await?;
+            let question = self.question(caller, Right::Read, request).await?;
+            let allowed_ns = match &question.scope {
+                Scope::All => Some(0),
+                Scope::Applications(starts) => starts.get(application).copied(),
+            };
+
+            let start = allowed_ns.map(|ns| (application.to_owned(), ns.max(nanos(since_ms))));
+            let scope = Scope::Applications(start.into_iter().collect());
             self.run_query(Question { scope, ..question }).await
         })
     }

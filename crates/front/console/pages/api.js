@@ -120,7 +120,7 @@ async function request(path, how) {
  * @param {{method?: string, body?: string, headers?: Record<string, string>, signal?: AbortSignal}} how
  */
 export async function fetch_text(path, how = {}) {
-  if (dashboard_owner() && path.startsWith("/api/v1/")) path += `${path.includes("?") ? "&" : "?"}for_application=${dashboard_owner()}`;
+  if (dashboard_owner() && /^\/(api\/v1\/|synod\/event\/query)/.test(path)) path += `${path.includes("?") ? "&" : "?"}for_application=${dashboard_owner()}`;
   const response = await request(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: how.signal ?? AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;

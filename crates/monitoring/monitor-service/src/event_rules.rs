@@ -71,7 +71,11 @@ async fn answer(
     let start_ns = plan.scans().map(|scan| plan.requested_window(scan).start).min();
 
     let answer = match &owner {
-        Some(own) => events.query_application(&own.application, own.since_ms, request).await?,
+        Some(own) => {
+            events
+                .query_application(&Principal::Member, (&own.application, own.since_ms), request)
+                .await?
+        }
         None => events.query(&Principal::Member, request).await?,
     };
 

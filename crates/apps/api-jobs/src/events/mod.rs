@@ -113,8 +113,17 @@ impl Api {
     }
 
     async fn query(self, request: Request, caller: Caller) -> Handled {
-        let request = synod_events::Request::from_query(request.uri().query().unwrap_or_default())?;
-        let answer = self.events.query(&caller.identity, request).await?;
+        let application = synod_http::query_param(&request, "for_application");
+        let pairs = request.uri().query().unwrap_or_default().split('&');
+        let pairs = Vec::from_iter(pairs.filter(|pair| !pair.starts_with("for_application=")));
+        let request = synod_events::Request::from_query(&pairs.join("&"))?;
+
+        let answer = match &application {
+            Some(name) => {
+                self.events.query_application(&caller.identity, (name, 0), request).await?
+            }
+            None => self.events.query(&caller.identity, request).await?,
+        };
         json_response(run_blocking(move || Ok(answer.to_json())).await?)
     }
 

@@ -82,6 +82,10 @@ def check(directory: Path) -> None:
     assert get("mon", "/api/v1/query?query=forged")["data"]["result"] == []
     assert [one["value"][1] for one in get("mon", "/api/v1/query?query=queue:sum&for_application=shop")["data"]["result"]] == ["3"]
 
+    lines = "/synod/event/query?query=%7Bkind%3D%22log%22%7D&for_application="
+    for user, application, expected in (("root", "shop", [True, False]), ("root", "blog", [False, True]), ("ann", "blog", [False, False])):
+        seen = json.dumps(get(user, lines + application))
+        assert [SECRETS[name] in seen for name in ("shop", "blog")] == expected, (user, application)
     check_dashboard()
 
     synod("application", "remove", "shop", "--volumes", "--yes")
