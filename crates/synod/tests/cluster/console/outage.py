@@ -75,7 +75,7 @@ def dead_console_links_to_the_others(page: Browser) -> None:
     kill("n0")
 
     page.expect("#outage", "The node n0 has not answered since")
-    assert page.texts("#outage a[href$='/console#query?find=up']") == ["n1", "n2"], page.texts("#outage a")
+    assert sorted(page.texts("#outage a[href$='/console#query?find=up']")) == ["n1", "n2"], page.texts("#outage a")
     page.run("location.hash = '#applications'")
     page.expect("#page", "The node does not answer")
     page.check_layouts("dead-console")

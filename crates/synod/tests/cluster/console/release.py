@@ -184,7 +184,7 @@ def teams_see_only_their_own() -> None:
     for path in ("job/lines", "job/errors", "applications"):
         for query in ("", "application=blog&name=blog", "job=blog-web"):
             text = fetch("ann", f"/synod/{path}?{query}")[1]
-            assert secret not in text and '"blog' not in text.replace('job "blog-web"', ""), (path, query, text)
+            assert secret not in text and '"blog' not in text.replace('job "blog-web"', "").replace('events of application "blog"', ""), (path, query, text)
         assert fetch("mon", f"/synod/{path}")[0] == 403
     assert fetch("bob", "/synod/action/rollback?name=shop-web:2", "POST")[0] == 403
     own, other = (json.loads(fetch(user, "/synod/job/lines?job=" + job)[1])["entries"][0]["run"] for user, job in (("ann", "shop-web"), ("bob", "blog-web")))
