@@ -42,6 +42,8 @@ cargo xtask <command>
                    make all files of a release page in target/package/release; without options for both machines
   python           write the generated part of python/synod after a change of a .proto file or of python/synod/aio
   manual           write the manual's page of settings
+  site             build the manual's site, with its sidebar and search, in target/site
+  screenshots      renew the console's pictures in docs/images, from the demo
   dashboards       write dashboards/*.json for Grafana
   rca DIRECTORY    score the root cause ranker on recorded incidents: see docs/internals/ranker.md
   peers            fetch the real clients and servers that the tests use into target/peers
@@ -63,7 +65,9 @@ fn main() -> ExitCode {
         ["tidy"] => tidy::run(&root()),
         ["scripts"] => scripts::check(&root()),
         ["proto"] => proto::write(&root()),
-        ["manual"] => manual::write(&root(), false),
+        ["manual"] => manual::settings::write(&root(), false),
+        ["site"] => manual::site::build(&root()),
+        ["screenshots"] => screenshots(&root()),
         ["dashboards"] => dashboards::write(&root(), false),
         ["package", rest @ ..] => package::run(&root(), rest),
         ["release", rest @ ..] => package::release::run(&root(), rest),
@@ -94,6 +98,13 @@ fn consul_api(root: &Path) -> Result<(), String> {
     let [synod, tests] =
         [root.join("target/debug/synod"), tests].map(|path| path.display().to_string());
     run(root, "python3", &["xtask/src/consul_api.py", &synod, &tests])
+}
+
+/// `cargo xtask screenshots`.
+fn screenshots(root: &Path) -> Result<(), String> {
+    let synod = levels::optimized_binary(root)?.display().to_string();
+    let script = ["-B", "crates/synod/tests/cluster/console/screenshots.py", "docs/images"];
+    run_with(root, "python3", &script, &[("SYNOD", &synod)])
 }
 
 /// Returns the workspace root.

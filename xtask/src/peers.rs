@@ -72,6 +72,8 @@ const DEBIAN: [(&str, &str); 6] = [
 ];
 /// The store with Object Lock for the tests of backups, from conda-forge.
 const MINIO_SERVER: &str = "minio-server=2025.01.20.14.49.07";
+/// The builder of the manual's site, from conda-forge.
+const MDBOOK: &str = "mdbook=0.5.2";
 /// The judge of Compose files, from conda-forge.
 const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
 /// The judge of the console's accessibility, from npm.
@@ -326,6 +328,18 @@ pub fn consul_api_tests(root: &Path) -> Result<PathBuf, String> {
     let build = ["test", "-c", "-vet=off", "-mod=mod", "-o", "../api.test", "."];
     crate::run_with(&dir.join("api"), "go", &build, &env)?;
     Ok(dir)
+}
+
+/// Returns the mdBook in your `PATH`, or else fetches one.
+pub fn mdbook(root: &Path) -> Result<PathBuf, String> {
+    if Command::new("mdbook").arg("--version").output().is_ok() {
+        return Ok("mdbook".into());
+    }
+
+    let dir = create_dir(root)?;
+    conda(&dir, "mdbook", &[MDBOOK])
+        .map_err(|error| format!("{error}; without micromamba, run `cargo install mdbook`"))?;
+    Ok(dir.join("mdbook/bin/mdbook"))
 }
 
 /// Creates an environment with these packages of conda-forge, unless it is up to date.

@@ -97,6 +97,7 @@ impl Part {
                 manual(&root, &env, filters)
             }
             Part::Documentation => {
+                crate::manual::site::build(&root)?;
                 run(&root, "cargo", &["doc", "--workspace", "--no-deps", "--locked"])
             }
         }

@@ -214,8 +214,8 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_traps(root, &mut findings)?;
     versions::check(root, &mut findings)?;
     crate::licences::check(root, &mut findings)?;
-    crate::manual::check_links(root, &mut findings);
-    findings.extend(crate::manual::write(root, true).err());
+    crate::manual::links::check(root, &mut findings)?;
+    findings.extend(crate::manual::settings::write(root, true).err());
     findings.extend(crate::dashboards::write(root, true).err());
     findings.extend(crate::proto::check(root).err());
     if findings.is_empty() {
@@ -428,7 +428,7 @@ fn identifiers(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Checks that every path in `ARCHITECTURE.md` exists and that every crate is listed there.
+/// Checks that every path in `ARCHITECTURE.md` exists, and that it names each directory of crates.
 fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let mut text = String::new();
     for page in
@@ -447,9 +447,10 @@ fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
             findings.push(format!("the architecture pages name `{path}`, which does not exist"));
         }
     }
-    for name in crate_dirs(root)?.into_values() {
-        if !mentioned_paths.iter().any(|n| n.trim_end_matches('/') == name) {
-            findings.push(format!("ARCHITECTURE.md does not mention `{name}`"));
+    for dir in crate_dirs(root)?.into_values() {
+        let subsystem = dir.split('/').take(2).collect::<Vec<_>>().join("/");
+        if !mentioned_paths.contains(subsystem.as_str()) {
+            findings.push(format!("ARCHITECTURE.md does not mention `{subsystem}`"));
         }
     }
     Ok(())

@@ -33,7 +33,7 @@ const FIRST_SCREEN: &[&str] = &[
 type Group = (&'static str, &'static [&'static str]);
 
 /// The groups of `help --all`, most common first. Every command is here, or under one of the [`nouns`].
-const GROUPS: &[Group] = &[
+pub const GROUPS: &[Group] = &[
     (
         "Run applications",
         &[
@@ -89,7 +89,7 @@ const GROUPS: &[Group] = &[
 ];
 
 /// The subcommands of `job` that a main command covers.
-const JOB_TWINS: [&str; 5] = ["exec", "restart", "scale", "revert", "nodes"];
+pub const JOB_TWINS: [&str; 5] = ["exec", "restart", "scale", "revert", "nodes"];
 
 /// The commands that may change a protected environment.
 const MAY_ASK: &[&str] = &[

@@ -14,6 +14,8 @@ mod client_limits;
 mod help;
 mod machine;
 mod nouns;
+#[cfg(all(test, feature = "server"))]
+mod reference;
 #[cfg(feature = "server")]
 mod servers;
 #[cfg(target_env = "gnu")]

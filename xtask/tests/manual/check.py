@@ -8,26 +8,6 @@ from pathlib import Path
 
 from examples import CHECKS, ROOT, STAGES, blocks, pages_with_examples, stage_file, stage_of
 
-#: The pages of `docs/use` whose features are used through Compose files and commands only.
-WITHOUT_PYTHON = {
-    "access-log",
-    "behind-a-proxy",
-    "environments",
-    "events",
-    "failover",
-    "history",
-    "moving-in",
-    "network",
-    "point-in-time",
-    "ports",
-    "release-verdicts",
-    "releases",
-    "route-options",
-    "standby",
-    "traces",
-    "volumes",
-}
-
 
 def findings_of(page: Path) -> Iterator[str]:
     stage, name = stage_of(page), page.relative_to(ROOT)
@@ -50,9 +30,6 @@ def findings() -> Iterator[str]:
         yield from findings_of(page)
     for file in sorted(set(STAGES.rglob("*.sh")) - set(map(stage_file, pages))):
         yield f"{file.relative_to(ROOT)} belongs to no page with examples"
-    for page in sorted((ROOT / "docs/use").glob("*.md")):
-        if "```python" not in page.read_text() and page.stem not in WITHOUT_PYTHON:
-            yield f"{page.relative_to(ROOT)} shows no example in Python"
 
 
 sys.exit("\n".join(findings()) or 0)

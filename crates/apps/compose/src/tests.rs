@@ -7,6 +7,7 @@ mod images;
 mod lifecycle;
 mod mounts;
 mod promotion;
+mod reference;
 mod remedies;
 mod routing;
 mod siblings;

@@ -505,12 +505,6 @@ mod tests {
             let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
             page += &format!("| `--{name}` | {default} | {handling} |\n");
         }
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../../../docs/reference/etcd-flags.md");
-        if std::env::var_os("SYNOD_REWRITE").is_some() {
-            std::fs::write(&path, &page).unwrap();
-        }
-        let written = std::fs::read_to_string(&path).unwrap_or_default();
-        assert_eq!(written, page, "run again with SYNOD_REWRITE=1");
+        synod_testkit::assert_generated("docs/reference/etcd-flags.md", &page);
     }
 }

@@ -381,11 +381,7 @@ mod tests {
         let (before, rest) = page.split_once("\n| setting |").expect("the table's head");
         let (_, after) = rest.split_once("\n\n").expect("the table's end");
         let written = format!("{before}\n{table}\n{after}");
-        if std::env::var_os("SYNOD_REWRITE").is_some() {
-            std::fs::write(&path, &written).unwrap();
-        } else {
-            assert_eq!(written, page, "run again with SYNOD_REWRITE=1");
-        }
+        synod_testkit::assert_generated("docs/reference/http.md", &written);
     }
 
     #[tokio::test]

@@ -34,13 +34,7 @@ fn metrics_reference_is_up_to_date() {
     text += "\nThe built-in monitor adds these series to each scrape: `up`, `scrape_duration_seconds`, `scrape_samples_scraped`,\n\
              `scrape_samples_post_metric_relabeling` and `scrape_series_added`, with the target's labels.\n\
              It also records `node_status` for each node of the cluster: the value is 1 if the node responded, and the label `node` holds its name.\n";
-    let path = root().join("docs/reference/metrics.md");
-    if std::env::var_os("SYNOD_REWRITE").is_some() {
-        std::fs::write(&path, text).unwrap();
-        return;
-    }
-    let have = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(have == text, "docs/reference/metrics.md is old: run this test with SYNOD_REWRITE=1");
+    synod_testkit::assert_generated("docs/reference/metrics.md", &text);
 }
 
 /// Runs a client command.

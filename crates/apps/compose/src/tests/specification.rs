@@ -11,7 +11,7 @@ fn isolation(settings: &str) -> Isolation {
 }
 
 /// The specification's keys, each list with a file in which `KEY` stands for them.
-const KEYS: [(&str, &str); 20] = [
+pub(super) const KEYS: [(&str, &str); 20] = [
     (
         "services: { a: { image: a } }, KEY",
         "version name include models networks volumes secrets configs",

@@ -1,7 +1,6 @@
-//! Generates the manual's settings page from the declarations, and checks the links under `docs`.
+//! Generates the manual's page of settings from their declarations.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const SOURCE: &str = "crates/front/server/src/settings.rs";
 const PAGE: &str = "docs/reference/settings.md";
@@ -72,71 +71,10 @@ fn settings(source: &str) -> Result<String, String> {
     Ok(page)
 }
 
-/// Reports broken links to pages and headings, and pages missing from `docs/README.md`.
-pub fn check_links(root: &Path, findings: &mut Vec<String>) {
-    let mut pages = Vec::new();
-    walk(root, &mut pages);
-    walk(&root.join("docs"), &mut pages);
-    for dir in ["operate", "use", "reference", "internals", "decisions"] {
-        walk(&root.join("docs").join(dir), &mut pages);
-    }
-    let texts: BTreeMap<PathBuf, String> = pages
-        .into_iter()
-        .filter_map(|page| Some((page.canonicalize().ok()?, std::fs::read_to_string(&page).ok()?)))
-        .collect();
-    let mut named = Vec::new();
-    let map = root.join("docs/README.md").canonicalize().ok();
-    for (page, text) in &texts {
-        let relative_path = page.strip_prefix(root).unwrap_or(page).display();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            if link.contains("://") {
-                continue;
-            }
-            let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-            let to = match path {
-                "" => Ok(page.clone()),
-                _ => page.parent().unwrap_or(root).join(path).canonicalize(),
-            };
-            let exists = to.as_ref().is_ok_and(|to| {
-                heading.is_empty()
-                    || texts.get(to).is_some_and(|text| headings(text).any(|h| h == heading))
-            });
-            if !exists {
-                findings.push(format!("{relative_path} links to {link}, which does not exist"));
-            }
-            if Some(page) == map.as_ref() {
-                named.extend(to.ok());
-            }
-        }
-    }
-    for page in texts.keys().filter(|page| page.starts_with(root.join("docs"))) {
-        let decision = page.parent().is_some_and(|dir| dir.ends_with("decisions"));
-        if !decision && !named.contains(page) && Some(page) != map.as_ref() {
-            findings.push(format!("docs/README.md does not name {}", page.display()));
-        }
-    }
-}
-
-/// Collects the Markdown pages in a directory.
-fn walk(dir: &Path, pages: &mut Vec<PathBuf>) {
-    let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
-    pages.extend(files.filter(|path| path.extension().is_some_and(|e| e == "md")));
-}
-
-/// Returns the link anchors of a page's headings.
-fn headings(text: &str) -> impl Iterator<Item = String> {
-    let titles = text.lines().filter(|line| line.starts_with('#'));
-    titles.map(|line| {
-        let title = line.trim_start_matches('#').trim().to_lowercase();
-        let slug_chars = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-        slug_chars.map(|c| if c == ' ' { '-' } else { c }).collect()
-    })
-}
-
 #[cfg(test)]
 mod tests {
     #[test]
-    fn generates_settings_rows_and_heading_anchors() {
+    fn generates_settings_rows() {
         let source = "\nsettings! {\n    /// Where it is; not there: none [default: x]\n    \
                       data_dir: PathBuf = PathBuf::new(), \"SYNOD_DATA_DIR\", \"DIR\";\n}\n";
         let page = super::settings(source).unwrap();
@@ -144,8 +82,5 @@ mod tests {
             page.ends_with("| `data-dir` | DIR | x | Where it is; not there: none |\n"),
             "{page}"
         );
-        let text = "# Who's there?\ntext\n## `up` and down";
-        let names: Vec<_> = super::headings(text).collect();
-        assert_eq!(names, ["whos-there", "up-and-down"]);
     }
 }
