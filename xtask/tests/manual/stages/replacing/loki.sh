@@ -1,1 +1,2 @@
+up --nodes 1
 ## sample: OTEL_EXPORTER_OTLP_CERTIFICATE
