@@ -1,7 +1,5 @@
 needs dig
-## background: synod up
-## after: synod up
-is_up
+up
 ## before: curl 127.0.0.1:8080/web/
 eventually 'test $(curl 127.0.0.1:8404 | grep -c "gets requests") = 2'
 ## file pages.py: serve_forever
@@ -14,3 +12,4 @@ eventually ': </dev/tcp/127.0.0.1/5432'
 curl -H 'X-Request-Id: 52beec0f8d4c31aa' 127.0.0.1:8080/web/
 ## varies: explain request
 ## varies: curl 127.0.0.1:8404
+## sample: The containers' range is

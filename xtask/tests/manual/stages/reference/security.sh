@@ -15,7 +15,6 @@ synod server --data-dir plain --listen-client-urls https://10.0.0.1:2379 --cert-
 eventually synod status --ready
 ## after: synod admin auth enable
 export SYNOD_USER=root SYNOD_PASSWORD=$ROOT
-## sample: user tom was deleted
 ## sample: synod::audit
 ## before: peer-trusted-ca-file
 unset SYNOD_USER SYNOD_PASSWORD

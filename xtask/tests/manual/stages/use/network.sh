@@ -1,1 +1,0 @@
-## sample: The containers' range is
