@@ -427,7 +427,7 @@ def start_sshd() -> dict[str, str]:
 
 def move_out(site: Site) -> None:
     """Runs the commands of the manual's numbered steps."""
-    section = (ROOT / "docs/use/moving-in.md").read_text().split("## Move out")[1]
+    section = (ROOT / "docs/start/moving-in.md").read_text().split("## Move out")[1]
     steps = [line for line in section.splitlines() if re.match(r"\d\. ", line)]
     for step in re.findall("`([^`]+)`", "\n".join(steps)):
         for volume in site.project["volumes"] if "shop_data" in step else [""]:

@@ -502,7 +502,7 @@ def has_certificate(context: ssl.SSLContext, host: str) -> bool:
 
 def ci_steps() -> list[str]:
     """Returns the commands of the manual's workflow."""
-    workflow = (ROOT / "docs/use/environments.md").read_text().split("```yaml\n# .github")[1].split("```")[0]
+    workflow = (ROOT / "docs/guides/environments.md").read_text().split("```yaml\n# .github")[1].split("```")[0]
     return re.findall(r"^ *(?:- )?run: (synod .*)$", workflow, re.MULTILINE)
 
 

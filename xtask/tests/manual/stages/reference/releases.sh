@@ -1,0 +1,1 @@
+## sample: failure_action: rollback

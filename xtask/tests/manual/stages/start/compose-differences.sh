@@ -1,0 +1,9 @@
+tail -F ~/.screen >/tmp/apps/out/differences 2>/dev/null & disown # TEMP
+up --nodes 1 --jobs
+takes_jobs 1
+cat >compose.yaml <<'FILE'
+name: shop
+services:
+  web: { image: nginx, cpu_shares: 512 }
+  backup: { image: busybox, volumes_from: [web] }
+FILE
