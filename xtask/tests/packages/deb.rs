@@ -1,4 +1,4 @@
-//! Tests the Debian package on three systemd machines, following `docs/operate/cluster.md`.
+//! Tests the Debian package on three systemd machines, following `docs/guides/by-hand.md`.
 
 use crate::machine::{CLUSTER_FILE, Machine};
 use crate::net::Net;
@@ -10,7 +10,7 @@ const ACTIVE: &str = "timeout 60 sh -c 'until systemctl is-active synod; do slee
 
 /// Returns the first machine's configuration from the manual.
 fn settings() -> String {
-    let page = std::fs::read_to_string(root().join("docs/operate/cluster.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/guides/by-hand.md")).unwrap();
     let block = page.split("```toml\n").nth(1).unwrap();
     block.split("```").next().expect("another item exists").to_owned()
 }

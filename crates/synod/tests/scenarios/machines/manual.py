@@ -1,4 +1,4 @@
-"""Follows docs/operate/application.md with the page's own users and rights, but without systemd."""
+"""Follows docs/guides/by-hand.md with the page's own users and rights, but without systemd."""
 
 ## needs: curl nft peers/deb/docker.io peers/deb/pebble
 ## test: three_machines_serve_an_application_as_the_manual_says
@@ -22,7 +22,7 @@ from scenarios.harness.base import (
 )
 from scenarios.harness.pebble import OPTIONS, point, start_pebble
 
-PAGE = ROOT / "docs/operate/application.md"
+PAGE = ROOT / "docs/guides/by-hand.md"
 ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 HOST = "shop.example.com"
 COMPOSE_FILE = f"""
@@ -67,7 +67,7 @@ def test() -> None:
     os.environ["SYNOD_CLUSTER_FILE"] = str(Path("cluster.pem").resolve())
     wait_for("the cluster", lambda: synod("object", "key"))
     for line in re.findall(
-        r"^\d\. `synod ((?:role|user|admin certificate) .*)`$", PAGE.read_text(), re.M
+        r"^    synod ((?:role|user|admin certificate) .*)$", PAGE.read_text(), re.M
     ):
         synod(*shlex.split(line))
 

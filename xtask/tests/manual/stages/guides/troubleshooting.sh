@@ -1,5 +1,7 @@
 boot_with_package
 systemctl start synod
+# On a busy machine, the cluster correctly reports that it is short of CPU.
+## varies: synod explain
 ## before: synod keyspace compact
 # The page names a revision that this cluster does not have.
 synod() { command synod "${@/1000016971/$(command synod put a b | tr -dc 0-9)}"; }

@@ -5,6 +5,7 @@ synod deploy files --command sh -c 'exec python3 -m http.server $PORT'
 instance=$(pgrep -f http.server)
 pid() { systemctl show --value --property MainPID $1; }
 node=$(pid synod) worker=$(pid synod-worker)
+## elsewhere scenarios: synod upgrade
 ## before: systemctl restart
 test "$(pid synod)" = $node
 ## after: systemctl restart

@@ -9,4 +9,5 @@ done
 eventually 'synod explain --cluster-file cluster.pem | grep "3 of 3"'
 # On a busy machine, the cluster correctly reports that it is short of CPU.
 ## varies: synod status
-## varies: synod explain
+## after: synod admin certificate
+env -u SYNOD_CLUSTER_FILE synod get synod/route/ --prefix --cacert ca.pem --cert proxy.pem --key proxy.key

@@ -1,1 +1,0 @@
-echo 'name = "n1"' >/etc/synod/synod.toml

@@ -1,1 +1,0 @@
-## sample: If the machine of n1 dies
