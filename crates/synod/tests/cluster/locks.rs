@@ -177,7 +177,7 @@ fn children(parent: u32) -> Vec<u32> {
 #[test]
 fn nightly_job_runs_once_per_night() {
     let cluster = Cluster::start(3);
-    let page = include_str!("../../../../docs/use/locks.md");
+    let page = include_str!("../../../../docs/replacing/locks.md");
     let script = page.split("```sh\n#!/bin/sh\n").nth(1).and_then(|rest| rest.split("```").next());
     let temp_dir = tempfile::tempdir().unwrap();
     std::fs::write(temp_dir.path().join("once-a-day"), script.unwrap()).unwrap();

@@ -21,6 +21,10 @@ test "$(grep -cP '(n\d) led, now (?!\1)n\d leads' ~/.screen)" = 3
 ## after: b' twelve 8042
 [[ $out =~ ^[ab](\ [ab]){11}$ && $out == *'a b'* ]]
 ## exact: cat counts/
+## after: await shop durations
+test "$(xargs <<<"$out")" = 'VALUE SERVICE 900 shop 880 checkout 850 bank'
+## after: await shop durations
+test "$(xargs <<<"$out")" = 'VALUE SERVICE 900 shop 880 checkout'
 ## exact: query words_counted
 ## after: up == 0
 grep -q ':32390.* 0$' <<<"$out"

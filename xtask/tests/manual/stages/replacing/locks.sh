@@ -1,5 +1,4 @@
-needs jq
-up --nodes 1
+up --nodes 1 --proxy 127.0.0.1:8081
 printf '#!/bin/sh\necho saved >>/srv/backups\n' | tee backup.sh >/usr/local/bin/backup.sh
 chmod +x backup.sh /usr/local/bin/backup.sh
 ## before: --try
@@ -10,7 +9,7 @@ stop $!
 ## file /usr/local/bin/once-a-day: export today=
 ## sample: 0 3 * * *
 ## after: 0 3 * * *
-rm /srv/backups
+rm -f /srv/backups
 for machine in 1 2; do /usr/local/bin/once-a-day backup /usr/local/bin/backup.sh; done
 test "$(cat /srv/backups)" = saved
 ## before: [Service]
@@ -31,3 +30,11 @@ stop $node_1
 eventually test -s first
 ## after: kill -CONT
 eventually 'grep stale ~/.screen'
+## before: ./lead.sh
+touch health
+python3 -m http.server --bind 127.0.0.1 8080 2>/dev/null &
+printf '#!/bin/sh\ntouch led\nexec sleep 600\n' >lead.sh
+chmod +x lead.sh
+## background: ./lead.sh
+## after: ./lead.sh
+eventually test -e led
