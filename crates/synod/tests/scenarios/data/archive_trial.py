@@ -66,9 +66,9 @@ def rows() -> None:
     synod(*RESTORE, "--time", moment)
 
     copy = "db-at-" + moment[11:19].replace(":", "")
-    manual = (ROOT / "docs/use/point-in-time.md").read_text()
-    [command] = re.findall(r"`synod exec [^`]*pg_dump[^`]*`", manual)
-    assert paste(command.replace("db-at-140530", copy).replace(" -T ", " -T -p shop ")) == 1
+    manual = (ROOT / "docs/guides/restore.md").read_text().replace("\\\n", "")
+    [command] = re.findall(r"\n    (synod exec .*pg_dump.*)", manual)
+    assert paste(f"`{command}`".replace("db-at-140530", copy).replace(" -T ", " -T -p shop ")) == 1
 
     synod("job", "stop", f"shop-{copy}")
     assert sql("INSERT INTO orders (n) VALUES (0); SELECT count(*), max(id) FROM orders") == "502|502"

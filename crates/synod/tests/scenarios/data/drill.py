@@ -1,6 +1,6 @@
 """drill.py SYNOD PEERS NAME: backs up the reference application, and brings it back.
 
-The commands come from docs/operate/backup.md. Only `systemctl` is replaced.
+The commands come from docs/reference/backup.md. Only `systemctl` is replaced.
 """
 
 ## needs: curl nft peers/deb/runc
@@ -20,7 +20,7 @@ from pathlib import Path
 from scenarios.harness.base import ROOT, STOP_AT_EXIT, SYNOD, Machine, get, main, run, start, synod, wait_for
 from scenarios.harness.judge import REFERENCE, Synod, build_images
 
-PAGE = (ROOT / "docs/operate/backup.md").read_text()
+PAGE = (ROOT / "docs/reference/backup.md").read_text()
 ARCHIVES = build_images()
 CLUSTER_FILE = "/etc/synod/cluster.pem"
 PHOTO = bytes(range(256)) * 4096
@@ -90,9 +90,9 @@ class Cluster:
 
     def restore(self) -> None:
         for i in range(len(self.machines)):
-            run(*self.shell(i, example("Restore", 0)))
+            run(*self.shell(i, example("Restore a cluster by hand", 0)))
         self.start(is_restored=True)
-        script = self.shell(0, example("Restore", 1))
+        script = self.shell(0, example("Restore a cluster by hand", 1))
         done = subprocess.run(script, capture_output=True, text=True, check=False)
         print(done.stderr + done.stdout)
         # The queue has no dump command, and is restored from its files.
@@ -139,7 +139,7 @@ def deploy(members: int) -> tuple[Cluster, Synod]:
 
 
 def back_up() -> None:
-    run("sh", "-ec", example("Create a backup", 0))
+    run("sh", "-ec", example("Back up to another target", 0))
     os.environ["BACKUP"] = json.loads(synod("backup", "list", *FROM, "--output=json"))["id"]
 
 

@@ -67,7 +67,7 @@ def published() -> list[str]:
 
 
 def manual_script() -> str:
-    section = (ROOT / "docs/use/databases.md").read_text().split("### Move existing data in")[1]
+    section = (ROOT / "docs/guides/databases.md").read_text().split("\n## Move existing data in")[1]
     return textwrap.dedent(section.split("```sh\n")[1].split("```")[0])
 
 
