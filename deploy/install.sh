@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs Synod's client, or the whole program, from a release (docs/operate/client.md).
+# Installs Synod's client, or the whole program, from a release (docs/start/install.md#the-client).
 # Only the last line runs anything, so a script that is cut off does nothing.
 set -eu
 

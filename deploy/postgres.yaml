@@ -4,7 +4,7 @@
 # service `db`. Applications connect to db:5432 as before. Set POSTGRES_PASSWORD in `.env`, and also
 # POSTGRES_USER and POSTGRES_DB if they are not `postgres`. POSTGRES_INITDB_ARGS chooses the sort order.
 #
-# If `db` has data already, follow "Move existing data in" in docs/use/databases.md.
+# If `db` has data already, follow "Move existing data in" in docs/guides/databases.md.
 #
 # If the cluster has scheduled backups, pgBackRest archives the WAL there, and
 # `synod volume restore --time` returns to any moment.
@@ -240,7 +240,7 @@ configs:
 
       if recorded and own not in recorded:
           sys.exit(f"FATAL: the data was sorted by glibc {max(recorded)}, but this image has {own}. Keep the previous base image, "
-                   f"or set POSTGRES_ACCEPT_GLIBC={own} and reindex: see 'Change the base image' in docs/use/databases.md")
+                   f"or set POSTGRES_ACCEPT_GLIBC={own} and reindex: see docs/reference/volumes.md#change-the-base-image")
   patroni-start:
     content: |
       set -eu

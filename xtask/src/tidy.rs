@@ -6,6 +6,7 @@ mod facts;
 mod versions;
 
 use crate::log_lint;
+use crate::manual::links;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -199,6 +200,7 @@ pub fn run(root: &Path) -> Result<(), String> {
     let mut used = BTreeSet::new();
     let jobs_client = std::fs::read_to_string(root.join(JOBS_CLIENT))
         .map_err(|e| format!("{JOBS_CLIENT}: {e}"))?;
+    let pages = links::read_pages(root)?;
     for file in sources(root) {
         let text =
             std::fs::read_to_string(&file).map_err(|e| format!("{}: {e}", file.display()))?;
@@ -207,6 +209,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         check_jobs_imports(&name, &text, &jobs_client, &mut findings);
         advice::check(&name, &text, &mut findings);
         facts::check(&name, &text, &mut findings);
+        findings.extend(links::broken_mentions(&name, &text, &pages));
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
     log_lint::check_unused(&fields, &used, &mut findings);
@@ -214,7 +217,7 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_traps(root, &mut findings)?;
     versions::check(root, &mut findings)?;
     crate::licences::check(root, &mut findings)?;
-    crate::manual::links::check(root, &mut findings)?;
+    links::check(root, &pages, &mut findings)?;
     findings.extend(crate::manual::settings::write(root, true).err());
     findings.extend(crate::dashboards::write(root, true).err());
     findings.extend(crate::proto::check(root).err());

@@ -36,7 +36,7 @@ const MISSING: &[&str] = &[
 pub fn needs_servers(what: &str) -> String {
     format!(
         "{what} needs the servers, and this program is only the client: run it on one of the cluster's \
-         machines, or install the whole program on Linux (docs/operate/client.md)"
+         machines, or install the whole program on Linux (docs/start/install.md)"
     )
 }
 

@@ -60,9 +60,8 @@ fn resolve(page: &Path, link: &str) -> PathBuf {
 }
 
 /// Reports broken links, and the pages under `docs` that the table of contents lacks.
-pub fn check(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
-    let pages = read_pages(root)?;
-    findings.extend(broken_links(&pages, |path| root.join(path).is_file()));
+pub fn check(root: &Path, pages: &Pages, findings: &mut Vec<String>) -> Result<(), String> {
+    findings.extend(broken_links(pages, |path| root.join(path).is_file()));
 
     let mut dirs = vec![PathBuf::from("docs")];
     while let Some(dir) = dirs.pop() {
@@ -98,6 +97,26 @@ fn broken_links(pages: &Pages, is_file: impl Fn(&Path) -> bool) -> Vec<String> {
     findings
 }
 
+/// Reports the pages and headings that a crate's messages and comments name, but that do not exist.
+pub fn broken_mentions(file: &str, source: &str, pages: &Pages) -> Vec<String> {
+    if !file.starts_with("crates/") {
+        return Vec::new();
+    }
+
+    let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or(source);
+    let words = code.split(|c: char| !c.is_ascii_alphanumeric() && !"/.#-".contains(c));
+    let mentions = words.filter(|word| word.starts_with("docs/") && word.contains(".md"));
+    let exists = |mention: &str| match mention.split_once('#') {
+        Some((page, heading)) => {
+            pages.get(Path::new(page)).is_some_and(|text| anchors(text).any(|own| own == heading))
+        }
+        None => pages.contains_key(Path::new(mention)),
+    };
+
+    let broken = mentions.map(|word| word.trim_end_matches('.')).filter(|word| !exists(word));
+    broken.map(|mention| format!("{file} names {mention}, which does not exist")).collect()
+}
+
 fn is_page(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "md")
 }
@@ -115,6 +134,17 @@ fn anchors(text: &str) -> impl Iterator<Item = String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn message_must_name_an_existing_heading() {
+        let pages = [("docs/a.md".into(), "# One".into())].into();
+        let source = "// See docs/a.md.\n\"(docs/a.md#one), or docs/a.md#two\"";
+
+        assert_eq!(
+            broken_mentions("crates/x.rs", source, &pages),
+            ["crates/x.rs names docs/a.md#two, which does not exist"]
+        );
+    }
 
     #[test]
     fn links_that_fail_in_the_repository_or_on_the_site_are_reported() {

@@ -19,7 +19,7 @@ const ALLOWED: &[&str] = &[
     "CHANGELOG.md",
     "crates/data/migrations/",
     "docs/internals/versions.md",
-    "docs/operate/upgrade.md",
+    "docs/guides/upgrade.md",
     "xtask/src/tidy/versions.rs",
 ];
 

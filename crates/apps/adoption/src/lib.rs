@@ -8,7 +8,7 @@
 //! - `unpacking.rs`: the jobs that prepare the nodes. `ending.rs`: what the command reports and advises.
 //! - `crates/front/cli/src/job/compose/adopt.rs` takes the steps.
 //!
-//! **Manual**: `docs/use/moving-in.md`.
+//! **Manual**: `docs/start/moving-in.md`.
 //!
 //! **Must not know**: files, sockets, the clock, Docker's commands.
 

@@ -19,7 +19,7 @@
 //! - `routing.rs`: turns published ports into routes.
 //! - `release.rs`, `plan.rs`: complete the jobs, and build the request for a release.
 //!
-//! **Manual**: `docs/use/compose.md` and `docs/reference/compose.md`.
+//! **Manual**: `docs/guides/deploy.md` and `docs/reference/compose.md`.
 //!
 //! **Must not know**: files, sockets, the clock, the process's environment.
 

@@ -53,7 +53,7 @@ pub fn needs_task_user(is_root: bool, key: Option<&Path>, has_roles: bool) -> Re
     match key {
         Some(key) if !is_root => Err(format!(
             "jobs would run as this process's user and could read the node's key {}: run `synod \
-             worker` as a separate OS user with its own certificate instead (docs/use/jobs.md)",
+             worker` as a separate OS user with its own certificate instead (docs/reference/jobs.md#workers-in-a-cluster-with-users)",
             key.display()
         )),
         _ => Ok(is_root && (key.is_some() || has_roles)),

@@ -13,7 +13,7 @@
 //! - `task.rs` takes one look at a task: at its `process.rs`, and its `sockets.rs`.
 //! - `runtime.rs` finds a process's runtime: `python.rs`, `jvm.rs` or `php.rs`.
 //!
-//! **Manual**: `docs/use/profiles.md`.
+//! **Manual**: `docs/reference/events.md#profiles`.
 //!
 //! **Must not know**: jobs, or the cluster.
 

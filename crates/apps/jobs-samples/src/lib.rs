@@ -11,7 +11,7 @@
 //! - `hotspot.rs`, `php.rs`: read the stacks of these runtimes.
 //! - `window.rs` merges looks into events. `pace.rs` sets their rate.
 //!
-//! **Manual**: `docs/use/profiles.md`.
+//! **Manual**: `docs/reference/events.md#profiles`.
 //!
 //! **Must not know**: jobs, or where events go.
 

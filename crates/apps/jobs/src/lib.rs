@@ -14,7 +14,7 @@
 //! - `model/history/`: derives who changed what from a transaction.
 //! - `model/tests/`: the simulations, which also cover the rules in `synod-jobs-records` and `synod-jobs-rules`.
 //!
-//! **Manual**: `docs/use/jobs.md` and `docs/use/deploy.md`.
+//! **Manual**: `docs/reference/jobs.md`.
 //!
 //! **Must not know**: consensus, how the keyspace is stored, how a task runs.
 

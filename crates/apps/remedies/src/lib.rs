@@ -10,7 +10,7 @@
 //! - After a remedy has failed, its service gets no other until somebody deploys or restarts it.
 //! - Only a measurement shows that a remedy has helped.
 //!
-//! **Manual**: `docs/operate/remedies.md`.
+//! **Manual**: `docs/reference/incidents.md#remedies`.
 //!
 //! **Must not know**: clocks, how anything is measured, how a task runs.
 

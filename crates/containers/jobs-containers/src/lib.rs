@@ -16,7 +16,7 @@
 //! - `network/`: gives a container its names, and records its calls
 //!   (`docs/internals/container-networking.md`). `network/fence.rs` fences it for a failover.
 //!
-//! **Manual**: `docs/use/containers.md`.
+//! **Manual**: `docs/reference/jobs.md#container-images`.
 //!
 //! **Must not know**: jobs, the scheduler.
 

@@ -16,7 +16,7 @@
 //!
 //! The shell is the module `network` of `synod-jobs-agent`.
 //!
-//! **Manual**: `docs/use/network.md`.
+//! **Manual**: `docs/reference/network.md#the-containers-network`.
 //!
 //! **Must not know**: jobs, sockets, the kernel.
 

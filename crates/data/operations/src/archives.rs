@@ -9,10 +9,10 @@ use synod_base::printable;
 use synod_jobs_records::Database;
 
 pub const HOW_TO_ARCHIVE: &str = "To restore any moment, run PostgreSQL from the current \
-    deploy/postgres.yaml instead of a plain image: see \"Move existing data in\" in docs/use/databases.md";
+    deploy/postgres.yaml instead of a plain image: see docs/guides/databases.md#move-existing-data-in";
 
 pub const DAMAGED: &str = "the backup is intact, but a WAL archive is damaged, so some of its \
-    moments cannot be restored: see \"Check an archive\" in docs/use/point-in-time.md";
+    moments cannot be restored: see docs/reference/backup.md#check-an-archive";
 
 /// Returns what is damaged or missing in the archives of the cluster whose `latest` backup this is.
 pub fn check(

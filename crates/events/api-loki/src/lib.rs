@@ -13,7 +13,7 @@
 //! - `tail.rs`: new lines over a WebSocket. `detected.rs`: the fields of the latest lines.
 //! - `params.rs` reads the parameters, and `results.rs` writes the responses.
 //!
-//! **Manual**: `docs/use/loki.md`.
+//! **Manual**: `docs/replacing/loki.md`.
 //!
 //! **Must not know**: how events are stored, the keyspace, or other APIs.
 //!

@@ -11,7 +11,7 @@
 //! - `sender.rs`: whose records they are, and who may send them.
 //! - `stored.rs`: reads spans back, for `jaeger/` and `examples.rs`.
 //!
-//! **Manual**: `docs/use/traces.md`.
+//! **Manual**: `docs/reference/events.md#traces`.
 //!
 //! **Must not know**: how events or series are stored, or how a container reaches its machine.
 

@@ -18,7 +18,7 @@
 //! - `archive.rs`: converts the log archive's segments.
 //! - `cluster.rs`: what it needs from its node.
 //!
-//! **Manual**: `docs/use/events.md`.
+//! **Manual**: `docs/guides/events.md`.
 //!
 //! **Must not know**: HTTP, the keyspace, or the records of jobs.
 

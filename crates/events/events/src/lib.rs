@@ -15,7 +15,7 @@
 //! - `collect/`: evaluates a question over rows, and merges partial results.
 //! - `selector.rs`: builds a query from flags or parameters.
 //!
-//! **Manual**: `docs/use/events.md`.
+//! **Manual**: `docs/guides/events.md`.
 //!
 //! **Must not know**: where events are stored, jobs, or who may read what.
 

@@ -103,7 +103,7 @@ fn choose_seat_again(
     match members.iter().find(is_own) {
         Some(own) if has_node || !own.name.is_empty() => Ok(Seat::Kept(own.id.0)),
         None if has_node => Err(Refusal::Conflict(format!(
-            "the node of {name} is no longer a member: run {}, and start over there (docs/operate/init.md)",
+            "the node of {name} is no longer a member: run {}, and start over there (docs/guides/machines.md#uninstall)",
             synod_advice::machine_remove(name)
         ))),
         _ => choose_seat(members, Candidate { is_founder: false, ..candidate }),
@@ -177,7 +177,7 @@ impl JoinService {
             Some(own) => WorkerRecord { token: id.clone(), ..own },
             None if request.returning.is_some() => {
                 return Err(Refusal::Conflict(format!(
-                    "{name} was removed from the cluster. To use it again, start over there (docs/operate/init.md)"
+                    "{name} was removed from the cluster. To use it again, start over there (docs/guides/machines.md#uninstall)"
                 )));
             }
             None => {

@@ -206,13 +206,13 @@ fn node_files(cluster: &Inventory) -> Vec<Leftover> {
 
     if cluster.has_cluster_file {
         let advice = "create a new one, and switch the nodes to it in three rounds \
-                      (docs/operate/security.md#replace-the-file)";
+                      (docs/reference/security.md#replace-the-cluster-file)";
         all.push(leftover(LeftoverKind::ClusterFile, "", advice, [advice::new_cluster_file()]));
     }
 
     if cluster.has_backups {
         let advice = "replace the bucket's access key at your provider, and give later backups a new \
-                      key and prefix (docs/operate/lost-laptop.md#a-new-key-for-later-backups)";
+                      key and prefix (docs/reference/security.md#a-new-key-for-later-backups)";
         let command = match cluster.voters.is_empty() {
             true => advice::new_backup_key(),
             false => cluster.voters.iter().fold(advice::init_new_backup_key(), Command::arg),

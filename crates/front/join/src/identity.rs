@@ -36,7 +36,7 @@ const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 /// The hint shown when a worker's certificate is unusable.
 const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`";
 /// The same for a whole machine.
-pub const ADD_AGAIN: &str = "run `synod machine add USER@HOST` for this machine on your own computer (docs/operate/machines.md)";
+pub const ADD_AGAIN: &str = "run `synod machine add USER@HOST` for this machine on your own computer (docs/guides/machines.md)";
 
 /// The errors with which a revoked worker and a revoked balancer exit, or their beginnings.
 const WORKER_REVOKED: &str = "this worker is revoked";
@@ -331,7 +331,7 @@ impl Identity {
     fn revocation_error(&self) -> String {
         match self.holder {
             Holder::Worker if self.is_machine => format!(
-                "{WORKER_REVOKED}; to use this machine again, start over (docs/operate/init.md)"
+                "{WORKER_REVOKED}; to use this machine again, start over (docs/guides/machines.md#uninstall)"
             ),
             Holder::Worker => format!("{WORKER_REVOKED}; {JOIN_AGAIN}"),
             Holder::Balancer => BALANCER_REVOKED.to_owned(),

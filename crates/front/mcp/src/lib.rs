@@ -7,7 +7,7 @@
 //! - Only the protocol writes to the server's stdout.
 //! - An answer is masked before it is cut, because a part of a secret is not recognised.
 //!
-//! **Manual**: `docs/operate/assistants.md`.
+//! **Manual**: `docs/reference/console.md#assistants`.
 //!
 //! **Must not know**: how a command works, and who may see what.
 

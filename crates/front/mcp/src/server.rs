@@ -33,7 +33,9 @@ struct Server {
 
 pub(crate) async fn serve(program: Program, allows_partial_masking: bool) -> CliResult {
     if std::io::stdin().is_terminal() {
-        note("waiting for an assistant on stdin; docs/operate/assistants.md shows how to add one");
+        note(
+            "waiting for an assistant on stdin; docs/reference/console.md#assistants shows how to add one",
+        );
     }
     let server = Server { program, allows_partial_masking, calls: Semaphore::new(CALLS_MAX) };
     let session = rmcp::serve_server(server, (tokio::io::stdin(), tokio::io::stdout())).await;

@@ -52,7 +52,7 @@ pub(crate) fn cluster_file_error(cluster_file: &Path) -> String {
     format!(
         "jobs would run as this process's user and could read {}, which grants full access to \
          the cluster: run `synod worker` as a separate OS user with its own certificate instead \
-         (docs/use/jobs.md)",
+         (docs/reference/jobs.md#workers-in-a-cluster-with-users)",
         cluster_file.display()
     )
 }

@@ -58,45 +58,45 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: S3_URLS,
         port: "none (typically 9000)",
-        apis: "the [S3 API](../use/objects.md) and, under `/v2/`, the registry for \
-                 [container images](../use/containers.md)",
-        audience: "requests signed with [an S3 key pair](../use/objects.md#who-may-do-what)",
+        apis: "the [S3 API](../replacing/s3.md) and, under `/v2/`, the registry for \
+                 [container images](jobs.md#container-images)",
+        audience: "requests signed with [an S3 key pair](s3.md#key-pairs-and-roles)",
     },
     ListenerKind {
         setting: ZOOKEEPER_URLS,
         port: "none (typically 2181)",
-        apis: "[the ZooKeeper protocol](../use/zookeeper.md)",
+        apis: "[the ZooKeeper protocol](../replacing/zookeeper.md)",
         audience: "users, who must authenticate with a client certificate. If the cluster has no users: the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: CONSUL_URLS,
         port: "none (typically 8500)",
-        apis: "[the Consul API](../use/consul.md)",
+        apis: "[the Consul API](../replacing/consul.md)",
         audience: "authenticated users. If the cluster has no users: the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod keyspace cell create --port-offset`",
         port: "the client and HTTP ports plus the offset",
-        apis: "etcd's API for one [cell](../use/cells.md)",
+        apis: "etcd's API for one [cell](coordination.md#cells)",
         audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {
         setting: "`synod proxy --listen`",
         port: "8080",
-        apis: "[your services](../use/balancing.md)",
+        apis: "[your services](network.md)",
         audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --public-listen`",
         port: "none",
-        apis: "only services that have a [route](../use/balancing.md#a-listener-for-the-public), \
+        apis: "only services that have a [route](network.md#a-listener-for-the-public), \
                  for untrusted clients",
         audience: "everybody",
     },
     ListenerKind {
         setting: "`synod proxy --https-listen`",
         port: "none",
-        apis: "the same routes over [HTTPS](../use/balancing.md#https)",
+        apis: "the same routes over [HTTPS](network.md#https)",
         audience: "everybody",
     },
     ListenerKind {
@@ -114,7 +114,7 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: "`synod worker --listen`",
         port: "2378",
-        apis: "the output of [jobs](../use/jobs.md), which the nodes fetch from the worker",
+        apis: "the output of [jobs](jobs.md), which the nodes fetch from the worker",
         audience: "requests with a ticket (an access token) that a node issued for the task. If the cluster has no users: requests with the access key that is stored with the task",
     },
 ];

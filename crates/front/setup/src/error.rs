@@ -75,12 +75,12 @@ impl fmt::Display for Error {
         match self {
             Error::OnlyClient => f.write_str(
                 "this program is only the client, and cannot run this computer as a part of a cluster: \
-                 name other machines, as USER@HOST, or install the whole program (docs/operate/client.md)",
+                 name other machines, as USER@HOST, or install the whole program (docs/start/install.md)",
             ),
             Error::NotRoot => f.write_str("this command adds system users and services: run it as root"),
             Error::NoSystemd => f.write_str(
                 "this machine does not run systemd: start `synod server`, `synod worker` and `synod \
-                 proxy` by hand (docs/operate/cluster.md), or try `synod up`",
+                 proxy` by hand (docs/guides/by-hand.md), or try `synod up`",
             ),
             Error::AlreadyRunning => f.write_str("another `synod init`, `synod join` or `synod upgrade` is running on this machine"),
             Error::ExistingData(found) => write!(
@@ -92,7 +92,7 @@ impl fmt::Display for Error {
             Error::AlreadySetUp(how) => write!(f, "nothing was changed, because this machine {how}"),
             Error::Removed => f.write_str(
                 "nothing was changed, because this machine was removed from its cluster. To use it \
-                 again, start over (docs/operate/init.md)",
+                 again, start over (docs/guides/machines.md#uninstall)",
             ),
             Error::LostClusterFile => write!(
                 f,
@@ -102,7 +102,7 @@ impl fmt::Display for Error {
             Error::LostNodeData => write!(
                 f,
                 "{NODE_DIR} is empty, but this machine has founded a cluster before. Let the node \
-                 fetch the data from the other members, or restore a backup (docs/operate/init.md)"
+                 fetch the data from the other members, or restore a backup (docs/guides/troubleshooting.md#a-nodes-data-is-lost)"
             ),
             Error::OtherBinary => write!(
                 f,

@@ -217,7 +217,7 @@ pub fn worker_settings() -> String {
     let node = Service::Node.settings_file();
     format!(
         "{packaged}
-# These protect the cluster: docs/operate/init.md.
+# These protect the cluster: docs/reference/machines.md#what-is-protected.
 SYNOD_PRIVATE_PORTS=true
 SYNOD_TASK_USER={TASK_USER}
 # Jobs are not offered the memory that this node's cache of keys may take.
@@ -239,7 +239,7 @@ pub fn public_address(own: IpAddr, has_ipv6_route: bool, is_v6_only: bool) -> Ip
 pub fn balancer_settings(public: IpAddr) -> String {
     let [http, https] = [80, 443].map(|port| SocketAddr::new(public, port));
     format!(
-        r#"# Settings of synod-proxy.service: docs/use/balancing.md. `synod init` and `synod join` keep your
+        r#"# Settings of synod-proxy.service: docs/reference/network.md. `synod init` and `synod join` keep your
 # changes. Apply them with `systemctl restart synod-proxy`.
 
 OPTIONS="--data-dir {BALANCER_DIR} --listen {BALANCER_INTERNAL} --public-listen {http} --https-listen {https}"

@@ -18,7 +18,7 @@
 //!   for machines. `upgrade/`, `removal/` and `recovery/` have pure plans too.
 //! - `context/`: the logins with which other computers reach the cluster.
 //!
-//! **Manual**: `docs/operate/init.md`.
+//! **Manual**: `docs/guides/machines.md`.
 //!
 //! **Must not know**: the server, or how a task runs.
 

@@ -70,7 +70,7 @@ impl Backups {
         }
         Err(Error::BadArgument(
             "the target of backups must be s3://BUCKET/PREFIX. A directory must be shared by the \
-             machines, so set that up by hand (docs/operate/backup.md)"
+             machines, so set that up by hand (docs/reference/backup.md#schedules)"
                 .into(),
         ))
     }
@@ -80,7 +80,7 @@ impl Backups {
         let is_quotable = |text: &String| !text.contains(|c: char| c == '\'' || c.is_control());
         let reason = if !variables.contains_key(KEY_ID) || !variables.contains_key(SECRET_KEY) {
             format!(
-                "backups need {KEY_ID} and {SECRET_KEY}. Set up other credentials by hand (docs/operate/backup.md)"
+                "backups need {KEY_ID} and {SECRET_KEY}. Set up other credentials by hand (docs/reference/backup.md#schedules)"
             )
         } else if !variables.values().chain([&target]).all(is_quotable) {
             "the target and the keys of backups must not contain quotes or control characters"
@@ -95,7 +95,7 @@ impl Backups {
         let get = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         if let Some(name) = UNUSABLE_VARIABLES.into_iter().find(|name| get(name).is_some()) {
             return Err(Error::BadArgument(format!(
-                "--backup-to cannot pass {name} on to the machines: unset it, or set up backups by hand (docs/operate/backup.md)"
+                "--backup-to cannot pass {name} on to the machines: unset it, or set up backups by hand (docs/reference/backup.md#schedules)"
             )));
         }
 
@@ -177,7 +177,7 @@ impl Backups {
         let all = own.chain(self.variables.iter().map(|(name, value)| (&**name, &**value)));
         let lines: String = all.map(|(name, value)| format!("{name}='{value}'\n")).collect();
         format!(
-            "# Scheduled backups: docs/operate/backup.md. These settings override synod.toml, and new\n\
+            "# Scheduled backups: docs/guides/backup.md. These settings override synod.toml, and new\n\
              # members get a copy. Apply changes with `systemctl restart synod`, on one machine at a time.\n{lines}"
         )
     }

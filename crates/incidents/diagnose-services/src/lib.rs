@@ -11,7 +11,7 @@
 //! - `service_signals.rs`, `program_signals.rs`, `activity.rs`, `digests.rs`, `periods.rs`, `jobs.rs`:
 //!   what is observed.
 //! - `detect/`: finds harm. `case.rs` groups it, and `recovery.rs` measures its end.
-//! - `evidence/`: the facts about a case (`docs/reference/evidence.md`). `origin.rs` chooses where it begins.
+//! - `evidence/`: the facts about a case (`docs/reference/incidents.md#evidence`). `origin.rs` chooses where it begins.
 //! - `anomalies.rs`: what is unusual without harm.
 //! - `trace.rs`: writes the inputs of the rounds to a file, which the tests of `recorded.rs` replay.
 //! - `usage.rs`: finds slow instances.

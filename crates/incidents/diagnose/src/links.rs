@@ -137,7 +137,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence.insert(0, "connections to its peer port are refused".into());
         let remedy = format!(
             "look at the last lines of {}'s log, and start it again with its data directory; if \
-             the directory is lost, replace the member (see docs/operate/members.md)",
+             the directory is lost, replace the member (see docs/reference/machines.md#members)",
             node.name
         );
         (Cause::NodeDown, Certainty::Certain, "is not running", remedy)
@@ -161,7 +161,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
              point at it, point them at other machines. If its address has changed, run \
              `synod machine add USER@HOST`. If it will not return, \
              {1} replaces it (without `synod init`, see \
-             docs/operate/members.md)",
+             docs/reference/machines.md#members)",
             node.name,
             synod_advice::machine_replace(&node.name)
         );

@@ -7,7 +7,7 @@
 //! - Only minima that rise steadily are extrapolated, so peaks, steps and sawtooths forecast nothing.
 //! - A forecast does not end while its resource is full.
 //!
-//! **Manual**: `docs/operate/forecasts.md`. `tests/traces.rs` has the evaluation.
+//! **Manual**: `docs/reference/incidents.md#forecasts`. `tests/traces.rs` has the evaluation.
 //!
 //! **Must not know**: clocks, where a series is stored, what is done about a forecast.
 

@@ -4,7 +4,7 @@
 //! `table.rs` knows the series of each resource, `stated.rs` the limits that only a job's spec has, and
 //! `rows.rs` the present state of one service.
 //!
-//! **Manual**: `docs/use/service-metrics.md`.
+//! **Manual**: `docs/reference/monitoring.md#series-of-services`.
 //!
 //! **Must not know**: clocks, where a series is stored, what is concluded from a row.
 

@@ -20,7 +20,7 @@
 //! - `agent/`: the agent that runs checks.
 //! - `proxy/`: the part of the API that proxies serve.
 //!
-//! **Manual**: `docs/use/consul.md`.
+//! **Manual**: `docs/replacing/consul.md`.
 //!
 //! **Must not know**: consensus, the journal, the store, the other APIs.
 

@@ -17,7 +17,7 @@
 //!
 //! The back ends are in the module `mapreduce` of `synod-cli`.
 //!
-//! **Manual**: `docs/use/mapreduce.md`.
+//! **Manual**: `docs/replacing/hadoop.md`.
 //!
 //! **Must not know**: the cluster, its jobs, Spark.
 //!

@@ -1,5 +1,5 @@
 //! The logic of MapReduce with Hadoop Streaming semantics: job specs, input splits, partitioning,
-//! sort order and task scheduling. `docs/use/mapreduce.md` specifies the contract.
+//! sort order and task scheduling. `docs/reference/mapreduce.md#the-contract` specifies the contract.
 //!
 //! **Invariants**
 //! - Every input line belongs to exactly one split, wherever the boundaries fall.

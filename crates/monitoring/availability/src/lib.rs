@@ -8,7 +8,7 @@
 //! - `account.rs`: a route's stored days and months, and the report on them.
 //! - `burn.rs`: the last hours of a route that has an objective.
 //!
-//! **Manual**: `docs/operate/objectives.md`.
+//! **Manual**: `docs/reference/monitoring.md#objectives`.
 //!
 //! **Must not know**: clocks, where series and accounts are stored, who may see a route.
 

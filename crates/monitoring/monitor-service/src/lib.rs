@@ -16,7 +16,7 @@
 //! - `accounts.rs`: stores the routes' availability. `availability.rs` reports it, and `burns.rs` watches
 //!   the objectives.
 //!
-//! **Manual**: `docs/operate/rules.md`, `docs/operate/objectives.md`.
+//! **Manual**: `docs/reference/monitoring.md#stored-rules`, `docs/reference/monitoring.md#objectives`.
 //!
 //! **Must not know**: the node's settings, how a rule is evaluated, or who is told about an alert.
 

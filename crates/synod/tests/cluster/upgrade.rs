@@ -1,4 +1,4 @@
-//! Rolling restarts and upgrades under load, as `docs/operate/upgrade.md` describes them.
+//! Rolling restarts and upgrades under load, as `docs/guides/upgrade.md` describes them.
 
 mod versions;
 

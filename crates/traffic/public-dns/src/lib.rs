@@ -6,7 +6,7 @@
 //! - `roster.rs`: which machines are in the DNS.
 //! - `plan.rs`: which records change.
 //!
-//! **Manual**: `docs/operate/dns.md`.
+//! **Manual**: `docs/reference/network.md#public-dns`.
 //!
 //! **Must not know**: a provider's protocol, how the cluster is reached.
 

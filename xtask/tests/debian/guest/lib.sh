@@ -56,7 +56,7 @@ get() { curl --silent --show-error --fail-with-body --max-time 120 "$@"; }
 # takes_jobs COUNT: that many nodes or workers are ready for tasks.
 takes_jobs() { [ "$(synod job nodes | grep -cw ready)" = "$1" ]; }
 
-# Starts a cluster as docs/use/containers.md does.
+# Starts a cluster as docs/reference/jobs.md#container-images does.
 start_from_shell() {
     check "the shell is in a login session's cgroup v2" \
         prints '^0::/user.slice/.*/session-[^/]*\.scope$' cat /proc/self/cgroup
@@ -64,7 +64,7 @@ start_from_shell() {
     eventually takes_jobs 3
 }
 
-# Starts a node and a worker as docs/operate/application.md does.
+# Starts a node and a worker as docs/guides/by-hand.md does.
 start_units() {
     synod cluster-file cluster.pem
     install -o synod -m 400 cluster.pem /etc/synod/cluster.pem

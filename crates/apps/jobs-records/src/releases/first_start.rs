@@ -5,7 +5,7 @@
 use crate::{Job, JobSnapshot};
 use std::fmt;
 
-const MANUAL: &str = "docs/use/databases.md#change-a-password";
+const MANUAL: &str = "docs/guides/databases.md#change-a-password";
 /// Each may also name a file, with the suffix `_FILE`.
 const VARIABLES: [&str; 13] = [
     "POSTGRES_PASSWORD",

@@ -19,7 +19,7 @@ const MAJORS: RangeInclusive<u32> = 10..=30;
 /// From this version on, the official image keeps each version's data in a directory of its own.
 pub const FIRST_WITH_OWN_DIRECTORY: u32 = 18;
 pub const HOME: &str = "/var/lib/postgresql";
-pub const MANUAL: &str = "docs/operate/postgres-upgrade.md";
+pub const MANUAL: &str = "docs/reference/volumes.md#what-is-refused";
 
 /// The request of the operation. It has only the settings that must change together with the data,
 /// because a whole spec may hold secrets.

@@ -44,7 +44,7 @@ impl KeyRights {
             };
             return vec![format!(
                 "the backups survive the loss of all machines, but not a stolen access key, which may {right}: \
-                 see docs/operate/protected-backups.md"
+                 see docs/guides/backup.md#protect-the-backups-from-an-attacker"
             )];
         }
 

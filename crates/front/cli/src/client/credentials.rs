@@ -131,7 +131,7 @@ impl CredentialArgs {
                 let Some(rotate) = rotate else {
                     return Err(format!(
                         "{done}, but {endpoint} cannot list what is left to rotate until it is \
-                         upgraded: see docs/operate/lost-laptop.md"
+                         upgraded: see docs/guides/login.md#after-you-lose-a-laptop"
                     ));
                 };
                 leftovers::print(connect, json!({ "id": id, "revoked": true }), &done, rotate);

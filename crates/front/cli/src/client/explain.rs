@@ -135,7 +135,7 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
         "cannot get a diagnosis, because no node responds:\n  {reasons}\nstart one of these nodes, \
          pass other addresses with --endpoints, or read the history on a node's disk with \
          `synod explain --data-dir DIR`. If the machines are lost for good, see \
-         docs/operate/recovery.md"
+         docs/guides/recovery.md"
     );
     Err((EXIT_UNAVAILABLE, reason))
 }

@@ -152,7 +152,7 @@ fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
             },
             _ => {
                 return Err(format!(
-                    "{arg} is not supported; docs/use/mapreduce.md lists the flags"
+                    "{arg} is not supported; docs/reference/mapreduce.md#hadoops-flags lists the flags"
                 ));
             }
         }

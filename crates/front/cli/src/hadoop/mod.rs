@@ -15,7 +15,7 @@ const USAGE: &str =
 hadoop fs -ls | -cat | -put | -get | -mkdir | -rm | -test | -du ...
 hadoop version
 
-docs/use/mapreduce.md lists the flags. Paths are local, and hdfs:// maps to the directory in SYNOD_HDFS. Jobs also accept s3:// paths.";
+docs/reference/mapreduce.md#hadoops-flags lists the flags. Paths are local, and hdfs:// maps to the directory in SYNOD_HDFS. Jobs also accept s3:// paths.";
 
 /// Inserts the `hadoop` subcommand if the binary was invoked as `hadoop`, `hdfs` or `mapred`.
 pub fn expand_alias(args: impl Iterator<Item = OsString>) -> Vec<OsString> {

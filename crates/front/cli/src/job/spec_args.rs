@@ -19,7 +19,7 @@ use synod_jobs_records::{
 /// A job from a file, or from the command line.
 #[derive(Args)]
 pub(super) struct JobSpecArgs {
-    /// Job file, in the subset of Nomad's syntax described in docs/use/jobs.md
+    /// Job file, in the subset of Nomad's syntax described in docs/reference/jobs.md#job-files
     #[arg(
         value_name = "FILE",
         required_unless_present_any = ["command", "image"],

@@ -44,7 +44,7 @@ pub struct MapreduceArgs {
 enum MapreduceCommand {
     /// Run a job
     Run {
-        /// Job file; see docs/use/mapreduce.md for an example
+        /// Job file; see docs/replacing/hadoop.md#describe-a-job-in-a-file for an example
         file: PathBuf,
         /// Where to run: local, cluster (nodes must run with --jobs), spark://HOST:PORT, or
         /// spark:MASTER with any Spark master, such as spark:local[2]

@@ -250,7 +250,7 @@ pub fn prepare(settings: &Settings) -> CliResult {
         write_private_file(file, &ClusterCa::generate()?, create_new()).map_err(|e| {
             format!(
                 "cluster-file: {e}; create the file with `synod admin cluster-file`, and let only \
-                 this node's user read it (docs/operate/cluster.md)"
+                 this node's user read it (docs/guides/by-hand.md)"
             )
         })?;
         tracing::info!(file = %file.display(), "created the cluster file; keep a copy elsewhere");

@@ -31,7 +31,7 @@ pub fn plan(new: Candidate<'_>, old: Option<&Facts>, members: usize) -> Result<C
     let frees_seat = old.is_some_and(|old| old.member.is_some());
     if is_enrolled && !is_known {
         return Err(format!(
-            "{name} was removed from this cluster, or belongs to another. To use it here, start over there (docs/operate/init.md)"
+            "{name} was removed from this cluster, or belongs to another. To use it here, start over there (docs/guides/machines.md#uninstall)"
         ));
     }
     if is_enrolled && takes_name {

@@ -175,7 +175,7 @@ impl RebootArgs {
         }
 
         if hosts.is_empty() {
-            let reason = "no machine is known here: run `synod login USER@HOST`, or reboot them by hand (docs/operate/reboot.md)";
+            let reason = "no machine is known here: run `synod login USER@HOST`, or reboot them by hand (docs/guides/machines.md#reboot-machines)";
             return Err(Error::BadArgument(reason.into()));
         }
         if let Some(name) = self.names.iter().find(|name| !hosts.contains_key(*name)) {

@@ -132,7 +132,7 @@ pub fn plan(
     recovery.add_volumes(volumes);
     recovery.steps.push(Step::Verify);
     recovery.warnings.push(format!(
-        "take {names} out of your DNS records. If their disks may be in other hands, replace the cluster file (docs/operate/security.md)"
+        "take {names} out of your DNS records. If their disks may be in other hands, replace the cluster file (docs/reference/security.md#replace-the-cluster-file)"
     ));
     Ok(recovery)
 }

@@ -183,7 +183,7 @@ pub fn warnings(facts: &Facts, is_replaced: bool) -> Vec<String> {
         }),
         facts.host.as_ref().map(|_| format!("{} will serve no requests: take it out of your DNS records, unless Synod keeps them", facts.name)),
         facts.member.as_ref().filter(|_| facts.sole_copies == 0).map(|_| {
-            "its disk keeps data, the cluster file and any keys of backups: erase it (\"Uninstall\" in docs/operate/init.md), or replace those (docs/operate/security.md)".into()
+            "its disk keeps data, the cluster file and any keys of backups: erase it (docs/guides/machines.md#uninstall), or replace those (docs/reference/security.md#replace-the-cluster-file)".into()
         }),
     ];
     warnings.into_iter().flatten().collect()

@@ -94,7 +94,7 @@ impl Record {
         let is_claimed = inspect::claim()?.is_some();
         let progress = match Record::read()?.filter(|_| is_claimed) {
             Some(_) if system::read(CLUSTER_FILE)?.as_ref() != Some(&file.cluster_file) => {
-                return Err(Error::AlreadySetUp("has another cluster file than the recovery file. To restore anew, start over there (docs/operate/init.md)".into()));
+                return Err(Error::AlreadySetUp("has another cluster file than the recovery file. To restore anew, start over there (docs/guides/machines.md#uninstall)".into()));
             }
             Some(begun) if backup.as_ref().is_none_or(|id| *id == begun.progress.backup.id) => {
                 begun.progress

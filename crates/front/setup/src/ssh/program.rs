@@ -15,7 +15,7 @@ use std::rc::Rc;
 const RELEASE_URL: Option<&str> = option_env!("SYNOD_RELEASE_URL");
 /// What `synod version` must print on a machine, which exchanges unversioned messages with this program.
 pub const VERSION: &str = concat!("synod ", env!("CARGO_PKG_VERSION"));
-pub const PASS_BINARIES: &str = "pass --binaries with the directory or URL of this version's static binaries (docs/operate/client.md)";
+pub const PASS_BINARIES: &str = "pass --binaries with the directory or URL of this version's static binaries (docs/reference/machines.md#binaries-for-your-machines)";
 
 #[derive(Args)]
 pub struct BinariesArg {

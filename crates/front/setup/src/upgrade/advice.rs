@@ -8,7 +8,7 @@ use synod_base::Version;
 pub fn too_old(node: &str) -> String {
     format!(
         "nothing was changed, because {node} runs a version that is too old for a rolling upgrade. Stop \
-         Synod on all machines, and upgrade them together (docs/operate/upgrade.md)"
+         Synod on all machines, and upgrade them together (docs/guides/upgrade.md)"
     )
 }
 
@@ -30,7 +30,7 @@ pub fn way_back(cluster: Option<&UpgradeStatus>) -> String {
         Some(member) => format!(
             "{risen}. To go back, restore the snapshot that {member} has saved, with `{PREVIOUS_BINARY} \
              keyspace snapshot restore {NODE_DIR}/{SNAPSHOT_DIR}/main.db`. A sealed cluster has \
-             to unseal that file first (docs/operate/upgrade.md)"
+             to unseal that file first (docs/guides/upgrade.md)"
         ),
         None => format!("{risen}. To go back, restore a backup that the older program has made"),
     }

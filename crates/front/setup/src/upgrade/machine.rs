@@ -54,7 +54,7 @@ impl Subject {
         let (Some(machine), Some(identity)) = (inspect::claim()?, inspect::worker_identity()?)
         else {
             return Err(Error::AlreadySetUp(
-                "was not set up by `synod init` or `synod join`: upgrade it by hand (docs/operate/upgrade.md)".into(),
+                "was not set up by `synod init` or `synod join`: upgrade it by hand (docs/guides/upgrade.md)".into(),
             ));
         };
         if identity.is_revoked() {

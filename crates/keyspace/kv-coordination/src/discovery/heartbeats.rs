@@ -193,7 +193,7 @@ mod tests {
         }
     }
 
-    /// Checks the false-positive rates documented in services.md.
+    /// Checks the false-positive rates that the manual states.
     #[test]
     fn hourly_false_suspicions_match_documented_rates() {
         let default = PhiOptions::default();

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from scenarios.harness.base import SYNOD, key_pair, packaged, run, start, wait_for
 from scenarios.harness.booted import DOWNLOAD, GATEWAY, NO_METADATA, Booted
 
-#: As in docs/operate/init.md.
+#: As in docs/guides/machines.md.
 INIT = """
 synod init root@a root@b root@c
 """.strip()

@@ -230,7 +230,7 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
 
 
 def rebuild(laptop: Booted, lost: list[Booted], new: Booted, context: ssl.SSLContext) -> None:
-    """Follows "Rebuild an application" in docs/operate/backup.md."""
+    """Follows docs/reference/backup.md#rebuild-an-application."""
     laptop.write("/root/old.key", json.loads(laptop.run("cat .config/synod/recovery/*.json"))["backups"]["key"])
     laptop.run("chmod 600 old.key")
     for machine in lost:

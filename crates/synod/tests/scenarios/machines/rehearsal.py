@@ -10,7 +10,7 @@ from scenarios.harness.base import main, run, synod, wait_for
 from scenarios.harness.booted import GATEWAY, machines, phase
 from scenarios.harness.laptop import BUCKET, S3_URL, WEBHOOK, connect, start_bucket, start_webhook
 
-#: As in docs/operate/recovery.md.
+#: As in docs/guides/recovery.md.
 REHEARSE = """
 synod init --from-backup recovery.json --rehearse root@d
 """.strip()

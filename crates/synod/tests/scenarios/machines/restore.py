@@ -17,7 +17,7 @@ from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble, wait_for_https
 from scenarios.machines.life import Shop, interrupt, query
 
-#: As in docs/operate/recovery.md.
+#: As in docs/guides/recovery.md.
 RESTORE = """
 synod init --from-backup recovery.json root@d root@e root@f
 """.strip()

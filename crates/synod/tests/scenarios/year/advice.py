@@ -40,7 +40,7 @@ def accepted_since(command: str) -> float | None:
 
 
 def repair_redis(world: World) -> bool:
-    """Follows docs/operate/troubleshooting.md if a log that Synod points to asks for it. Returns whether one did."""
+    """Follows docs/guides/troubleshooting.md if a log that Synod points to asks for it. Returns whether one did."""
     for command in current(world):
         logs = re.fullmatch(r"synod logs (\S+)", command)
         if logs and "Bad file format reading the append only file" in world.cluster.type(f"{command} --tail 1").output:

@@ -64,7 +64,7 @@ impl Finding {
         match self {
             Finding::Fails { reason, .. } => Some(reason.clone()),
             Finding::Refusal(status) if had_page && NO_PAGE.contains(status) => Some(format!(
-                "its page gets the status {status} (if you mean that, probe another path: docs/use/balancing.md)"
+                "its page gets the status {status} (if you mean that, probe another path: docs/reference/network.md#probes)"
             )),
             Finding::Page | Finding::Refusal(_) => None,
         }
@@ -94,7 +94,7 @@ fn describe_failure(route: &str, reason: &str, status: Option<u16>, is_new: bool
         Some(OWN_ERROR) => {
             "the services keep running, so you can read `synod logs`, or migrate with `synod exec`"
         }
-        _ => "check `x-synod.port`, or probe another path: docs/use/balancing.md",
+        _ => "check `x-synod.port`, or probe another path: docs/reference/network.md#probes",
     };
     format!("the new route {route} does not work: {reason} ({hint})")
 }
