@@ -22,7 +22,9 @@ patience=100 eventually "grep -q 'Ctrl-C stops the demo' ~/.screen"
 ## after: synod explain$
 eventually "synod explain | grep 'at payment'"
 eventually "synod explain | grep 'the connection pool is exhausted'"
+synod deploy shop/compose.yaml --dry-run --anyway
 ## elsewhere cluster: sudo target/debug/synod
 # `scenarios.compose.first_run` reads these lines from the README, and has a mirror of Docker Hub.
 ## elsewhere cluster: counter
 ## elsewhere cluster: curl 127.0.0.1:8000
+## file shop/compose.yaml: x-synod
