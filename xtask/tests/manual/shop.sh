@@ -4,6 +4,7 @@ tail -F ~/.screen >/tmp/apps/out/"$(basename "$(dirname "$PAGE")")-$(basename "$
 # Starts a cluster and Docker, which gets these flags, and enters the shop's sources.
 with_shop() {
   needs nft
+  export SYNOD_MIN_HEALTHY_TIME=1s
   up --jobs
   start_docker --iptables=false "$@"
 

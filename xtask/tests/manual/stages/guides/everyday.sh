@@ -1,7 +1,7 @@
 . "$CHECKOUT/xtask/tests/manual/shop.sh"
 with_shop --bridge none
 write_compose_file
-synod deploy --min-healthy-time 0s
+synod deploy
 ## after: synod cp
 test -d cache-data/appendonlydir
 ## background: synod port-forward

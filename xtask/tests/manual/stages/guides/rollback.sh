@@ -1,8 +1,8 @@
 . "$CHECKOUT/xtask/tests/manual/shop.sh"
 with_shop --bridge none
 write_compose_file
-synod deploy --min-healthy-time 0s
-GREETING=welcome synod deploy --min-healthy-time 0s
+synod deploy
+GREETING=welcome synod deploy
 ## after: synod rollback$
 shop_says hello
 ## before: --with-data
@@ -12,7 +12,7 @@ services:
   migrate: { build: ., command: bin/migrate, depends_on: [cache] }
   web: { depends_on: { migrate: { condition: service_completed_successfully } } }
 FILE
-synod deploy --min-healthy-time 0s
+synod deploy
 synod exec cache redis-cli set schema new
 ## after: --with-data
 synod exec cache redis-cli get schema | grep old
