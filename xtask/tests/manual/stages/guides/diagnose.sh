@@ -2,6 +2,8 @@ up --data-dir cluster
 cluster=$!
 takes_jobs 3
 ln -s ~/cluster/n3 /var/lib/synod
+# The verdict on a lost leader has other words.
+eventually synod admin member lead n1
 
 mkdir cart
 cat >cart/views.py <<'FILE'
@@ -50,11 +52,10 @@ synod() { command synod "${@/2026-12-20T14:02:00Z/$(date -u +%FT%TZ -d '10 secon
 unset -f synod
 patience=150 eventually "! synod explain | grep '^Suspected cause'"
 kill -9 "$(pgrep -P $cluster -f 'server --name n3')"
-eventually "synod explain | grep '^n3 '"
+eventually "synod explain | grep '^n3 is not running (certain'"
 ## after: --data-dir
 for command in 'explain service shop/web' 'ps shop' 'logs shop/web' 'history shop' 'profile shop/web' 'application forecasts' \
   'application remedies' 'explain --changes' "events shop --kind request --where 'status>=500'" \
   'events shop --kind request --percentile 99 --by endpoint,release'; do
   eventually "synod $command"
 done
-cp ~/.screen /tmp/diagnosis-guide.screen

@@ -19,5 +19,3 @@ SHOP_WEBHOOK_URL=http://127.0.0.1:8099/services/T0/B1/secret
 PING_URL=http://127.0.0.1:8099/ping
 ## sample: shop/web keeps crashing
 ## sample: n2 is not running, or is cut off
-## after: notify remove
-cp ~/.screen /tmp/diagnosis-notify.screen
