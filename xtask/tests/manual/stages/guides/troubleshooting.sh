@@ -1,4 +1,6 @@
 boot_with_package
+# These examples connect without credentials, which the package's default settings refuse.
+sed -i '/^cluster-file/d' /etc/synod/synod.toml
 systemctl start synod
 # On a busy machine, the cluster correctly reports that it is short of CPU.
 ## varies: synod explain

@@ -1,4 +1,6 @@
 boot_with_package
+# These examples connect without credentials, which the package's default settings refuse.
+sed -i '/^cluster-file/d' /etc/synod/synod.toml
 systemctl start synod synod-worker
 takes_jobs 1
 synod deploy files --command sh -c 'exec python3 -m http.server $PORT'
