@@ -1,5 +1,4 @@
 # The application `shop` of the guides about Compose files. Their stages source this file.
-tail -F ~/.screen >/tmp/apps/out/"$(basename "$(dirname "$PAGE")")-$(basename "$PAGE")" 2>/dev/null & disown # TEMP
 
 # Starts a cluster and Docker, which gets these flags, and enters the shop's sources.
 with_shop() {

@@ -1,4 +1,3 @@
-tail -F ~/.screen >/tmp/apps/out/refjobs 2>/dev/null & disown # TEMP
 needs jq
 # The page's output depends on the machine's resources, so every node offers fixed ones.
 export SYNOD_JOB_OFFER=cores=2,gpus=1xV100:16GiB

@@ -1,4 +1,3 @@
-tail -F ~/.screen >/tmp/apps/out/differences 2>/dev/null & disown # TEMP
 up --nodes 1 --jobs
 takes_jobs 1
 cat >compose.yaml <<'FILE'
