@@ -1,4 +1,4 @@
-up --data-dir cluster
+up --jobs --data-dir cluster
 cluster=$!
 takes_jobs 3
 ln -s ~/cluster/n3 /var/lib/synod
