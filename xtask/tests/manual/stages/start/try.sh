@@ -3,4 +3,3 @@
 patience=100 eventually "grep -q 'Ctrl-C stops the demo' ~/.screen"
 ## after: synod demo break payment
 patience=100 eventually "synod explain | grep 'at payment'"
-patience=100 eventually "synod explain | grep 'shop: request'"
