@@ -10,7 +10,7 @@ from reference.push import Registry
 from scenarios.harness.base import PEERS, ROOT, get, packaged, run, start, wait_for
 from scenarios.year import images
 
-ADDRESS = "127.0.0.1:5000"
+PORT = 5000
 PYTHON = images.Image(
     "python:3.13-slim",
     "python3 python3-pip",
@@ -57,13 +57,14 @@ def build(example: str) -> None:
         fetched.write_text(wanted.read_text())
 
 
-def serve(*examples: str) -> None:
+def serve(*examples: str, host: str = "127.0.0.1") -> None:
     """Starts the mirror, and makes `synod deploy` use it."""
+    address = f"{host}:{PORT}"
     storage = {"filesystem": {"rootdirectory": os.path.abspath("hub")}}
-    Path("hub.yml").write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": ADDRESS}}))
+    Path("hub.yml").write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": address}}))
     start("hub", packaged("docker-registry", "usr/bin/docker-registry"), "serve", "hub.yml")
-    wait_for("the registry", lambda: get(ADDRESS, "/v2/"))
+    wait_for("the registry", lambda: get(address, "/v2/"))
 
     for image in {image for example in examples for image in IMAGES[example]}:
-        images.push(replace(image, tag=f"library/{image.tag}"), Registry(ADDRESS, "", ""))
-    os.environ["SYNOD_REGISTRY_MIRRORS"] = f"http://{ADDRESS}"
+        images.push(replace(image, tag=f"library/{image.tag}"), Registry(address, "", ""))
+    os.environ["SYNOD_REGISTRY_MIRRORS"] = f"http://{address}"
