@@ -47,3 +47,4 @@ eventually 'synod events shop --kind span | grep prices'
 patience=150 eventually "synod profile shop/reports | grep 'lock.*export'"
 ## after: synod profile
 synod profile shop/reports --output json | grep '"state":"lock"'
+## sample: synod-telemetry

@@ -45,10 +45,8 @@ eventually 'slowly && grep 4bf92f35 n1.log'
 ## sample: largest holder
 ## before: synod monitor alerts
 stop_all
-mkdir alone
-cd alone
-up --nodes 1 -- --monitor-rules ~/own.yml
-cd
+rm -r synod-data
+up --nodes 1 -- --monitor-rules own.yml
 eventually 'synod monitor alerts | grep FewNodes'
 eventually 'synod monitor rules list | grep "ok .*SynodNodeDown"'
 ## varies: synod monitor alerts
