@@ -34,7 +34,7 @@ pub fn read_pages(root: &Path) -> Result<Pages, String> {
 /// Returns a page's links and images, except those with a URL.
 pub fn links<'a>(page: &'a Path, text: &'a str) -> impl Iterator<Item = Link<'a>> {
     let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    targets.filter(|target| !target.is_empty() && !target.contains("://")).map(|target| {
+    targets.filter(|target| !target.contains("://")).map(|target| {
         let (path, heading) = match target.split_once('#') {
             Some((path, heading)) => (path, Some(heading)),
             None => (target, None),

@@ -9,6 +9,10 @@ use std::path::{Path, PathBuf};
 
 const SITE: &str = "target/site";
 
+/// Replaces mdBook's copy of the first page, whose relative links would not work in the root.
+const INDEX: &str =
+    "<!DOCTYPE html>\n<meta http-equiv=\"refresh\" content=\"0; url=docs/README.html\">\n";
+
 /// `cargo xtask site`.
 pub fn build(root: &Path) -> Result<(), String> {
     let mdbook = peers::mdbook(root)?;
@@ -27,12 +31,17 @@ pub fn build(root: &Path) -> Result<(), String> {
     for link in pages.iter().flat_map(|(page, text)| links(page, text)) {
         write(Path::new("src").join(&link.path), read(&link.path)?)?;
     }
-    write("src/SUMMARY.md".into(), from_root(&pages[Path::new(SUMMARY)]).into())?;
+    // Pages link to the contents, so the site has them as a page too.
+    let sidebar = format!("{}\n[Contents]({SUMMARY})\n", from_root(&pages[Path::new(SUMMARY)]));
+    write("src/SUMMARY.md".into(), sidebar.into())?;
     write("book.toml".into(), read(Path::new("docs/book.toml"))?)?;
 
     let site = root.join(SITE).display().to_string();
     run(book.path(), &mdbook.display().to_string(), &["build", "--dest-dir", &site])?;
-    println!("{SITE}/index.html");
+
+    let index = format!("{SITE}/index.html");
+    std::fs::write(root.join(&index), INDEX).map_err(|e| format!("{index}: {e}"))?;
+    println!("{index}");
     Ok(())
 }
 
