@@ -35,17 +35,20 @@ start_public_balancer() {
 
 # Pushes a web server that listens at this port, under the name of a public image.
 push_stand_in() {
-  local image=10.0.0.1:2382/$1 port=$2
+  local image=10.0.0.1:2382/$1 port=$2 applet
   mkdir -p stand-in/{bin,www}
-  cp "$PEERS/deb/busybox-static/bin/busybox" stand-in/bin/httpd
+  cp "$PEERS/deb/busybox-static/bin/busybox" stand-in/bin
+  for applet in sh sleep httpd; do ln -sf busybox stand-in/bin/$applet; done
   echo hello >stand-in/www/index.html
-  tar -cC stand-in . | docker import --change "EXPOSE $port" --change 'STOPSIGNAL SIGKILL' \
-    --change "CMD [\"/bin/httpd\", \"-f\", \"-p\", \"$port\", \"-h\", \"/www\"]" - "$image"
+  tar -cC stand-in . | docker import --change "EXPOSE $port" --change 'ENV PATH=/bin' \
+    --change "CMD [\"sh\", \"-c\", \"httpd -p $port -h /www; trap exit TERM; sleep 9999 & wait\"]" - "$image"
   docker push "$image"
 }
 
 start_site() {
   local token
+  # With this variable, a worker expects a key pair instead of fetching its own.
+  unset AWS_ENDPOINT_URL
   start_authority
   start_secure_node --listen-s3-urls https://10.0.0.1:2382
   token=$(synod admin join-token create)

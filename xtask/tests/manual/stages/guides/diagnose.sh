@@ -42,7 +42,7 @@ sleep 30
 release new
 touch broken
 ## before: synod explain$
-patience=110 eventually "synod explain | grep -A3 'Suspected cause: the release' | grep KeyError"
+patience=110 eventually "synod explain | grep -A3 'Suspected cause: the release' | grep -A2 'probably begins' | grep KeyError"
 ## before: --note
 eventually "synod incidents | grep 'Requests to shop-web fail'"
 ## before: --at 2026

@@ -16,7 +16,7 @@ test ! -e /etc/synod/machine.json
 ## before: synod machine remove
 export SYNOD_ENDPOINTS=10.0.0.1:2379,10.0.0.2:2379
 for one in a=1 b=2 c=3; do
-  synod server --name ${one%=*} --jobs --listen-http-urls '' \
+  synod server --name ${one%=*} --jobs --allow-everybody --listen-http-urls '' \
     --listen-client-urls http://10.0.0.${one#*=}:2379 --listen-peer-urls http://10.0.0.${one#*=}:2380 \
     --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,c=http://10.0.0.3:2380 2>${one%=*}.log &
 done

@@ -1,7 +1,11 @@
 boot_with_package
-# These examples connect without credentials, which the package's default settings refuse.
-sed -i '/^cluster-file/d' /etc/synod/synod.toml
-systemctl start synod synod-worker
+synod admin cluster-file cluster.pem
+install -o synod -m 400 cluster.pem /etc/synod/cluster.pem
+export SYNOD_CLUSTER_FILE=/etc/synod/cluster.pem
+systemctl start synod
+eventually 'synod user list | grep root'
+echo "SYNOD_JOIN=$(synod admin join-token create)" >>/etc/synod/worker.env
+systemctl start synod-worker
 takes_jobs 1
 synod deploy files --command sh -c 'exec python3 -m http.server $PORT'
 instance=$(pgrep -f http.server)
