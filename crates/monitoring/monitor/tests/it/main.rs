@@ -14,3 +14,4 @@ mod resource_limits;
 mod rules;
 mod scrape;
 mod tls;
+mod wrong_clocks;
