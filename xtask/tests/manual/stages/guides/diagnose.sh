@@ -40,9 +40,11 @@ release old
 while sleep 0.2; do command curl -so /dev/null 127.0.0.1:8080/shop-web/{,cart} -o /dev/null || true; done &
 sleep 30
 release new
+# Otherwise the verdict also compares the new instance with the last requests of the old one.
+sleep 15
 touch broken
 ## before: synod explain$
-patience=110 eventually "synod explain | grep -A3 'Suspected cause: the release' | grep -A2 'probably begins' | grep KeyError"
+patience=110 eventually "synod explain | grep -A3 'Suspected cause: the release' | grep -A2 'probably begins' | grep 'also  shop-web: KeyError'"
 ## before: --note
 eventually "synod incidents | grep 'Requests to shop-web fail'"
 ## before: --at 2026

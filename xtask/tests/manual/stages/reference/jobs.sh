@@ -27,6 +27,9 @@ grep -q 'Directory listing' ~/.screen
 ## before: worker read synod/s3
 synod role add worker
 synod user add worker --no-password
+## before: synod job run --command
+# A batch job asks for a whole core, and the services above have left none.
+synod stop web greeter shop mailer
 ## varies: synod job plan --gpus
 ## file count.hcl: job "count"
 ## after: job "count"
