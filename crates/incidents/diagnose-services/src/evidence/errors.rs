@@ -49,9 +49,9 @@ fn quotes_of(case: &Case, scene: &Scene<'_>, service: &str) -> Vec<Quote> {
         ))
     });
 
-    // One exception that is raised in several places says nothing new the second time.
-    let mut messages = BTreeSet::new();
-    risen.retain(|(error, _)| messages.insert(&error.message));
+    // Each instance has its own example of an error, and one exception may be raised in several places.
+    let (mut ids, mut messages) = (BTreeSet::new(), BTreeSet::new());
+    risen.retain(|(error, _)| ids.insert(&error.id) && messages.insert(&error.message));
 
     let goes_on = |(error, shift): &(&ErrorExample, Shift)| {
         shift.now > 0.0 && !repeats_status(&error.message)

@@ -414,3 +414,13 @@ fn only_load_that_the_traffic_explains_is_spread() {
     assert!(advice(200.0, Some(2)).starts_with("`synod scale shop/web 4`"));
     assert_eq!([advice(200.0, None), advice(2.0, Some(2))], ["", ""]);
 }
+
+#[test]
+fn error_of_several_instances_is_quoted_once() {
+    let mut world = shop().breaks("web", FAILED, 10.0).logs("web", "request 1 failed", 10.0, FAULT);
+    let examples = &mut world.round.inputs.examples;
+    let other = ErrorExample { message: "request 2 failed".into(), ..examples[0].1.clone() };
+    examples.push((false, other));
+
+    assert_eq!(world.verdict().errors.len(), 1);
+}
