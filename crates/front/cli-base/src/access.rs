@@ -214,7 +214,8 @@ pub fn hint_for(failure: AccessFailure) -> &'static str {
 
     match failure {
         AccessFailure::NeedsTls => {
-            "for TLS, pass the cluster file with --cluster-file, or the CA certificate with --cacert"
+            "for TLS, pass the cluster file with --cluster-file, or the CA certificate with --cacert. \
+             To use a login at these endpoints, set SYNOD_CONTEXT to its name"
         }
         AccessFailure::Interrupted => {
             "the request may or may not have been applied: check whether it took effect, or retry"

@@ -68,6 +68,21 @@ enum ContextCommand {
         /// The context, or `local` for none
         name: String,
     },
+    /// Print the certificate of the current cluster's CA, which S3 and other clients must trust
+    Ca,
+}
+
+/// `synod context ca`.
+fn print_ca(store: &Store, is_json: bool) -> Result {
+    let not_logged_in = || Error::BadArgument("no context is current: run `synod login`".into());
+    let name = active_name(store)?.ok_or_else(not_logged_in)?;
+    let ca = store.load(&name)?.credential.ca;
+
+    match is_json {
+        true => println!("{}", json!({ "context": name, "ca": ca })),
+        false => println!("{}", ca.trim_end()),
+    }
+    Ok(())
 }
 
 fn check(credential: &Credential, gateways: Gateways) -> Result<Standing> {
@@ -304,10 +319,13 @@ impl LogoutArgs {
 }
 
 impl ContextArgs {
-    /// Lists the contexts, or switches to one.
+    /// Lists the contexts, switches to one, or prints its CA.
     pub fn run(self) -> std::result::Result<(), Error> {
         let store = Store::locate()?;
         let is_json = self.output == Format::Json;
+        if let Some(ContextCommand::Ca) = self.command {
+            return print_ca(&store, is_json);
+        }
         if let Some(ContextCommand::Use { name }) = self.command {
             if name != LOCAL {
                 store.load(&name)?;

@@ -67,7 +67,11 @@ def check_ci() -> None:
     fails("is revoked", "get", "app/x", SYNOD_CREDENTIAL=other["credential"])
     assert contexts() == {"prod": False}
     fails("there is no context", "context", "use", "team")
+    fails("no context is current", "context", "ca")
     synod("context", "use", "prod")
+
+    authority = synod("context", "ca")
+    assert authority.startswith("-----BEGIN CERTIFICATE-----") and "PRIVATE" not in authority, authority
 
 
 def check_operation_outlives_logout() -> None:

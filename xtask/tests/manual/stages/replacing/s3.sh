@@ -14,10 +14,18 @@ for n in 1 2 3; do
 done
 eventually synod status --ready
 eventually 'test $(synod object status | grep -cE "10.0.0.[123]:2382") = 3'
+credential=$(synod credential create laptop)
+unset SYNOD_CLUSTER_FILE SYNOD_ENDPOINTS
+echo "$credential" | synod login - --context laptop
+export SYNOD_CONTEXT=laptop
+## file compose.yaml: s3_secret
+## after: s3_secret
+synod deploy compose.yaml --print-config | grep AWS_SECRET_ACCESS_KEY
+rm compose.yaml
 ## before: synod object explain
 eventually 'test $(synod object explain photos/sea.jpg | grep -c whole) = 3'
 ## before: import boto3
-export $(synod object key shop)
+export $(synod object key shop) AWS_ENDPOINT_URL_S3=$AWS_ENDPOINT_URL
 ## after: import boto3
 export $(synod object key)
 ## after: check old:media

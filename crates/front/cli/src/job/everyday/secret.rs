@@ -184,12 +184,18 @@ impl Secrets {
             is_sealed &= self.call(self.session.files().set_secret(&file, value)).await?.1;
             self.print(&name, "set");
             let project = self.finder.project_of(&self.application);
-            if project.is_some_and(|project| matches!(project.secrets.get(&file), Some(Some(_)))) {
+            let declared = project.and_then(|project| project.secrets.get(&file));
+            if matches!(declared, Some(Some(_))) {
                 note(&format!(
                     "the next `synod deploy` overwrites {name}, unless you declare it `external`"
                 ));
             }
             match self.users(&name) {
+                own if own.is_empty() && matches!(declared, Some(None)) => {
+                    note(&format!(
+                        "`synod deploy` gives {name} to the services of the Compose file"
+                    ));
+                }
                 own if own.is_empty() => unused.push(name),
                 own => users.extend(own),
             }

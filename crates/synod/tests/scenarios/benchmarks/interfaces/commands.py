@@ -442,6 +442,7 @@ def credentials(terminal: Terminal) -> None:
     laptop("context")
     terminal.keep("CONTEXT", r"\* +(\S+)", laptop("context list"))
     laptop("context use CONTEXT")
+    laptop("context ca")
     laptop("logout")
 
     terminal.untimed("credential create NEW-other")
