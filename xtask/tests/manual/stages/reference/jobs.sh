@@ -67,7 +67,7 @@ takes_jobs 1
 ## before: systemctl enable
 boot_with_package
 install -D -o synod-worker -m 400 -t /etc/synod/worker ca.pem worker.pem worker.key
-sed -i '/SYNOD_JOIN/!s/^#SYNOD/SYNOD/; s/=w1/=w2/; s/127.0.0.1:2379/10.0.0.1:2379/; s/=auto/=10.0.0.11:2377/' /etc/synod/worker.env
+sed -i -E '/SYNOD_(JOIN|TASK_USER)/!s/^#SYNOD/SYNOD/; s/=w1/=w2/; s/127.0.0.1:2379/10.0.0.1:2379/; s/=auto/=10.0.0.11:2377/' /etc/synod/worker.env
 ## after: systemctl enable
 takes_jobs 2
 synod job drain w1
