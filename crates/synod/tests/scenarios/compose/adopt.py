@@ -647,7 +647,7 @@ def containerd_store() -> None:
 
     stale.compose("up", "--detach")
     adopt(stale, "runs on Synod", succeeds=True)
-    assert synod("job", "exec", "stale-web", "--", "printenv", "RELEASE", input="").strip() == "2"
+    assert synod("job", "exec", "stale-web", "--", "sh", "-c", "echo $RELEASE", input="").strip() == "2"
 
     # The cluster's copy has another digest, but is the same image.
     second = start_site("second")

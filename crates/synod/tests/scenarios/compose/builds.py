@@ -248,9 +248,12 @@ def routes() -> None:
 
 
 def settings() -> None:
-    web = box(IDLE, platform="${X:-}", depends_on=["worker"]) | BOX | {"x-Synod": {"hosts": ["a.test"]}}
+    web = box(IDLE, platform="${X:-}", depends_on=["worker"]) | BOX
+    write("plain", web=web | {"x-Synod": {"hosts": ["a.test"]}}, worker=box(IDLE) | BOX)
+    fails("write `x-synod`", "deploy")
+
     write("plain", web=web, worker=box(IDLE) | BOX)
-    assert "did you mean `x-synod`" in succeeds("deploy")
+    succeeds("deploy")
     inside("touch /same")
     changes_nothing("--min-healthy-time=3s")
 

@@ -361,7 +361,8 @@ def test() -> None:
     print("expiry")
     expire()
     said("application", "remove", "--env", "staging", "--volumes", "--yes")
-    assert set(applications()) == {"shop"}
+    remaining = applications()
+    assert set(remaining) == {"shop"}, remaining
 
 
 main(test)
