@@ -120,7 +120,7 @@ def secrets() -> None:
     script = f"echo got $SECRET_KEY_BASE, Authorization: Bearer $((6 * 7)); {IDLE}"
     write(web=box(script, image="box:1", pull_policy="never", environment={"SECRET_KEY_BASE": "sesame"}))
     synod("deploy", "--min-healthy-time=0s")
-    wait_for("the line", lambda: "sesame" in synod("logs", "web"))
+    wait_for("the line", lambda: "got ***" in synod("logs", "web"))
 
     answer = ask_mcp("logs", service="shop/web")
     assert "got ***, Authorization: Bearer ***" in answer, answer
