@@ -25,7 +25,7 @@ URL = "https://127.0.0.1:2379"
 USERS = ["root", "ann", "mon", "new"]
 #: Pages that the navigation does not always list.
 DETAILS = [
-    *("alerts", "applications", "dashboards", "incidents", "logs", "machines", "now", "query"),
+    *("alerts", "applications", "dashboards", "explore", "incidents", "logs", "machines", "now", "query"),
     *("cells", "consul", "jobs", "keys", "nodes", "objects", "services", "sessions", "workers", "zookeeper"),
     *(f"{page}/{application}" for page in ("applications", "logs") for application in ("shop", "blog")),
     *(f"{page}/{job}" for page in ("services", "jobs") for job in ("shop-web", "blog-web")),
