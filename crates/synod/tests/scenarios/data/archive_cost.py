@@ -31,7 +31,7 @@ class CountingHandler(Handler):
             COUNTS["overwritten" if name in FILES else "created"] += 1
 
         status, content = super().answer(body)
-        kind = "LIST" if "prefix=" in name else self.command
+        kind = "LIST" if "list-type=" in name else self.command
         COUNTS.update({kind: 1, "requests": 1, "bytes up": len(body), "bytes down": 0 if kind == "HEAD" else len(content)})
         return status, content
 

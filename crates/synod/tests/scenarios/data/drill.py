@@ -217,7 +217,7 @@ def mistakes() -> None:
     Path("crash.yaml").write_text("services: { worker: { command: sh -c 'sleep 2; exit 1' } }")
     files: list[str | Path] = [REFERENCE / "compose.yaml", "--override", "crash.yaml"]
     crashed = synod("deploy", *files, env=os.environ | site.environment, check=False)
-    assert "shop-worker keeps running release" in crashed, crashed
+    assert "release 2 of shop-worker is unhealthy" in crashed and re.search(r"shop-worker (returns to|keeps running) release 1", crashed), crashed
     add_data(site, "second.jpg")
 
 

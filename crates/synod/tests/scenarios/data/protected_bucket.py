@@ -51,7 +51,7 @@ class Handler(BaseHTTPRequestHandler):
         elif url.query.startswith(("versions", "object-lock")):
             return 501, b""
         elif url.query:
-            return 200, listing(parse_qs(url.query)["prefix"][0], "delimiter" not in url.query)
+            return 200, listing(parse_qs(url.query).get("prefix", [""])[0], "delimiter" not in url.query)
         else:
             content = FILES.get(name)
             return (404, b"") if content is None else (200, content)

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Fills an empty data directory, with a server that listens only on its socket.
 set -e
+[ "$1" = mysqld ] || exec "$@"
 if [ "$(id -u)" = 0 ]; then
     mkdir -p /var/run/mysqld
     chown mysql /var/lib/mysql /var/run/mysqld

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Fills an empty data directory, with a server that listens only on its socket.
 set -e
+[ "$1" = postgres ] || exec "$@"
 if [ "$(id -u)" = 0 ]; then
     mkdir -p "$PGDATA" /var/run/postgresql
     chown postgres "$PGDATA" /var/run/postgresql
