@@ -28,7 +28,8 @@ def inspect_with_dialogs(tab: Tab, name: str, seen: set[str]) -> None:
     while kind := tab.apply(OPEN_ANOTHER, OPENERS, list(seen)):
         seen.add(kind)
         try:
-            tab.see("dialog[open] button:not([type=button])", seconds=60)
+            # A dialog that shows a plan can be confirmed only once its fields are filled in.
+            tab.see("dialog[open] button:not([type=button]), dialog[open] :invalid button", seconds=60)
             assert not tab.texts(".in-progress"), "the page reports work that nobody has confirmed"
             tab.inspect(f"dialog-{kind}")
         except AssertionError as error:
@@ -41,8 +42,14 @@ def tour(tab: Tab) -> None:
     tab.go("#now")
     tab.see("#pages a", "Locks")
     pages, seen = list(dict.fromkeys([*DETAILS, *tab.apply(HASHES, "#pages a")])), set(PLAIN)
+    visited = set()
     while pages:
         page = pages.pop(0)
+        # Explore's views link to each other.
+        if page in visited:
+            continue
+        visited.add(page)
+
         tab.go(page)
         if not tab.texts("#page h1") or "HTTP status" in tab.run("[...document.querySelectorAll('#age, #page p')].map((one) => one.innerText).join()"):
             tab.note(f"a request has failed: {tab.text()}")
