@@ -283,6 +283,9 @@ def resumed_recovery() -> None:
 
 def lost_node() -> None:
     """`volume recover` loses its member during a load, and leaves the volume that it was not asked for."""
+    # An earlier case may have just resumed a node.
+    wait_for("all nodes", lambda: len(re.findall(r" (ready|recovering) ", synod("machine", "list"))) == len(MACHINES), 60)
+
     home = volumes()["shop_rows/0"]["node"]
     for name in ("shop_data", "blog_data"):
         synod("volume", "move", name, home)

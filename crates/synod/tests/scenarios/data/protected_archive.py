@@ -88,17 +88,17 @@ def locked() -> None:
     for _ in range(2):
         inside(primary(), *AS_POSTGRES, "pgbackrest", "backup", "--type=full", *retention)
         archived_row()
-        assert audit()["loss"] == loss
+        assert (found := audit())["loss"] == loss, (loss, found)
 
     moment = archived_row()
     rows = sql("SELECT count(*) FROM rows")
     archived_row()
     synod("volume", "restore", VOLUME, "--from", *TARGET, "--time", moment, "--replace")
     assert sql("SELECT count(*) FROM rows") == rows
-    assert audit()["loss"] == loss
+    assert (found := audit())["loss"] == loss, (loss, found)
 
     archived_row()
-    assert audit()["loss"] == loss
+    assert (found := audit())["loss"] == loss, (loss, found)
     LOCKED.clear()
 
 
