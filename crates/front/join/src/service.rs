@@ -41,6 +41,7 @@ const HOSTS_MAX: usize = 100;
 const HOST_BYTES_MAX: usize = 253;
 /// Maximum endpoints in a token's text.
 const TOKEN_ENDPOINTS_MAX: usize = 5;
+const REVOCATION_ATTEMPTS: usize = 5;
 
 /// The reason that a request failed.
 #[derive(PartialEq, Eq, Debug)]
@@ -125,6 +126,10 @@ pub(super) fn choose_host(
     }
 }
 
+fn concurrent_change() -> Refusal {
+    Refusal::Unavailable("conflict with a concurrent request; try again".into())
+}
+
 impl JoinService {
     pub fn authority(&self) -> Result<ClusterCa, Refusal> {
         let file = self.cluster_file.as_ref().filter(|_| self.keyspace.users().enabled);
@@ -168,10 +173,13 @@ impl JoinService {
     }
 
     pub async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
-        match self.keyspace.commit(&Command::Txn(txn)).await?.0 {
-            Outcome::Txn(result) if result.succeeded => Ok(()),
-            _ => Err(Refusal::Unavailable("conflict with a concurrent request; try again".into())),
-        }
+        if self.try_commit(txn).await? { Ok(()) } else { Err(concurrent_change()) }
+    }
+
+    /// Returns whether the transaction's conditions held.
+    async fn try_commit(&self, txn: TxnRequest) -> Result<bool, Refusal> {
+        let (outcome, _) = self.keyspace.commit(&Command::Txn(txn)).await?;
+        Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded))
     }
 
     /// Lists the tokens, sorted by expiry.
@@ -316,15 +324,23 @@ impl JoinService {
     /// then drop its packets.
     async fn revoke_tunnel(&self, name: &str) -> Result<(), Refusal> {
         let key = keys::node(name);
-        let Some(stored) = self.page(&single_key(key.clone()))?.pop() else { return Ok(()) };
-        // A worker must not keep its key by writing a record that cannot be read.
-        let node = synod_facts::if_readable::<NodeRecord>(&stored.value);
-        let unchanged = mod_revision_eq(key.clone(), stored.mod_revision);
-        let change = match node {
-            Some(node) => put(key, encode(&NodeRecord { network: None, ..node }), 0),
-            None => delete(single_key(key)),
-        };
-        self.commit(change_if(vec![unchanged], vec![change])).await
+
+        // The scheduler writes the same record when it notices that the node is gone.
+        for _ in 0..REVOCATION_ATTEMPTS {
+            let Some(stored) = self.page(&single_key(key.clone()))?.pop() else { return Ok(()) };
+
+            // A worker must not keep its key by writing a record that cannot be read.
+            let node = synod_facts::if_readable::<NodeRecord>(&stored.value);
+            let unchanged = mod_revision_eq(key.clone(), stored.mod_revision);
+            let change = match node {
+                Some(node) => put(key.clone(), encode(&NodeRecord { network: None, ..node }), 0),
+                None => delete(single_key(key.clone())),
+            };
+            if self.try_commit(change_if(vec![unchanged], vec![change])).await? {
+                return Ok(());
+            }
+        }
+        Err(concurrent_change())
     }
 
     /// Returns a worker's record unless it is revoked, and the revision of the record's key.
