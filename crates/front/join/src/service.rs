@@ -41,6 +41,7 @@ const HOSTS_MAX: usize = 100;
 const HOST_BYTES_MAX: usize = 253;
 /// Maximum endpoints in a token's text.
 const TOKEN_ENDPOINTS_MAX: usize = 5;
+/// How often a revocation reads and writes a node's record before it gives up.
 const REVOCATION_ATTEMPTS: usize = 5;
 
 /// The reason that a request failed.
