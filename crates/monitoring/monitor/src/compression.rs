@@ -1,6 +1,5 @@
 //! Decompression of HTTP bodies, with a limit on the decompressed size.
 
-use crate::api::request_limits::check_protobuf;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use std::io::Read;
@@ -45,7 +44,7 @@ fn too_large(max: u64) -> BodyError {
     (StatusCode::PAYLOAD_TOO_LARGE, reason)
 }
 
-/// Decompresses a protobuf message in Snappy block format, as used by remote-write and remote-read.
+/// Decompresses a body in Snappy block format, as used by remote-write and remote-read.
 pub(crate) fn decode_snappy(body: &[u8]) -> Result<Vec<u8>, BodyError> {
     let invalid_snappy = |e: snap::Error| {
         (StatusCode::BAD_REQUEST, format!("the body is not valid snappy data: {e}"))
@@ -53,9 +52,7 @@ pub(crate) fn decode_snappy(body: &[u8]) -> Result<Vec<u8>, BodyError> {
     if snap::raw::decompress_len(body).map_err(invalid_snappy)? as u64 > BODY_BYTES_MAX {
         return Err(too_large(BODY_BYTES_MAX));
     }
-    let message = snap::raw::Decoder::new().decompress_vec(body).map_err(invalid_snappy)?;
-    check_protobuf(&message)?;
-    Ok(message)
+    snap::raw::Decoder::new().decompress_vec(body).map_err(invalid_snappy)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl Labels {
     }
 
     /// Iterates over names and values.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.0.iter().map(|(n, v)| (&**n, &**v))
     }
 

@@ -11,7 +11,7 @@ use crate::spill::ChunkPosition;
 use hashbrown::{DefaultHashBuilder, HashTable};
 pub(crate) use mem_series::MemSeries;
 use std::collections::BTreeSet;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hasher};
 use std::ops::Range;
 use synod_promql::{Labels, Matcher, Sample, Series};
 
@@ -60,6 +60,22 @@ pub enum AppendOutcome {
     OutOfOrder,
     /// The sample is an exact duplicate and was ignored.
     Duplicate,
+}
+
+/// A label's name and value, as they arrive in a request.
+pub type RawLabel<'a> = (&'a [u8], &'a [u8]);
+
+fn raw(labels: &Labels) -> impl Iterator<Item = RawLabel<'_>> + Clone {
+    labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+}
+
+fn hash<'a>(hasher: &DefaultHashBuilder, labels: impl Iterator<Item = RawLabel<'a>>) -> u64 {
+    let mut state = hasher.build_hasher();
+    for (name, value) in labels {
+        state.write(name);
+        state.write(value);
+    }
+    state.finish()
 }
 
 #[derive(Debug, Default)]
@@ -138,31 +154,36 @@ impl Head {
         slot.entry.as_deref().filter(|_| slot.generation == id.generation)
     }
 
-    fn hash(&self, labels: &Labels) -> u64 {
-        self.hasher.hash_one(labels)
-    }
-
     /// Looks up the series with these labels.
     pub fn find(&self, labels: &Labels) -> Option<SeriesId> {
-        self.find_hashed(self.hash(labels), labels)
+        self.find_raw(raw(labels))
     }
 
-    fn find_hashed(&self, hash: u64, labels: &Labels) -> Option<SeriesId> {
+    fn find_raw<'a>(&self, labels: impl Iterator<Item = RawLabel<'a>> + Clone) -> Option<SeriesId> {
         let has_labels = |number: &u32| {
             let entry = self.slots[*number as usize].entry.as_deref();
-            entry.is_some_and(|e| self.index.has_labels(&e.pairs, labels))
+            entry.is_some_and(|e| self.index.has_labels(&e.pairs, labels.clone()))
         };
-        let number = *self.by_labels.find(hash, has_labels)?;
+        let number = *self.by_labels.find(hash(&self.hasher, labels.clone()), has_labels)?;
         Some(SeriesId { slot: number, generation: self.slots[number as usize].generation })
+    }
+
+    /// Like [`Head::series`], but creates nothing. It finds a series only by labels in the form of
+    /// [`Labels`]: sorted, unique, not empty, and valid UTF-8.
+    pub fn existing_series(&mut self, labels: &[RawLabel<'_>]) -> Option<SeriesId> {
+        self.find_raw(labels.iter().copied()).inspect(|id| self.acquire(*id))
+    }
+
+    fn acquire(&mut self, id: SeriesId) {
+        let slot = &mut self.slots[id.slot as usize];
+        slot.refs += u32::from(slot.entry.as_deref().is_some_and(MemSeries::is_empty));
     }
 
     /// Returns the series with these labels, creating it if needed. A caller that might not append
     /// a sample must call [`Head::release`].
     pub fn series(&mut self, labels: &Labels) -> Result<SeriesId, AppendError> {
-        let hash = self.hash(labels);
-        if let Some(id) = self.find_hashed(hash, labels) {
-            let slot = &mut self.slots[id.slot as usize];
-            slot.refs += u32::from(slot.entry.as_deref().is_some_and(MemSeries::is_empty));
+        if let Some(id) = self.find(labels) {
+            self.acquire(id);
             return Ok(id);
         }
         if self.by_labels.len() >= self.limits.series {
@@ -187,9 +208,9 @@ impl Head {
         let slots = &self.slots;
         let index = &self.index;
         let hasher = &self.hasher;
-        self.by_labels.insert_unique(hash, number, |number| {
+        self.by_labels.insert_unique(hash(hasher, raw(labels)), number, |number| {
             let entry = slots[*number as usize].entry.as_deref();
-            entry.map_or(0, |e| hasher.hash_one(index.labels(&e.pairs)))
+            entry.map_or(0, |e| hash(hasher, index.raw_labels(&e.pairs)))
         });
         Ok(SeriesId { slot: number, generation })
     }
@@ -626,7 +647,7 @@ impl Head {
             let Some(entry) = slot.entry.take() else { continue };
             slot.generation += 1;
             self.free.push(*number);
-            let hash = self.hasher.hash_one(self.index.labels(&entry.pairs));
+            let hash = hash(&self.hasher, self.index.raw_labels(&entry.pairs));
             if let Ok(known) = self.by_labels.find_entry(hash, |n| n == number) {
                 known.remove();
             }

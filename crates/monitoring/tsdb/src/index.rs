@@ -1,6 +1,7 @@
 //! The head's inverted index: each distinct label pair is stored once, with the series that have
 //! it.
 
+use crate::head::RawLabel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_promql::{Labels, Matcher};
@@ -138,13 +139,21 @@ impl HeadIndex {
         }))
     }
 
+    /// Resolves pair IDs to labels, without allocating.
+    pub fn raw_labels(&self, pairs: &[PairId]) -> impl Iterator<Item = RawLabel<'_>> {
+        pairs.iter().map(|id| {
+            let (name, value) = self.text(*id);
+            (name.as_bytes(), value.as_bytes())
+        })
+    }
+
     /// Returns whether `pairs` represents exactly these labels.
-    pub fn has_labels(&self, pairs: &[PairId], labels: &Labels) -> bool {
-        let texts = pairs.iter().map(|id| {
-            let pair = &self.pairs[*id as usize];
-            (&*pair.name, &*pair.value)
-        });
-        pairs.len() == labels.len() && texts.eq(labels.iter())
+    pub fn has_labels<'a>(
+        &self,
+        pairs: &[PairId],
+        mut labels: impl Iterator<Item = RawLabel<'a>>,
+    ) -> bool {
+        self.raw_labels(pairs).all(|own| labels.next() == Some(own)) && labels.next().is_none()
     }
 
     /// Returns the sorted candidate series, and the checks still to be applied to each.

@@ -68,7 +68,7 @@ pub use block_set::{BlockEvent, BlockSet, EventCallback, SelectError, merge_seri
 pub use chunk::{Chunk, CorruptChunk, SealedChunk, samples};
 pub use cut::trim;
 pub use exemplars::{EXEMPLAR_CHARS_MAX, Exemplar, ExemplarError, ExemplarStore};
-pub use head::{AppendOutcome, Head, HeadStats, SeriesId};
+pub use head::{AppendOutcome, Head, HeadStats, RawLabel, SeriesId};
 pub use head_chunk::select;
 pub use limits::{AppendError, Limits};
 pub use spill::ChunkSpiller;

@@ -3,6 +3,7 @@
 
 use crate::api::json::text_response;
 use crate::api::params::Params;
+use crate::api::request_limits::check_protobuf;
 use crate::compression::decode_snappy;
 use crate::ingest::histogram::encode_histogram;
 use crate::ingest::wire::{
@@ -42,6 +43,7 @@ pub(crate) fn handle(monitor: &Monitor, request: &Request<Bytes>) -> Response<By
 
 fn read(monitor: &Monitor, request: &Request<Bytes>) -> Result<Bytes, HttpError> {
     let body = decode_snappy(request.body())?;
+    check_protobuf(&body)?;
     let decoded = ReadRequest::decode(&*body).map_err(|e| bad_request(e.to_string()))?;
     let matcher_count: usize = decoded.queries.iter().map(|query| query.matchers.len()).sum();
     if decoded.queries.len() > QUERIES_MAX || matcher_count > MATCHERS_MAX {

@@ -1,6 +1,7 @@
 //! Push ingestion. This file handles remote-write 1.0 and 2.0; submodules handle the Pushgateway
 //! API and OTLP.
 
+mod batch;
 mod budget;
 pub(crate) mod families;
 pub(crate) mod gateway;
@@ -17,22 +18,22 @@ pub(crate) mod reports;
 pub(crate) mod wire;
 
 use crate::api::json::text_response;
-use crate::api::request_limits::{count_items, delimited_fields};
+use crate::api::request_limits::{check_items, count_items_within, delimited_fields};
 use crate::compression::{BODY_BYTES_MAX, decode_snappy};
 use crate::memory;
 use crate::monitor::Monitor;
 use crate::storage::rejections::status_of;
+use batch::{Batch, DecodedSeries};
 use bytes::Bytes;
 use histogram::WireHistogram;
 use http::{Request, Response, StatusCode, header};
 use prost::Message;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use synod_kv_runtime::memory::Reservation;
 use synod_promql::{Histogram, Labels, NAME};
-use synod_tsdb::{Exemplar, SeriesId};
-use wire::{WriteRequest, WriteRequestV2};
+use synod_tsdb::{RawLabel, SeriesId};
+use wire::WriteRequestV2;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 /// The `proto` content type parameter of remote-write 1.0.
@@ -41,6 +42,8 @@ pub(crate) const VERSION1: &str = "prometheus.WriteRequest";
 pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
 /// Maximum total size of a 2.0 request's symbols, counted once per reference.
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
+/// The levels of fields that are counted: series, their labels and samples, and the strings of those.
+const ITEM_LEVELS: usize = 3;
 /// Each string is held in memory three times: in the body, in the decoded message and in a label.
 const TEXT_COPIES: usize = 3;
 /// Memory overhead of a decoded string or message, excluding its text.
@@ -148,21 +151,26 @@ fn ingest_request(
     let length = snap::raw::decompress_len(request.body()).unwrap_or_default();
     reserve(request.body().len() + length.min(BODY_BYTES_MAX as usize))?;
     let body = decode_snappy(request.body())?;
-    reserve(request.body().len() + decoded_bytes(&body, version2))?;
-    let bad_request = |e: prost::DecodeError| (StatusCode::BAD_REQUEST, e.to_string());
-    let mut outcome = WriteOutcome::default();
+    let items = count_items_within(&body, ITEM_LEVELS);
+    check_items(items)?;
+    reserve(request.body().len() + decoded_bytes(&body, items, version2))?;
+
+    let bad_request = |reason: String| (StatusCode::BAD_REQUEST, reason);
+    let message;
     let batch = if version2 {
-        decode_v2(monitor, WriteRequestV2::decode(&*body).map_err(bad_request)?, &mut outcome)
-            .map_err(|reason| (StatusCode::BAD_REQUEST, reason))?
+        message = WriteRequestV2::decode(&*body).map_err(|e| bad_request(e.to_string()))?;
+        Batch::from_v2(&message).map_err(bad_request)?
     } else {
-        decode_v1(monitor, WriteRequest::decode(&*body).map_err(bad_request)?, &mut outcome)
+        Batch::from_v1(&body).map_err(|e| bad_request(e.to_string()))?
     };
+
+    let mut outcome = WriteOutcome::default();
     append(monitor, batch, &mut outcome);
     Ok((outcome, version2))
 }
 
 /// Estimates the memory that decoding and storing a request needs.
-fn decoded_bytes(body: &[u8], version2: bool) -> usize {
+fn decoded_bytes(body: &[u8], items: usize, version2: bool) -> usize {
     // The protobuf tag of the series field, and the tags of the series' fields that hold packed
     // numbers.
     let (series_tag, packed_tags): (u64, &[u64]) =
@@ -175,15 +183,7 @@ fn decoded_bytes(body: &[u8], version2: bool) -> usize {
     let symbols = delimited_fields(body).filter(|(tag, _)| version2 && *tag == 4);
     let longest = symbols.map(|(_, symbol)| symbol.len()).max().unwrap_or_default();
     let expanded = packed.saturating_mul(longest).min(EXPANDED_BYTES_MAX);
-    body.len() * TEXT_COPIES + count_items(body) * ITEM_BYTES + packed * PACKED_FACTOR + expanded
-}
-
-/// A decoded series. Samples are pairs of timestamp and value.
-struct DecodedSeries {
-    labels: Labels,
-    samples: Vec<(i64, f64)>,
-    histograms: Vec<(i64, Histogram)>,
-    exemplars: Vec<Exemplar>,
+    body.len() * TEXT_COPIES + items * ITEM_BYTES + packed * PACKED_FACTOR + expanded
 }
 
 /// Returns the valid histograms of a series and records the others as rejected.
@@ -203,133 +203,92 @@ fn valid_histograms(
 }
 
 /// Builds the labels of a series. Rejects duplicate label names, which make the series ambiguous.
-fn unique_labels<'a>(pairs: &[(&'a str, &'a str)], outcome: &mut WriteOutcome) -> Option<Labels> {
-    let mut names: Vec<&str> = pairs.iter().map(|(name, _)| *name).collect();
-    names.sort_unstable();
-    if let Some(twice) = names.windows(2).find(|w| w[0] == w[1]) {
-        let metric = pairs.iter().find(|(name, _)| *name == NAME).map_or("", |(_, name)| name);
-        outcome.reject(format!("a series of {metric:?} has a duplicate label {:?}", twice[0]));
-        return None;
-    }
-    Some(Labels::new(pairs.iter().copied()))
-}
-
-/// Records metric metadata from either protocol version.
-fn record_metadata(monitor: &Monitor, name: &str, kind: i32, help: &str, unit: &str) {
-    let kind = usize::try_from(kind).ok().and_then(|kind| wire::METRIC_TYPES.get(kind)).copied();
-    let entries = [("TYPE", kind.unwrap_or_default()), ("HELP", help), ("UNIT", unit)];
-    for (keyword, entries) in entries.into_iter().filter(|(_, entries)| !entries.is_empty()) {
-        monitor.set_metadata(keyword, name, entries);
-    }
-}
-
-fn decode_v1(
-    monitor: &Monitor,
-    message: WriteRequest,
-    outcome: &mut WriteOutcome,
-) -> Vec<DecodedSeries> {
-    for meta in message.metadata.iter().filter(|meta| !meta.name.is_empty()) {
-        record_metadata(monitor, &meta.name, meta.kind, &meta.help, &meta.unit);
-    }
-    let mut decoded = Vec::with_capacity(message.timeseries.len());
-    for series in message.timeseries {
-        let pairs: Vec<_> = series.labels.iter().map(|l| (&*l.name, &*l.value)).collect();
-        let Some(labels) = unique_labels(&pairs, outcome) else { continue };
-        let histograms = valid_histograms(&labels, &series.histograms, outcome);
-        let samples = series.samples.iter().map(|s| (s.timestamp, s.value)).collect();
-        let exemplar = |e: &wire::WireExemplar| Exemplar {
-            labels: Labels::new(e.labels.iter().map(|l| (&*l.name, &*l.value))),
-            value: e.value,
-            timestamp_ms: e.timestamp,
-        };
-        let exemplars = series.exemplars.iter().map(exemplar).collect();
-        decoded.push(DecodedSeries { labels, samples, histograms, exemplars });
-    }
-    decoded
-}
-
-/// Decodes a 2.0 request, which refers to strings by their index in a symbol table.
-fn decode_v2(
-    monitor: &Monitor,
-    message: WriteRequestV2,
-    outcome: &mut WriteOutcome,
-) -> Result<Vec<DecodedSeries>, String> {
-    let symbols = &message.symbols;
-    if symbols.first().is_some_and(|first| !first.is_empty()) {
-        return Err("symbols[0] is not empty".into());
-    }
-    let expanded = Cell::new(0);
-    let symbol = |index: u32| {
-        let found = symbols
-            .get(index as usize)
-            .ok_or_else(|| format!("symbol reference {index} is out of range"))?;
-        expanded.set(expanded.get() + found.len() + size_of::<&str>());
-        if expanded.get() > EXPANDED_BYTES_MAX {
-            return Err(format!(
-                "the request's symbol references expand to more than {EXPANDED_BYTES_MAX} bytes"
-            ));
-        }
-        Ok::<&str, String>(found.as_str())
+fn checked_labels(raw: &[RawLabel<'_>]) -> Result<Labels, String> {
+    let metric = || {
+        let named = raw.iter().find(|(name, _)| *name == NAME.as_bytes());
+        String::from_utf8_lossy(named.map_or(&[], |(_, value)| value))
     };
-    let labels_of = |refs: &[u32]| {
-        if !refs.len().is_multiple_of(2) {
-            return Err("a series has an odd number of label references: each label needs a name and a value".to_owned());
-        }
-        let pair = |pair: &[u32]| Ok((symbol(pair[0])?, symbol(pair[1])?));
-        refs.chunks_exact(2).map(pair).collect::<Result<Vec<(&str, &str)>, String>>()
-    };
-    let mut decoded = Vec::with_capacity(message.timeseries.len());
-    for series in message.timeseries {
-        let Some(labels) = unique_labels(&labels_of(&series.labels_refs)?, outcome) else {
-            continue;
+
+    let mut pairs = Vec::with_capacity(raw.len());
+    for (name, value) in raw {
+        let (Ok(name), Ok(value)) = (str::from_utf8(name), str::from_utf8(value)) else {
+            return Err(format!("a series of {:?} has a label that is not UTF-8", metric()));
         };
-        let histograms = valid_histograms(&labels, &series.histograms, outcome);
-        if let Some(meta) = &series.metadata {
-            let help = symbol(meta.help_ref)?;
-            let unit = symbol(meta.unit_ref)?;
-            record_metadata(monitor, labels.get(NAME), meta.kind, help, unit);
-        }
-        let samples = series.samples.iter().map(|s| (s.timestamp, s.value)).collect();
-        let mut exemplars = Vec::with_capacity(series.exemplars.len());
-        for e in &series.exemplars {
-            let labels = Labels::new(labels_of(&e.labels_refs)?);
-            exemplars.push(Exemplar { labels, value: e.value, timestamp_ms: e.timestamp });
-        }
-        decoded.push(DecodedSeries { labels, samples, histograms, exemplars });
+        pairs.push((name, value));
     }
-    Ok(decoded)
+
+    pairs.sort_unstable();
+    if let Some(twice) = pairs.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+        return Err(format!("a series of {:?} has a duplicate label {:?}", metric(), twice[0].0));
+    }
+
+    let labels = Labels::new(pairs);
+    match labels.get(NAME) {
+        "" => Err(format!("series {labels} has no metric name")),
+        _ => Ok(labels),
+    }
+}
+
+/// Returns a series that [`synod_tsdb::Head::existing_series`] has not found, and creates it if needed.
+fn admit(monitor: &Monitor, raw: &[RawLabel<'_>]) -> Result<SeriesId, HttpError> {
+    let labels = checked_labels(raw).map_err(|reason| (StatusCode::BAD_REQUEST, reason))?;
+    let admitted = monitor.pushed_series(&labels);
+    admitted.map_err(|(status, reason)| (status, format!("series {labels}: {reason}")))
+}
+
+fn record_metadata(monitor: &Monitor, metadata: &batch::Metadata<'_>) {
+    let kind = usize::try_from(metadata.kind).ok().and_then(|kind| wire::METRIC_TYPES.get(kind));
+    let kind = kind.copied().unwrap_or_default();
+
+    let entries = [("TYPE", kind), ("HELP", metadata.help), ("UNIT", metadata.unit)];
+    for (keyword, text) in entries.into_iter().filter(|(_, text)| !text.is_empty()) {
+        monitor.set_metadata(keyword, metadata.name, text);
+    }
 }
 
 /// Histograms grouped by timestamp.
 type HistogramsByTime = BTreeMap<i64, Vec<(SeriesId, Arc<Histogram>)>>;
 
 /// Appends the acceptable samples. Rejected samples leave no empty series behind.
-fn append(monitor: &Monitor, batch: Vec<DecodedSeries>, outcome: &mut WriteOutcome) {
-    let mut acquired = Vec::with_capacity(batch.len());
+fn append(monitor: &Monitor, batch: Batch<'_>, outcome: &mut WriteOutcome) {
+    for metadata in batch.metadata.iter().filter(|metadata| !metadata.name.is_empty()) {
+        record_metadata(monitor, metadata);
+    }
+
+    // Nearly all series exist, and are found under one lock and without an allocation.
+    let mut head = monitor.head_mut();
+    let find = |series: &DecodedSeries| head.existing_series(&batch.labels[series.labels.clone()]);
+    let existing = Vec::from_iter(batch.series.iter().map(find));
+    drop(head);
+
+    let mut acquired = Vec::with_capacity(existing.len());
     let mut by_time: BTreeMap<i64, Vec<(SeriesId, f64)>> = BTreeMap::new();
     let mut exemplars = Vec::new();
     let mut natives = HistogramsByTime::new();
-    for DecodedSeries { labels, samples, histograms, exemplars: series_exemplars } in batch {
-        if labels.get(NAME).is_empty() {
-            outcome.reject(format!("series {labels} has no metric name"));
+    for (series, existing) in batch.series.into_iter().zip(existing) {
+        let id = match existing.map_or_else(|| admit(monitor, &batch.labels[series.labels]), Ok) {
+            Ok(id) => id,
+            Err((status, reason)) => {
+                outcome.reject_with(status, reason);
+                continue;
+            }
+        };
+        acquired.push(id);
+
+        for sample in &batch.samples[series.samples] {
+            by_time.entry(sample.timestamp).or_default().push((id, sample.value));
+        }
+        if series.histograms.is_empty() && series.exemplars.is_empty() {
             continue;
         }
-        match monitor.pushed_series(&labels) {
-            Err((status, reason)) => {
-                outcome.reject_with(status, format!("series {labels}: {reason}"))
-            }
-            Ok(id) => {
-                acquired.push(id);
-                exemplars.extend(series_exemplars.into_iter().map(|e| (labels.clone(), e)));
-                for (timestamp, value) in samples {
-                    by_time.entry(timestamp).or_default().push((id, value));
-                }
-                for (timestamp, histogram) in histograms {
-                    natives.entry(timestamp).or_default().push((id, Arc::new(histogram)));
-                }
-            }
+
+        let labels = monitor.head().labels(id).unwrap_or_default();
+        for (timestamp, histogram) in valid_histograms(&labels, &series.histograms, outcome) {
+            natives.entry(timestamp).or_default().push((id, Arc::new(histogram)));
         }
+        exemplars.extend(series.exemplars.into_iter().map(|exemplar| (labels.clone(), exemplar)));
     }
+
     // Append floats and histograms together in timestamp order.
     let times: BTreeSet<i64> = by_time.keys().chain(natives.keys()).copied().collect();
     for timestamp in times {
