@@ -11,12 +11,13 @@
 //!
 //! **Where to look**
 //! - `router.rs`: creates the router and its namespace, and applies the policy.
-//! - `wireguard.rs`, `tunnel.rs`: WireGuard in the kernel, and in a process.
+//! - `wireguard.rs`, `tunnel.rs`: WireGuard in the kernel, and in a process. `batches.rs` has the latter's I/O.
 //! - `firewall.rs`: the way through the machine's firewall.
 //!
 //! **Must not know**: jobs, the cluster.
 
 mod attachment;
+mod batches;
 mod bell;
 mod conntrack;
 mod firewall;

@@ -1,26 +1,25 @@
 //! WireGuard in user space, for kernels that lack it.
 
+use crate::batches::{DatagramReader, DatagramWriter, PACKET_MAX, PacketReader, PacketWriter};
 use crate::{Namespace, Peer};
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::{AsRawFd, IntoRawFd};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_jobs_network::{MESH_LINK, Subnet};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
+use tun_rs::{DeviceBuilder, SyncDevice};
 
-const PACKET_MAX: usize = 2_048;
-/// The packets that one direction carries before the other has its turn.
-const BATCH_PACKETS: usize = 64;
+/// The runs of packets that one direction carries before the other has its turn.
+const TURN_RUNS: usize = 16;
 const SOCKET_BYTES: usize = 4 << 20;
 const TIMER_INTERVAL: Duration = Duration::from_secs(1);
 /// The handshakes in a second from which on a sender must prove its address with a cookie.
@@ -30,28 +29,19 @@ const SESSION_BITS: u32 = 8;
 
 /// Opens the router's TUN interface, which is created if it is missing. It outlasts the file, and so do
 /// its routes.
-#[allow(unsafe_code)]
-pub(crate) fn open_device(router: &Namespace) -> io::Result<File> {
-    let mut options = File::options();
-    options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
-    let device = router.enter(|| options.open("/dev/net/tun")).map_err(|e| {
+pub(crate) fn open_device(router: &Namespace) -> io::Result<SyncDevice> {
+    let builder = DeviceBuilder::new().name(MESH_LINK).offload(true).inherit_enable_state();
+    let device = router.enter(|| builder.build_sync()).map_err(|e| {
         io::Error::other(format!("the kernel has no WireGuard, and /dev/net/tun fails: {e}"))
     })?;
-    // A `struct ifreq`: the name, and the flags at the start of its union.
-    let mut request = [0_u8; size_of::<libc::ifreq>()];
-    let flags = (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short;
-    request[..MESH_LINK.len()].copy_from_slice(MESH_LINK.as_bytes());
-    request[libc::IFNAMSIZ..][..2].copy_from_slice(&flags.to_ne_bytes());
-    // SAFETY: the descriptor is open, and `request` has the size that the first call accesses.
-    let has_failed = unsafe {
-        libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) < 0
-            || libc::ioctl(device.as_raw_fd(), libc::TUNSETPERSIST, 1 as libc::c_ulong) < 0
-    };
-    if has_failed { Err(io::Error::last_os_error()) } else { Ok(device) }
+
+    device.persist()?;
+    device.set_nonblocking(true)?;
+    Ok(device)
 }
 
 #[allow(unsafe_code)]
-fn watch_reads<T: AsRawFd + Into<OwnedFd>>(owner: T) -> io::Result<AsyncFd<T>> {
+fn watch_reads<T: AsRawFd + IntoRawFd>(owner: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: `owner` keeps its descriptor open for as long as it exists.
     Ok(unsafe { AsyncFd::register_with_interest(owner, Interest::READABLE) }?)
 }
@@ -63,15 +53,6 @@ struct Session {
     noise: Tunn,
 }
 
-impl Session {
-    /// Like the network, this drops what cannot be delivered.
-    fn send(&self, socket: &UdpSocket, result: &TunnResult<'_>) {
-        if let (TunnResult::WriteToNetwork(datagram), Some(endpoint)) = (result, self.endpoint) {
-            let _ = socket.send_to(datagram, endpoint);
-        }
-    }
-}
-
 struct Tunnel {
     key: StaticSecret,
     public_key: PublicKey,
@@ -81,6 +62,8 @@ struct Tunnel {
     indices: BTreeMap<Subnet, u32>,
     next_index: u32,
     output: [u8; 2 * PACKET_MAX],
+    outbound: DatagramWriter,
+    inbound: PacketWriter,
 }
 
 impl Tunnel {
@@ -103,8 +86,11 @@ impl Tunnel {
     fn encrypt(&mut self, packet: &[u8], socket: &UdpSocket) -> Option<()> {
         let IpAddr::V4(destination) = Tunn::dst_address(packet)? else { return None };
         let session = self.sessions.get_mut(self.indices.get(&Subnet::of(destination))?)?;
-        let result = session.noise.encapsulate(packet, &mut self.output);
-        session.send(socket, &result);
+        if let TunnResult::WriteToNetwork(datagram) =
+            session.noise.encapsulate(packet, &mut self.output)
+        {
+            self.outbound.push(socket, datagram, session.endpoint?);
+        }
         Some(())
     }
 
@@ -126,13 +112,12 @@ impl Tunnel {
         }
     }
 
-    fn decrypt(
-        &mut self,
-        datagram: &[u8],
-        from: SocketAddr,
-        ends: (&UdpSocket, &File),
-    ) -> Option<()> {
-        let (socket, mut device) = ends;
+    fn decrypt(&mut self, datagram: &[u8], from: SocketAddr, socket: &UdpSocket) -> Option<()> {
+        // boringtun panics if a datagram does not fit its output.
+        if datagram.len() > PACKET_MAX {
+            return None;
+        }
+
         let index = self.index_of(datagram, from, socket)?;
         let session = self.sessions.get_mut(&index)?;
         let mut result = session.noise.decapsulate(Some(from.ip()), datagram, &mut self.output);
@@ -140,7 +125,7 @@ impl Tunnel {
             session.endpoint = Some(from);
             // A node may send only from its own subnet.
             let is_own = Subnet::of(*source) == session.peer.subnet;
-            return is_own.then(|| drop(device.write(packet)));
+            return is_own.then(|| self.inbound.push(packet));
         }
         // A handshake gets an answer, and then releases the packets that have waited for it.
         while let TunnResult::WriteToNetwork(answer) = &result {
@@ -154,7 +139,9 @@ impl Tunnel {
         self.limiter.reset_count();
         for session in self.sessions.values_mut() {
             let result = session.noise.update_timers(&mut self.output);
-            session.send(socket, &result);
+            if let (TunnResult::WriteToNetwork(datagram), Some(to)) = (result, session.endpoint) {
+                let _ = socket.send_to(datagram, to);
+            }
         }
     }
 }
@@ -173,28 +160,43 @@ pub(crate) async fn run(
     let device = watch_reads(open_device(router)?)?;
     let public_key = PublicKey::from(&key);
     let limiter = Arc::new(RateLimiter::new(&public_key, HANDSHAKES_MAX));
-    let sessions = BTreeMap::new();
-    let indices = BTreeMap::new();
-    let output = [0; 2 * PACKET_MAX];
-    let mut tunnel = Tunnel { key, public_key, limiter, sessions, indices, next_index: 0, output };
-    let mut input = [0; PACKET_MAX];
+    let mut tunnel = Tunnel {
+        key,
+        public_key,
+        limiter,
+        sessions: BTreeMap::new(),
+        indices: BTreeMap::new(),
+        next_index: 0,
+        output: [0; 2 * PACKET_MAX],
+        outbound: DatagramWriter::default(),
+        inbound: PacketWriter::new(),
+    };
+
+    let mut packets = PacketReader::new();
+    let mut datagrams = DatagramReader::new(socket.get_ref());
     let mut timer = tokio::time::interval(TIMER_INTERVAL);
     peers.mark_changed();
     loop {
         tokio::select! {
             ready = device.readable() => {
                 let mut ready = ready?;
-                for _ in 0..BATCH_PACKETS {
-                    let Ok(read) = ready.try_io(|file| file.get_ref().read(&mut input)) else { break };
-                    tunnel.encrypt(&input[..read?], socket.get_ref());
+                for _ in 0..TURN_RUNS {
+                    let Ok(run) = ready.try_io(|_| packets.read(device.get_ref())) else { break };
+                    for packet in run? {
+                        tunnel.encrypt(packet, socket.get_ref());
+                    }
+                    tunnel.outbound.flush(socket.get_ref());
                 }
             }
             ready = socket.readable() => {
                 let mut ready = ready?;
-                for _ in 0..BATCH_PACKETS {
-                    let received = ready.try_io(|socket| socket.get_ref().recv_from(&mut input));
-                    let Ok(Ok((count, from))) = received else { break };
-                    tunnel.decrypt(&input[..count], from, (socket.get_ref(), device.get_ref()));
+                for _ in 0..TURN_RUNS {
+                    let read = ready.try_io(|_| datagrams.read(socket.get_ref()));
+                    let Ok(Ok((from, run))) = read else { break };
+                    for datagram in run {
+                        tunnel.decrypt(datagram, from, socket.get_ref());
+                    }
+                    tunnel.inbound.flush(device.get_ref());
                 }
             }
             Ok(()) = peers.changed() => tunnel.set_peers(&peers.borrow_and_update()),
