@@ -291,6 +291,27 @@ impl Draft<'_> {
         })
     }
 
+    /// Returns the size that a Compose file has last given a job, if that release is still known. Other
+    /// releases record the size that they find, which someone may have set by hand.
+    fn deployed_size(&self, job: &str) -> Option<(u32, u32)> {
+        let run = self.target.release.as_ref()?;
+        let mut number = run.number();
+
+        loop {
+            let is_newest = number == run.number();
+            number = match self.archive.release(number).ok()?.kind {
+                ReleaseKind::Deployment if !is_newest || run.step(job).is_some() => break,
+                ReleaseKind::Rollback(Some(to)) if to < number => to,
+                _ => {
+                    self.successes().map(|outcome| outcome.number).find(|older| *older < number)?
+                }
+            };
+        }
+
+        let release = self.archive.whole_release(number).ok()?;
+        release.content.service(job).map(|service| size_of(&service.spec))
+    }
+
     /// Returns the jobs of a release that a rollback changes, and gives them their sizes.
     fn cover(&mut self, content: &mut Content<Job>, number: u64) -> BTreeSet<String> {
         let completed = self.completed_in(number);
@@ -305,12 +326,15 @@ impl Draft<'_> {
             if service.spec.is_lasting()
                 && (!has_run || synod_base::is_planted("releases: a rollback repeats a seed"))
             {
-                let latest = self.latest.as_ref().and_then(|latest| latest.content.service(job));
-                if let Some((live, latest)) = live
-                    .zip(latest)
-                    .filter(|(live, _)| size_of(&live.job) != size_of(&service.spec))
+                let is_current = self
+                    .latest
+                    .as_ref()
+                    .is_some_and(|latest| latest.content.service(job).is_some());
+                if let Some(live) =
+                    live.filter(|live| is_current && size_of(&live.job) != size_of(&service.spec))
                 {
-                    service.spec = sized(&service.spec, &live.job, size_of(&latest.spec));
+                    let deployed = self.deployed_size(job).unwrap_or(size_of(&service.spec));
+                    service.spec = sized(&service.spec, &live.job, deployed);
                 }
                 covered.insert(job.clone());
             }

@@ -162,6 +162,43 @@ fn hotfix_warns_of_a_failing_service_that_it_leaves_out() {
 }
 
 #[test]
+fn rollback_keeps_a_size_that_was_set_by_hand_before_the_last_release() {
+    let variables = [("MODE".to_owned(), Some("fast".to_owned()))].into();
+    let only_web = File { only: Some("web"), ..file(3) };
+
+    for release in [
+        Intent::SetVariables { job: "shop-worker".into(), variables },
+        Intent::Deploy(only_web.deployment(&Default::default()).into()),
+    ] {
+        let mut world = deployed(&[file(1)]);
+        redeploy(&mut world, "shop-worker", |job| job.count = 2);
+        world.settle();
+
+        for intent in [release, ROLLBACK] {
+            assert!(world.submit(intent).release.is_some());
+            world.settle();
+        }
+        let worker = &world.view.jobs["shop-worker"].record.job;
+        assert_eq!((world.running(), worker.count, worker.env.get("MODE")), (whole(1), 2, None));
+    }
+}
+
+#[test]
+fn rollback_undoes_a_size_that_a_file_has_set() {
+    let mut world = deployed(&[file(1)]);
+    let mut larger = file(3).deployment(&world.view);
+    let worker = larger.services.iter_mut().find(|service| service.job == "shop-worker");
+    worker.unwrap().spec.as_mut().unwrap().count = 2;
+
+    let forward = Intent::Rollback { to: Some(2), widen_access: true };
+    for (intent, count) in [(Intent::Deploy(larger.into()), 2), (ROLLBACK, 1), (forward, 2)] {
+        world.submit(intent);
+        world.settle();
+        assert_eq!(world.view.jobs["shop-worker"].record.job.count, count);
+    }
+}
+
+#[test]
 fn release_keeps_what_was_done_to_a_waiting_service() {
     let mut world = deployed(&[file(1)]);
     world.deploy(&file(3));
