@@ -38,8 +38,8 @@ pub struct Strength {
     workers: BTreeMap<String, u64>,
     /// The healthy instances of each service.
     healthy: BTreeMap<String, usize>,
-    /// The services that have only one instance.
-    single: Vec<String>,
+    /// The services that have only one instance, each with its machine.
+    single: BTreeMap<String, String>,
     /// Instances that are placed after this revision were displaced by the reboots.
     pub last_placement: i64,
 }
@@ -77,7 +77,10 @@ impl Strength {
             if let Some(problem) = jobs.primary_problem(job).filter(|_| healthy > 0) {
                 return Err(format!("{}: {problem}", job.name));
             }
-            strength.single.extend((desired == 1 && healthy == 1).then(|| job.name.clone()));
+            if desired == 1 && healthy == 1 {
+                let grant = jobs.grants.keys().find(|(_, name, _)| *name == job.name);
+                strength.single.extend(grant.map(|(node, ..)| (job.name.clone(), node.clone())));
+            }
             strength.healthy.insert(job.name.clone(), healthy);
         }
         Ok(strength)
@@ -195,14 +198,18 @@ impl Plan {
         let names = |is_wanted: fn(&&Machine) -> bool| {
             Vec::from_iter(machines.iter().filter(is_wanted).map(|one| one.name.clone()))
         };
+        let single = strength.single.iter();
+        let paused = single.filter(|(_, node)| machines.iter().any(|one| one.name == **node));
+        let paused = Vec::from_iter(paused.map(|(service, _)| service.as_str()));
+
         let warnings = [
             (voters < VOTERS && machines.iter().any(|one| one.member)).then(|| {
                 "with fewer than three voters, the cluster pauses while a voter reboots".into()
             }),
-            (!strength.single.is_empty() && !machines.is_empty()).then(|| {
+            (!paused.is_empty()).then(|| {
                 format!(
                     "a service with one instance pauses with its machine: {}",
-                    strength.single.join(", ")
+                    paused.join(", ")
                 )
             }),
             (!repeated.is_empty()).then(|| {
