@@ -165,7 +165,8 @@ impl FileArgs {
             println!("{metadata}");
         } else if stat {
             println!("bytes            {}", n.contents.len());
-            println!("generation       {} (written {} times)", n.generation, n.writes);
+            let times = if n.writes == 1 { "once".into() } else { format!("{} times", n.writes) };
+            println!("generation       {} (written {times})", n.generation);
             println!("instance         {}", n.instance);
             println!("lock generation  {}", n.lock_generation);
             println!("ACL generation   {} (there are no access lists yet)", n.acl_generation);
