@@ -103,13 +103,17 @@ pub fn read_pairs(
         }
         Ok(())
     })?;
+    let mut live = Vec::from_iter(live.into_values());
+    live.sort_unstable();
+
     let mut batch = StagedPairs::new();
     file.for_each(&history, |revision_key, value| {
         let (main, sub, deleted) = decode_revision(revision_key)?;
-        let kv = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?;
-        if deleted || live.get(&kv.key) != Some(&(main, sub)) {
+        if deleted || live.binary_search(&(main, sub)).is_err() {
             return Ok(());
         }
+
+        let kv = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?;
         batch.extend(importer.pair(convert_pair(kv)?, sub));
         if batch.len() >= BATCH_SIZE { on_batch(std::mem::take(&mut batch)) } else { Ok(()) }
     })?;
