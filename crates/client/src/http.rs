@@ -9,7 +9,7 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use std::io::{Error, ErrorKind, Result};
 use std::time::Duration;
-use synod_http_client::{Body, BoxFuture, Io, Stream, read_limited, send_once};
+use synod_http_client::{Body, BoxFuture, Http1Sender, Io, Stream, read_limited, send_once};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Error message for an endpoint whose response is not HTTP.
@@ -109,11 +109,23 @@ impl Access {
         request: Request<Body>,
     ) -> BoxFuture<'a, Result<Response<Incoming>>> {
         Box::pin(async move {
-            let stream = match self.connect_in_process() {
-                Some(stream) => Stream::new(stream),
-                None => Stream::new(self.dial(url, "http/1.1").await?),
-            };
-            send_once(stream, request).await.map_err(|e| describe(&e))
+            send_once(self.open_stream(url).await?, request).await.map_err(|e| describe(&e))
+        })
+    }
+
+    async fn open_stream(&self, url: &str) -> Result<Stream> {
+        Ok(match self.connect_in_process() {
+            Some(stream) => Stream::new(stream),
+            None => Stream::new(self.dial(url, "http/1.1").await?),
+        })
+    }
+
+    /// Opens a connection for several requests.
+    #[doc(hidden)]
+    pub fn keep_alive<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<KeptConnection>> {
+        Box::pin(async move {
+            let sender = Http1Sender::handshake(self.open_stream(url).await?).await;
+            sender.map(KeptConnection).map_err(|e| describe(&e))
         })
     }
 
@@ -127,6 +139,23 @@ impl Access {
     ) -> Result<Response<Bytes>> {
         let request = request.map_err(Error::other)?.map(Body::full);
         read_body(self.send_boxed(url, request).await?, limit).await
+    }
+}
+
+/// A connection to a node that takes one request after another.
+#[doc(hidden)]
+pub struct KeptConnection(Http1Sender);
+
+impl KeptConnection {
+    /// Like [`Access::exchange`]. The node may have closed the connection since its last response.
+    pub async fn exchange(
+        &mut self,
+        request: hyper::http::Result<Request<Bytes>>,
+        limit: usize,
+    ) -> Result<Response<Bytes>> {
+        let request = request.map_err(Error::other)?.map(Body::full);
+        self.0.ready().await.map_err(|e| describe(&e))?;
+        read_body(self.0.send_request(request).await.map_err(|e| describe(&e))?, limit).await
     }
 }
 

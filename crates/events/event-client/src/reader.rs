@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
-use synod_client::http::text_of;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use synod_client::http::{KeptConnection, text_of};
 use synod_client::{Access, address_of};
 use synod_events::{Answer, Error, QUERY_PATH, Request};
 use synod_task::BoxFuture;
@@ -12,6 +13,14 @@ use synod_task::BoxFuture;
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// A query may take minutes, so pings tell a busy node from a dead one.
 const PING_PATH: &str = "/version";
+/// A firewall may silently drop a connection that has been idle for longer.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
+struct Idle {
+    endpoint: String,
+    connection: KeptConnection,
+    since: Instant,
+}
 
 /// A client of the event API. Any member can answer.
 pub struct Reader {
@@ -21,11 +30,13 @@ pub struct Reader {
     patience: Duration,
     /// The endpoint that has answered last.
     current: AtomicUsize,
+    /// A handshake costs more than most queries, and a follower sends four a second.
+    idle: Mutex<Vec<Idle>>,
 }
 
 impl Reader {
     pub fn new(endpoints: Vec<String>, access: Access, patience: Duration) -> Reader {
-        Reader { access, endpoints, patience, current: AtomicUsize::new(0) }
+        Reader { access, endpoints, patience, current: AtomicUsize::new(0), idle: Mutex::default() }
     }
 
     pub fn query<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Answer, Error>> {
@@ -96,13 +107,50 @@ impl Reader {
         tokio::time::timeout(self.patience, self.access.get(endpoint, PING_PATH)).await?.map(drop)
     }
 
+    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_idle(&self, endpoint: &str) -> Option<KeptConnection> {
+        let mut all = self.idle();
+        all.retain(|idle| idle.endpoint == endpoint && idle.since.elapsed() < IDLE_MAX);
+        all.pop().map(|idle| idle.connection)
+    }
+
+    async fn send(
+        &self,
+        endpoint: &str,
+        method: Method,
+        path: &str,
+    ) -> std::io::Result<Response<Bytes>> {
+        // A kept connection may turn out to be closed, and only a query can be repeated then.
+        let mut kept = self.take_idle(endpoint).filter(|_| method == Method::GET);
+        loop {
+            let is_new = kept.is_none();
+            let mut connection = match kept.take() {
+                Some(connection) => connection,
+                None => self.access.keep_alive(endpoint).await?,
+            };
+
+            let request = self.access.request(method.clone(), endpoint, path).body(Bytes::new());
+            match connection.exchange(request, ANSWER_BYTES_MAX).await {
+                Ok(response) => {
+                    let endpoint = endpoint.to_owned();
+                    self.idle().push(Idle { endpoint, connection, since: Instant::now() });
+                    return Ok(response);
+                }
+                Err(error) if is_new => return Err(error),
+                Err(_) => {}
+            }
+        }
+    }
+
     async fn exchange(
         &self,
         endpoint: &str,
         method: Method,
         path: &str,
     ) -> std::io::Result<Response<Bytes>> {
-        let request = self.access.request(method, endpoint, path).body(Bytes::new());
         let silence = async {
             loop {
                 tokio::time::sleep(self.patience / 4).await;
@@ -111,7 +159,7 @@ impl Reader {
         };
 
         tokio::select! {
-            response = self.access.exchange(endpoint, request, ANSWER_BYTES_MAX) => response,
+            response = self.send(endpoint, method, path) => response,
             failure = silence => failure,
         }
     }

@@ -11,6 +11,8 @@ use synod_events::{Block, Collected, Collector, Error, Gap, LineMask, Plan};
 const THREADS_MAX: usize = 4;
 /// Files that are smaller than this together are not worth another thread.
 const THREAD_BYTES_MIN: u64 = 256 << 10;
+/// A file up to this size is read in one call, instead of with four for each of its pages.
+const WHOLE_READ_BYTES_MAX: u64 = 64 << 10;
 
 /// The result of a scan, and what it could not read.
 pub struct Scanned {
@@ -129,6 +131,9 @@ impl Scanner<'_> {
             return Ok(());
         }
         match input.contents {
+            Contents::OnDisk(file) if input.bytes <= WHOLE_READ_BYTES_MAX => {
+                self.read_file(input.name, Bytes::from(file.read().map_err(unreadable)?), collector)
+            }
             Contents::OnDisk(file) => {
                 self.read_file(input.name, file.open().map_err(unreadable)?, collector)
             }

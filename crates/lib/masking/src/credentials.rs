@@ -7,9 +7,10 @@ use super::names::{Secrecy, ends_in, is_among, is_identifier, marks_secret, secr
 use super::patterns::{flag_values, has_digit, is_opaque, long_runs, passwords};
 use std::ops::Range;
 
-const SWITCHES: &str = "0 1 disabled enabled false no off on required true yes";
+const SWITCHES: &[&str] =
+    &["0", "1", "disabled", "enabled", "false", "no", "off", "on", "required", "true", "yes"];
 /// Last words of the names of variables that tell builds apart.
-const BUILDS: &str = "build checksum hash id";
+const BUILDS: &[&str] = &["build", "checksum", "hash", "id"];
 
 fn range_of(part: &str, text: &str) -> Range<usize> {
     let start = part.as_ptr().addr() - text.as_ptr().addr();

@@ -1,21 +1,85 @@
 //! Judges by the name of a variable, flag, header or field whether its value is secret.
 
 /// The endings of words that name a credential, as in `PGPASSWORD` and `apiKey`.
-const CREDENTIALS: &str = "key masterauth pass passphrase passwd password pw pwd secret token";
+const CREDENTIALS: &[&str] = &[
+    "key",
+    "masterauth",
+    "pass",
+    "passphrase",
+    "passwd",
+    "password",
+    "pw",
+    "pwd",
+    "secret",
+    "token",
+];
 /// The endings of words that often name one, but also name services and features.
-const HINTS: &str = "auth authorization cookie cred credential dsn hook jwt licence license passcode \
-    pepper private psk salt signature signing";
+const HINTS: &[&str] = &[
+    "auth",
+    "authorization",
+    "cookie",
+    "cred",
+    "credential",
+    "dsn",
+    "hook",
+    "jwt",
+    "licence",
+    "license",
+    "passcode",
+    "pepper",
+    "private",
+    "psk",
+    "salt",
+    "signature",
+    "signing",
+];
 /// Words that have such an ending by chance.
-const LOOKALIKES: &str = "bypass compass misskey monkey valkey";
+const LOOKALIKES: &[&str] = &["bypass", "compass", "misskey", "monkey", "valkey"];
 /// Last words that name a setting of a credential, as in `PASSWORD_FILE` and `TOKEN_TTL`.
-const SETTINGS: &str = "address algorithm backend database db dir directory domain driver enabled \
-    expiration expiry file host hostname issuer length level lifetime method mode name path port \
-    prefix provider region server service size timeout ttl type user username version";
-const ADDRESSES: &str = "endpoint uri url";
+const SETTINGS: &[&str] = &[
+    "address",
+    "algorithm",
+    "backend",
+    "database",
+    "db",
+    "dir",
+    "directory",
+    "domain",
+    "driver",
+    "enabled",
+    "expiration",
+    "expiry",
+    "file",
+    "host",
+    "hostname",
+    "issuer",
+    "length",
+    "level",
+    "lifetime",
+    "method",
+    "mode",
+    "name",
+    "path",
+    "port",
+    "prefix",
+    "provider",
+    "region",
+    "server",
+    "service",
+    "size",
+    "timeout",
+    "ttl",
+    "type",
+    "user",
+    "username",
+    "version",
+];
+const ADDRESSES: &[&str] = &["endpoint", "uri", "url"];
 /// An address is secret only after one of these: whoever knows a webhook can call it.
-const SECRET_ADDRESSES: &str = "dsn hook secret";
+const SECRET_ADDRESSES: &[&str] = &["dsn", "hook", "secret"];
 /// Last words that name a public identifier, however random it looks.
-const IDENTIFIERS: &str = "commit digest image release revision sha tag version";
+const IDENTIFIERS: &[&str] =
+    &["commit", "digest", "image", "release", "revision", "sha", "tag", "version"];
 
 /// How strongly a name suggests that its value is secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,12 +104,12 @@ fn words(name: &str) -> Vec<String> {
     spaced.split_whitespace().map(str::to_owned).collect()
 }
 
-pub(crate) fn is_among(word: &str, list: &str) -> bool {
-    list.split(' ').any(|listed| listed.eq_ignore_ascii_case(word))
+pub(crate) fn is_among(word: &str, list: &[&str]) -> bool {
+    list.iter().any(|listed| listed.eq_ignore_ascii_case(word))
 }
 
-fn has_ending(word: &str, endings: &str) -> bool {
-    endings.split(' ').any(|ending| word.ends_with(ending)) && !is_among(word, LOOKALIKES)
+fn has_ending(word: &str, endings: &[&str]) -> bool {
+    endings.iter().any(|ending| word.ends_with(ending)) && !is_among(word, LOOKALIKES)
 }
 
 fn is_hint(word: &str) -> bool {
@@ -71,7 +135,7 @@ pub(crate) fn secrecy(name: &str) -> Secrecy {
     if is_likely { Secrecy::Likely } else { Secrecy::Unlikely }
 }
 
-pub(crate) fn ends_in(name: &str, list: &str) -> bool {
+pub(crate) fn ends_in(name: &str, list: &[&str]) -> bool {
     words(name).last().is_some_and(|last| is_among(last, list))
 }
 
@@ -85,7 +149,9 @@ pub(crate) fn marks_secret(name: &str, value: &str) -> bool {
     let is_path = value.starts_with('/') && !value.contains(char::is_uppercase);
     match secrecy(name) {
         Secrecy::Certain => true,
-        Secrecy::Likely => !is_path && !is_among(value, "true false enabled disabled required"),
+        Secrecy::Likely => {
+            !is_path && !is_among(value, &["true", "false", "enabled", "disabled", "required"])
+        }
         Secrecy::Unlikely => false,
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 const KEY_BYTES_MIN: usize = 16;
 const QUOTES: [char; 2] = ['"', '\''];
 /// The words that precede the credential in an `Authorization` header.
-const SCHEMES: &str = "apikey basic bearer bot negotiate ntlm token";
+const SCHEMES: &[&str] = &["apikey", "basic", "bearer", "bot", "negotiate", "ntlm", "token"];
 
 pub(crate) fn has_digit(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_digit())
@@ -91,10 +91,10 @@ fn labelled_value(text: &str, at: usize) -> Option<Range<usize>> {
     let range = assigned_value(text, start);
     let value = &text[range.clone()];
 
-    if ends_in(name, "authorization") {
+    if ends_in(name, &["authorization"]) {
         return authorization(text, range.start);
     }
-    if ends_in(name, "cookie") && value.contains('=') && range.start == start {
+    if ends_in(name, &["cookie"]) && value.contains('=') && range.start == start {
         return Some(until(text, start, |c| c == '\n'));
     }
 

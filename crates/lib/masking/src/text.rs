@@ -2,7 +2,7 @@
 
 /// Removes colour codes, control characters, and the characters that reverse the text's direction.
 pub fn plain(text: &str) -> String {
-    let mut out = String::new();
+    let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {

@@ -18,6 +18,9 @@ use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 use synod_events::{Block, Error, Labels, Rows, Texts};
 
+/// The size of the length that precedes a value in a dictionary page.
+const LENGTH_BYTES: usize = 4;
+
 static EXPECTED: LazyLock<Type> =
     LazyLock::new(|| parse_message_type(SCHEMA).expect("the schema is valid"));
 
@@ -192,13 +195,17 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
 
     /// Returns the streams, each with its rows.
     pub fn streams(&self) -> Result<Vec<(Labels, Range<usize>)>, Error> {
-        // Most groups have one stream, and then its first row stands for all.
+        // Most groups have one stream, which is then the only value of the dictionary.
         let rows = self.len()?;
         let first_page = self.pages(Column::Labels)?.get_next_page().map_err(unreadable)?;
-        let is_single = matches!(first_page, Some(Page::DictionaryPage { num_values: 1, .. }));
+        if let Some(Page::DictionaryPage { num_values: 1, buf, .. }) = first_page
+            && rows > 0
+        {
+            let json = buf.get(LENGTH_BYTES..).unwrap_or_default();
+            return Ok(vec![(serde_json::from_slice(json).map_err(unreadable)?, 0..rows)]);
+        }
 
-        let count = if is_single { rows.min(1) } else { rows };
-        let (values, _) = self.read_first::<ByteArrayType>(Column::Labels, count)?;
+        let (values, _) = self.read::<ByteArrayType>(Column::Labels)?;
         // The values of a dictionary share their bytes.
         let is_same = |a: &ByteArray, b: &ByteArray| std::ptr::eq(a.data(), b.data()) || a == b;
 
@@ -206,7 +213,7 @@ impl<R: ChunkReader + 'static> RowGroup<'_, R> {
         let mut start = 0;
         for run in values.chunk_by(is_same) {
             let labels = serde_json::from_slice(run[0].data()).map_err(unreadable)?;
-            let end = if is_single { rows } else { start + run.len() };
+            let end = start + run.len();
             streams.push((labels, start..end));
             start = end;
         }

@@ -2,6 +2,7 @@
 
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_cli_base::access::access;
@@ -14,6 +15,8 @@ use synod_jobs_client::masking;
 
 /// The time between a follower's queries.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The queries that one command has in flight.
+const QUERIES_AT_ONCE: usize = 4;
 
 /// The events that a command prints before it follows, if it does.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,9 +90,13 @@ impl Feed {
     /// Asks once, and warns of the gaps that it has not mentioned yet.
     pub async fn ask(&mut self, request: &Request) -> Result<Answer, Error> {
         let answer = self.reader.query(request).await?;
+        self.note_answer(&answer);
+        Ok(answer)
+    }
+
+    fn note_answer(&mut self, answer: &Answer) {
         answer.gaps.iter().for_each(|gap| self.warn(&gap.message));
         self.cursor.get_or_insert_with(|| answer.cursor.clone());
-        Ok(answer)
     }
 
     fn warn(&mut self, warning: &str) {
@@ -127,21 +134,57 @@ impl Feed {
         }
     }
 
-    /// Returns the last `count` events of a query, oldest first.
-    pub async fn last(&mut self, query: &str, count: usize) -> CliResult<Vec<Event>> {
-        let mut events = Vec::new();
+    /// Reads the pages with the last `count` events of a query, newest first.
+    async fn last_pages(&self, query: &str, mut count: usize) -> CliResult<Vec<Answer>> {
+        let mut answers = Vec::new();
+        let mut before = None;
         loop {
-            let limit = (count - events.len()).min(EVENTS_MAX);
-            let before = events.first().map(|first: &Event| first.position);
-            let answer = self.page(query, Page { limit, before, ..Page::default() }).await;
-            let Answer { page, has_more, .. } = answer.map_err(|e| e.to_string())?;
+            let page = Page { limit: count.min(EVENTS_MAX), before, ..Page::default() };
+            let answer = self.reader.query(&self.request(query, Want::Events(page))).await;
+            let answer = answer.map_err(|e| e.to_string())?;
 
-            self.note_newest(&page);
-            events.splice(..0, page);
-            if !has_more || events.len() >= count {
-                return Ok(events);
+            count = count.saturating_sub(answer.page.len());
+            before = answer.page.first().map(|first| first.position).or(before);
+            let is_last = !answer.has_more || count == 0;
+
+            answers.push(answer);
+            if is_last {
+                return Ok(answers);
             }
         }
+    }
+
+    fn join_pages(&mut self, answers: Vec<Answer>) -> Vec<Event> {
+        for answer in &answers {
+            self.note_answer(answer);
+            self.note_newest(&answer.page);
+            self.count += answer.page.len();
+        }
+        answers.into_iter().rev().flat_map(|answer| answer.page).collect()
+    }
+
+    /// Returns the last `count` events of a query, oldest first.
+    pub async fn last(&mut self, query: &str, count: usize) -> CliResult<Vec<Event>> {
+        let answers = self.last_pages(query, count).await?;
+        Ok(self.join_pages(answers))
+    }
+
+    /// Returns the last `count` events of each query, in no order.
+    pub async fn last_of_each(
+        &mut self,
+        queries: &[String],
+        count: usize,
+    ) -> CliResult<Vec<Event>> {
+        // A follower goes on from the first cursor, so no other answer may be older than that.
+        let Some((first, others)) = queries.split_first() else { return Ok(Vec::new()) };
+        let mut events = self.last(first, count).await?;
+
+        let reads = Vec::from_iter(others.iter().map(|query| self.last_pages(query, count)));
+        let all: Vec<_> = stream::iter(reads).buffered(QUERIES_AT_ONCE).try_collect().await?;
+        for answers in all {
+            events.extend(self.join_pages(answers));
+        }
+        Ok(events)
     }
 
     /// Passes the events that are stored already to `print`, oldest first.

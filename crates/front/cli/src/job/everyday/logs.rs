@@ -180,10 +180,7 @@ impl LogsArgs {
             }
         }
 
-        let mut events = Vec::new();
-        for query in queries {
-            events.extend(feed.last(&query, count).await?);
-        }
+        let mut events = feed.last_of_each(&Vec::from_iter(queries), count).await?;
         events.sort_by_key(|event| event.position);
         // The sources may overlap.
         events.dedup();

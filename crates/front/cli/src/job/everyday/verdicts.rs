@@ -3,11 +3,14 @@
 use super::target::{Finder, FoundJob};
 use crate::CliResult;
 use crate::job::with_timeout;
+use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_cli_base::{note, printable};
 use synod_jobs_records::Scope;
 use synod_jobs_records::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs_records::releases::verdict::{Assessment, Verdict, remedy_if_worse};
+
+const READS_AT_ONCE: usize = 8;
 
 /// The releases of each application, newest first.
 pub(super) type Statuses = BTreeMap<String, Vec<ReleaseStatus>>;
@@ -16,11 +19,16 @@ pub(super) type Statuses = BTreeMap<String, Vec<ReleaseStatus>>;
 pub(super) async fn read_statuses(finder: &Finder, services: &[&FoundJob]) -> Statuses {
     let applications = BTreeSet::from_iter(services.iter().map(|job| job.spec().released_as()));
 
+    let read = async |application: String| {
+        let request = ReleasesRequest { application, number: None, with_source: false };
+        let statuses = with_timeout(&finder.connect, finder.jobs.releases(&request)).await;
+        (request.application, statuses)
+    };
+    let mut reads = stream::iter(applications).map(read).buffered(READS_AT_ONCE);
+
     let mut all = Statuses::new();
-    for name in applications {
-        let request =
-            ReleasesRequest { application: name.clone(), number: None, with_source: false };
-        match with_timeout(&finder.connect, finder.jobs.releases(&request)).await {
+    while let Some((name, statuses)) = reads.next().await {
+        match statuses {
             Ok(statuses) => {
                 all.insert(name, statuses);
             }
