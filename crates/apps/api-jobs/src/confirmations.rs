@@ -126,7 +126,7 @@ fn owners(replica: &Replica, subjects: Subjects) -> Result<BTreeSet<String>, Job
     let mut owners = BTreeSet::from_iter(applications);
 
     if is_everything {
-        owners.extend(replica.view(&Scope::All, Visibility::All)?.targets.into_keys());
+        owners.extend(replica.view(&Scope::All, Visibility::All)?.targets.keys().cloned());
     }
     if !volumes.is_empty() {
         let view = replica.view(&Scope::Volumes, Visibility::All)?;

@@ -266,8 +266,7 @@ async fn issue_for_volumes(
         return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
     }
     let is_offered = || {
-        let view = Replica::from_keyspace(keyspace)
-            .view(&Scope::Node(request.node.clone()), Visibility::All);
+        let view = Replica::from_keyspace(keyspace).view(&Scope::All, Visibility::All);
         view.is_ok_and(|view| {
             view.offers
                 .get(&request.node)

@@ -6,6 +6,7 @@
 //! **Where to look**
 //! - `service.rs`: the API's methods, which call `reads.rs` and `writes.rs`. `access.rs` checks
 //!   their permissions.
+//! - `replica.rs`: reads the jobs on this node. `job_cache.rs` keeps them decoded.
 //! - `private_values.rs`: who sees the variables and arguments of a job.
 //! - `releases/`: the submission of releases, and the leader's loop that carries them out.
 //! - `remedies.rs`: the leader's loop that carries out remedies, and their switch.
@@ -30,6 +31,7 @@ mod exec;
 mod history;
 mod host_grants;
 mod images;
+mod job_cache;
 pub mod list;
 mod logs;
 mod masking;

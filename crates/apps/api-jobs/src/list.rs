@@ -21,7 +21,7 @@ pub fn route(router: &mut Router, keyspace: Keyspace) {
             ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
         let page = move || -> Result<Option<String>, &'static str> {
             let handle = keyspace.handle();
-            let (view, _) =
+            let view =
                 read_snapshot(handle).ok_or("this node cannot read its copy of the keyspace")?;
             if job.as_ref().is_some_and(|job| view.check_job_readable(job).is_err()) {
                 return Err("a record of this job cannot be read");

@@ -5,11 +5,12 @@ use crate::service::JobApi;
 use crate::tickets::{self, TicketSigner};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::time::Duration;
 use synod_http::Caller;
 use synod_jobs::api::{
-    GetRequest, GetResponse, ListRequest, ListResponse, OutputRequest, OutputResponse, PlanRequest,
-    ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX,
+    Form, GetRequest, GetResponse, ListRequest, ListResponse, OutputRequest, OutputResponse,
+    PlanRequest, ReadEntry, ReadRequest, ReadResponse, WAIT_MS_MAX,
 };
 use synod_jobs::{
     DryRun, Entries, JobError, JobSnapshot, PAGE_JOBS_MAX, Scope, Visibility, dry_run, now_ms,
@@ -71,6 +72,7 @@ impl JobApi {
     pub(super) async fn read(
         &self,
         request: ReadRequest,
+        form: Form,
         caller: &Caller,
     ) -> Result<ReadResponse, JobError> {
         let ReadRequest { scope, since, fingerprint: seen, wait_ms, explain } = request;
@@ -86,7 +88,10 @@ impl JobApi {
                 Ok(ReadResponse {
                     revision: replica.revision,
                     fingerprint: fingerprint(&entries),
-                    entries: entries.iter().map(|(k, v)| ReadEntry::new(k, v, since)).collect(),
+                    entries: entries
+                        .iter()
+                        .map(|(k, v)| ReadEntry::new(k, v, since, form))
+                        .collect(),
                     obstacles,
                 })
             })
@@ -141,7 +146,7 @@ impl JobApi {
         let scope = Scope::Page { after, application };
         let list = self.with_state(caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
-                let mut view = replica.view(&scope, visibility)?;
+                let mut view = Arc::unwrap_or_clone(replica.view(&scope, visibility)?);
                 view.blocked_reasons = Some(replica.blocked_reasons(&view, visibility)?);
                 Ok(ListResponse {
                     jobs: view.jobs.values().map(|job| status_json(&view, job, now_ms())).collect(),

@@ -117,7 +117,7 @@ impl Healer {
             })
         };
 
-        let production = jobs.clone().without_trials();
+        let production = jobs.clone().production();
         let cluster = Cluster { jobs: &production, read: replica.reader(), now_ms: now_ms() };
         let steps = advance(cluster, &ledger, &(self.observe)(&production), &has_operation);
 
@@ -208,7 +208,7 @@ fn report(
     let ledger = Ledger::read(replica.reader())?;
     let scope = application.map_or(Scope::All, |name| Scope::Application(name.into()));
     let jobs = if ledger.is_empty() {
-        JobSnapshot::default()
+        Arc::default()
     } else {
         // A team may not read all jobs. These only tell which remedies exist, and `is_shown` filters those.
         replica.view(&scope, Visibility::All)?

@@ -16,6 +16,7 @@ use synod_changes::routes::{SetCertificate, SetRoutes};
 use synod_facts::{ErrorKind, KeyspaceError};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::api::methods::*;
+use synod_jobs::api::{CURRENT_FORM_PARAMETER, Form};
 use synod_jobs::api::{Empty, ErrorResponse, JOB_API_PATH, PingResponse};
 use synod_jobs::{JobChange, JobError};
 use synod_jobs_secrets::SecretCache;
@@ -80,6 +81,7 @@ fn permission(_: &Request) -> RequiredAccess {
 #[derive(Default)]
 struct Query {
     batch: u64,
+    form: Form,
     confirmations: Confirmations,
 }
 
@@ -89,6 +91,7 @@ impl Query {
         for (name, value) in text.split('&').filter_map(|pair| pair.split_once('=')) {
             match name {
                 "batch" => query.batch = value.parse().unwrap_or(0),
+                CURRENT_FORM_PARAMETER => query.form = Form::Current,
                 _ => query.confirmations.add(name, value),
             }
         }
@@ -193,7 +196,7 @@ impl JobApi {
         &self,
         method: &str,
         mut request: Value,
-        Query { batch, confirmations }: Query,
+        Query { batch, form, confirmations }: Query,
         caller: &Caller,
     ) -> Result<Value, JobError> {
         let masking = Masking::take_from(&mut request, method)?;
@@ -219,17 +222,23 @@ impl JobApi {
             return Ok(json!(self.change(change, batch, caller).await?));
         }
 
-        let response = self.answer(method, request, caller).await?;
+        let response = self.answer(method, request, form, caller).await?;
         match masking {
             Some(masking) => self.mask(masking, response).await,
             None => Ok(response),
         }
     }
 
-    async fn answer(&self, method: &str, json: Value, caller: &Caller) -> Result<Value, JobError> {
+    async fn answer(
+        &self,
+        method: &str,
+        json: Value,
+        form: Form,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
         match_method! { method, json;
             Ping(_) => self.ping(caller),
-            Read(request) => self.read(request, caller).await?,
+            Read(request) => self.read(request, form, caller).await?,
             Get(request) => self.get(request, caller).await?,
             List(request) => self.list(request, caller).await?,
             Output(request) => self.output(request, caller).await?,

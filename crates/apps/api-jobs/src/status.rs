@@ -5,11 +5,9 @@ use crate::replica::Replica;
 use crate::unbacked::Uncopied;
 use crate::unreadable::UnreadableKeys;
 use crate::workers;
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use synod_client::Entry;
 use synod_diagnose::{
     BackupPolicy, CrowdedService, DamagedStandby, FailingInstance, FullVolume, JobSignals,
     OperationSignal, VolumeDisk, WaitingVolume, WorseReleaseSignal,
@@ -28,8 +26,8 @@ use synod_jobs::model::status::noisy::noisy_applications;
 use synod_jobs::model::status::retries::retried_jobs;
 use synod_jobs::model::volumes::placement::volume_user;
 use synod_jobs::{
-    JobSnapshot, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY, VolumeCopies,
-    VolumeKey, now_ms, volume_label,
+    JobSnapshot, NodeState, NodeStatus, NodeUpkeep, RequestCounts, Scope, VOLUME_COPIES_KEY,
+    Visibility, VolumeCopies, VolumeKey, now_ms, volume_label,
 };
 use synod_jobs_network::{NetworkStatus, Path, RECORD_KEY};
 use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
@@ -37,9 +35,8 @@ use synod_jobs_rules::standby::recovery::{has_newer_backups, uncopied_additions,
 use synod_jobs_rules::standby::status::{StandbyStatus, standby_copy, standby_statuses};
 use synod_jobs_rules::status::totals::{JobTotals, job_totals};
 use synod_jobs_rules::volumes::status::{self, VolumeUsage, volume_usages};
-use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
+use synod_kv_coordination::{JOB_LEADER_LOCK, prefix_range};
 use synod_kv_runtime::MemberHandle;
-use synod_kv_state::{KeyValue, RangeRequest};
 use synod_metrics::progress::Progress;
 use synod_metrics::{Family, MetricsPage, gauge};
 
@@ -183,6 +180,15 @@ struct Scan {
     network: Option<NetworkStatus>,
 }
 
+/// Asks for a scan before its interval has passed.
+#[derive(Default)]
+struct ScanRequest(tokio::sync::Notify);
+
+/// Has the signals updated at once, because a user whose release has failed asks next what is wrong.
+pub(crate) fn request_scan(handle: &MemberHandle) {
+    handle.cache::<ScanRequest>().0.notify_one();
+}
+
 /// Scans the cluster's jobs while this node is the leader.
 #[derive(Clone)]
 pub struct JobScanner {
@@ -193,27 +199,19 @@ pub struct JobScanner {
     in_process: Arc<OnceLock<InProcess>>,
 }
 
-/// Reads this node's view of all jobs, and whether a scheduler is active.
-pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
-    let range = prefix_range(JOBS.as_bytes());
-    let request = RangeRequest { range, ..RangeRequest::default() };
-    let found = handle.published().range(&request).ok()?.ok()?;
-    let lock_prefix = format!("{JOB_LEADER_LOCK}/");
-    let has_scheduler = found.kvs.iter().any(|kv| kv.key.starts_with(lock_prefix.as_bytes()));
-    let entry = |mut kv: KeyValue| {
-        handle.open(&mut kv);
-        let created = kv.create_revision;
-        let modified = kv.mod_revision;
-        let session = kv.lease;
-        (kv.key, Entry { value: kv.value, created, modified, session })
-    };
-    let entries: BTreeMap<Bytes, Entry> = found.kvs.into_iter().map(entry).collect();
-    Some((JobSnapshot::from_entries(&entries), has_scheduler))
+/// Reads this node's view of all jobs.
+pub(crate) fn read_snapshot(handle: &MemberHandle) -> Option<Arc<JobSnapshot>> {
+    Replica::from_handle(handle).view(&Scope::All, Visibility::All).ok()
 }
 
 /// Reads this node's view of all jobs, except those that test a backup, and may well fail.
-pub fn read_production(handle: &MemberHandle) -> Option<JobSnapshot> {
-    Some(read_snapshot(handle)?.0.without_trials())
+pub fn read_production(handle: &MemberHandle) -> Option<Arc<JobSnapshot>> {
+    Some(read_snapshot(handle)?.production())
+}
+
+fn has_scheduler(replica: &Replica) -> Option<bool> {
+    let lock = prefix_range(format!("{JOB_LEADER_LOCK}/").as_bytes());
+    Some(!replica.reader()(lock.key, lock.end, 1).ok()?.is_empty())
 }
 
 /// Lists the volumes on nodes that are down, each with the time of its last copy.
@@ -352,7 +350,11 @@ fn scan(
     others: &UnreadableKeys,
     backups: BackupPolicy,
 ) -> Option<(Scan, NodeUpkeep)> {
-    let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
+    let replica = Replica::from_handle(handle);
+    let view = replica.view(&Scope::All, Visibility::All).ok()?;
+    let has_scheduler = has_scheduler(&replica)?;
+    let now_ms = now_ms();
+
     // Without a scheduler, writes are due for a known reason.
     if has_scheduler {
         stall.observe(&view, now_ms)
@@ -360,7 +362,7 @@ fn scan(
         *stall = StallDetector::default()
     }
     let upkeep = node_upkeep(&view, now_ms, synod_clock::jump_ms(synod_clock::PROBATION_MAX_MS));
-    let view = view.without_trials();
+    let view = view.production();
     let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
         let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)
         {
@@ -386,7 +388,7 @@ fn scan(
                 .unwrap_or_default(),
             point_bytes: point_bytes(&view),
             crowded: crowded_services(&view, now_ms),
-            uncopied: Uncopied::read(&Replica::from_handle(handle), &view, backups)?,
+            uncopied: Uncopied::read(&replica, &view, backups)?,
             damaged_standbys: damaged_standbys(&view, &standbys),
             standbys,
             unreadable: view
@@ -426,6 +428,7 @@ impl JobScanner {
             let mut seen = None;
             let mut is_ageing = false;
             let mut stall = StallDetector::default();
+            let requests = handle.cache::<ScanRequest>();
             let progress = Progress::new("the scan of jobs");
             progress.expect_within(STALLED_AFTER);
             while let Some(last_scan) = weak_scan.upgrade() {
@@ -472,7 +475,7 @@ impl JobScanner {
                 drop(last_scan);
                 progress.expect_within(STALLED_AFTER);
                 let interval = if revision.is_some() { SCAN_INTERVAL } else { FOLLOWER_INTERVAL };
-                tokio::time::sleep(interval).await;
+                let _ = tokio::time::timeout(interval, requests.0.notified()).await;
             }
         });
         scanner

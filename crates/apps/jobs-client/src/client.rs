@@ -13,9 +13,9 @@ use synod_facts::{ErrorKind, KeyspaceError};
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_jobs_records::api::methods::{self, Method};
 use synod_jobs_records::api::{
-    ATTENDED_PARAMETER, ApplicationStatus, ApplicationsRequest, CONFIRM_PARAMETER, ChangeResponse,
-    Empty, ErrorResponse, ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest,
-    ReadRequest, ReleaseStatus, ReleasesRequest, Subjects,
+    ATTENDED_PARAMETER, ApplicationStatus, ApplicationsRequest, CONFIRM_PARAMETER,
+    CURRENT_FORM_PARAMETER, ChangeResponse, Empty, ErrorResponse, ImageRequest, ImageResponse,
+    JOB_API_PATH, PingResponse, PlanRequest, ReadRequest, ReleaseStatus, ReleasesRequest, Subjects,
 };
 use synod_jobs_records::history;
 use synod_jobs_records::releases::{Intent, Plan, ReleaseRequest};
@@ -132,6 +132,9 @@ impl JobClient {
         timeout: Option<Duration>,
     ) -> Result<Reply, Error> {
         let mut path = format!("{JOB_API_PATH}{target}");
+        if target == methods::Read::NAME {
+            add_parameter(&mut path, CURRENT_FORM_PARAMETER, "1");
+        }
         if confirmation::is_attended() {
             add_parameter(&mut path, ATTENDED_PARAMETER, "1");
         }

@@ -2,6 +2,7 @@
 
 pub mod methods;
 
+pub use crate::previous::Form;
 use crate::releases::{Outcome, Release};
 use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, RolloutFailure, Scope};
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ pub const JOB_API_PATH: &str = "/synod/v1/job/";
 pub const CONFIRM_PARAMETER: &str = "confirm";
 /// The query parameter by which a person asks not to be taken for CI.
 pub const ATTENDED_PARAMETER: &str = "attended";
+/// The query parameter of a client that reads records in [`Form::Current`].
+pub const CURRENT_FORM_PARAMETER: &str = "current-form";
 /// Path of the task output endpoint.
 pub const OUTPUT_PATH: &str = "/synod/job/output";
 /// Response header with the byte offset at which the returned output starts.
@@ -101,10 +104,14 @@ pub struct ReadResponse {
 
 impl ReadEntry {
     /// Converts a key, without its value if that is unchanged since the revision `since`.
-    pub fn new(key: &[u8], entry: &Entry, since: i64) -> ReadEntry {
+    pub fn new(key: &[u8], entry: &Entry, since: i64, form: Form) -> ReadEntry {
         let Entry { created, modified, session, .. } = *entry;
         let value = (modified > since).then(|| {
-            let converted = crate::previous::to_previous(key, &entry.value);
+            let converted = match form {
+                Form::Previous => crate::previous::to_previous(key, &entry.value),
+                // Such a client also reads what is still stored in the previous form.
+                Form::Current => None,
+            };
             String::from_utf8_lossy(converted.as_deref().unwrap_or(&entry.value)).into_owned()
         });
         let key = String::from_utf8_lossy(key).into_owned();

@@ -83,9 +83,13 @@ pub(crate) fn to_previous(key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     convert(key, value, Form::Previous)
 }
 
-#[derive(Clone, Copy)]
-enum Form {
+/// The format of a record.
+#[derive(Clone, Copy, Default)]
+pub enum Form {
+    /// That of 0.5, which every client reads.
+    #[default]
     Previous,
+    /// That of this version.
     Current,
 }
 

@@ -84,8 +84,8 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
 
 /// Returns what verdicts need to know about the jobs, or nothing if they cannot be read.
 pub(crate) fn job_facts(handle: &MemberHandle) -> BTreeMap<String, JobFacts> {
-    let facts = |view| synod_diagnose_services::job_facts(&view, now_ms());
-    status::read_production(handle).map(facts).unwrap_or_default()
+    let Some(view) = status::read_production(handle) else { return BTreeMap::new() };
+    synod_diagnose_services::job_facts(&view, now_ms())
 }
 
 /// Names a version that a service's instances have registered, if the service is a deployed one.

@@ -109,7 +109,7 @@ fn read_topology(handle: &MemberHandle, zones: &BTreeMap<String, String>) -> Opt
         let zone = zones.get(&member.name).cloned().unwrap_or_default();
         topology.voters.push((member.name.clone(), zone));
     }
-    topology.add_jobs(&read_production(handle)?);
+    topology.add_jobs(&*read_production(handle)?);
     Some(topology)
 }
 

@@ -8,6 +8,7 @@ use crate::statements;
 use http::StatusCode;
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use synod_api_records::usage::ResourceUsage;
 pub use synod_api_records::usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 use synod_diagnose::Audience;
@@ -116,7 +117,7 @@ pub struct Sources {
     pub monitor: Monitor,
     pub handle: MemberHandle,
     /// Reads the jobs from this node's replica.
-    pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+    pub jobs: fn(&MemberHandle) -> Option<Arc<JobSnapshot>>,
 }
 
 fn resources(

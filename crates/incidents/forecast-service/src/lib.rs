@@ -173,7 +173,7 @@ pub struct Config {
     pub keyspace: Keyspace,
     pub monitor: Option<Monitor>,
     /// Reads the jobs from this node's replica.
-    pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+    pub jobs: fn(&MemberHandle) -> Option<Arc<JobSnapshot>>,
     pub translate: fn(&Transaction) -> TxnRequest,
     pub results: Forecasts,
 }

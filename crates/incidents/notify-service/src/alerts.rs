@@ -65,7 +65,7 @@ impl ClusterAlerts {
     pub fn mark_silenced(
         &mut self,
         keyspace: &Keyspace,
-        read_jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+        read_jobs: fn(&MemberHandle) -> Option<Arc<JobSnapshot>>,
     ) -> Result<(), String> {
         let silences = Store(keyspace.clone()).silences().map_err(|e| e.to_string())?;
 
@@ -74,7 +74,7 @@ impl ClusterAlerts {
             && silences.iter().any(|silence| silence.matchers.application.is_some());
         let jobs = match needs_jobs {
             true => read_jobs(keyspace.handle()).ok_or("cannot read the jobs")?,
-            false => JobSnapshot::default(),
+            false => Arc::default(),
         };
 
         for alert in &mut self.active {

@@ -80,7 +80,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Config {
     pub console_url: ConsoleUrlFn,
     /// Reads the jobs from this node's replica.
-    pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+    pub jobs: fn(&MemberHandle) -> Option<Arc<JobSnapshot>>,
     /// Reads whether the cluster rehearses a restore, and so must send nothing.
     pub is_rehearsal: fn(&MemberHandle) -> Result<bool, String>,
     /// Reads the cluster's name, if a rebuilt one sends to the same receivers.

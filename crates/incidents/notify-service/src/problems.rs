@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use synod_formats::parse_timestamp;
 use synod_http::Caller;
-use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs::now_ms;
 use synod_kv_coordination::{AuthAction, RequiredAccess};
 use synod_kv_state::KeyPermission;
 use synod_notify::api::{IncidentInfo, IncidentState, Problem, ProblemState, Problems};
@@ -145,7 +145,7 @@ impl Service {
                 let jobs = synod_task::spawn_blocking(move || read(&handle)).await.ok().flatten();
                 jobs.ok_or(Refusal(StatusCode::SERVICE_UNAVAILABLE, "cannot read the jobs".into()))?
             }
-            false => JobSnapshot::default(),
+            false => Arc::default(),
         };
 
         let sees_all = self.allows(caller, AuthAction::Call(RequiredAccess::READ_SERIES));
@@ -184,7 +184,7 @@ mod tests {
             |name, state| json!({"labels": {"alertname": name, "node": "n1"}, "state": state});
         let alerts = [alert("Told", "firing"), alert("Early", "pending")];
         let [told, early] =
-            alerts.each_ref().map(|one| describe(one, &JobSnapshot::default()).unwrap());
+            alerts.each_ref().map(|one| describe(one, &Default::default()).unwrap());
         let crash = Finding {
             key: "job/shop-web".into(),
             cause: "crash loop".into(),

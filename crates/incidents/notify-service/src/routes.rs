@@ -221,7 +221,7 @@ impl Service {
         Ok(AddResponse { receiver: describe(name, &receiver), added: true, warnings })
     }
 
-    pub(crate) async fn jobs(&self) -> JobSnapshot {
+    pub(crate) async fn jobs(&self) -> Arc<JobSnapshot> {
         let read = self.config.jobs;
         let cell = self.store.0.handle().clone();
         synod_task::spawn_blocking(move || read(&cell)).await.ok().flatten().unwrap_or_default()

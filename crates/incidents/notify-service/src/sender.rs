@@ -136,7 +136,7 @@ impl Observer {
             }
             self.interventions = Arc::new(changes);
             self.secrets = Arc::new(secrets);
-            self.jobs = Some((Arc::new(jobs), revision));
+            self.jobs = Some((jobs, revision));
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
         }
         if started >= self.alerts_due {

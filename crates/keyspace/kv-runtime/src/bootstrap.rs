@@ -548,6 +548,7 @@ fn assemble(
     let metrics = Arc::new(MemberMetrics::default());
     let shared = Shared {
         opener: Default::default(),
+        caches: Default::default(),
         mailbox: mailbox.clone(),
         reader: cell.reader(),
         feed: RevisionFeed::new(cell.published().revision(), config.feed_bytes),

@@ -7,6 +7,7 @@ use crate::metrics::MemberMetrics;
 use crate::peer::state_check::VerifiedIncarnations;
 use crate::peer::transport::DialFailure;
 use crate::revision_feed::RevisionFeed;
+use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -87,6 +88,7 @@ pub(crate) struct Shared {
     /// A description of the lost promises that made this member rejoin under a new ID, or empty.
     pub rebuild_reason: String,
     pub opener: OnceLock<Opener>,
+    pub caches: Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
 /// Decrypts the sealed fields of a record.
@@ -120,6 +122,14 @@ impl MemberHandle {
             Ok(result) => result.map_err(RequestError::Failed),
             Err(_) => Err(RequestError::Stopped),
         }
+    }
+
+    /// Returns this member's only value of a type, in which a higher layer keeps what it derives from
+    /// the state. The value must not hold a handle, or the member would never be freed.
+    pub fn cache<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut caches = self.0.caches.lock().unwrap_or_else(|e| e.into_inner());
+        let cache = caches.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));
+        cache.clone().downcast().expect("each value is stored under its own type")
     }
 
     /// Sets what [`MemberHandle::open`] does. Only the first call has an effect.

@@ -57,7 +57,7 @@ impl Member {
         applications.map(tenure).collect::<Result<_, _>>().map(Scope::Applications)
     }
 
-    fn read_jobs(&self) -> Result<JobSnapshot, Error> {
+    fn read_jobs(&self) -> Result<Arc<JobSnapshot>, Error> {
         let replica = Replica::from_keyspace(&self.keyspace);
         replica.view(&synod_jobs::Scope::All, Visibility::All).map_err(unavailable)
     }
@@ -122,7 +122,7 @@ impl Cluster for Member {
         let mut cached = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, lost) = match cached.take().filter(|(at, _)| at.elapsed() < JOBS_TTL) {
             Some(recent) => cached.insert(recent),
-            None => cached.insert((Instant::now(), lost_instances(&self.read_jobs()?, now_ms()))),
+            None => cached.insert((Instant::now(), lost_instances(&*self.read_jobs()?, now_ms()))),
         };
         Ok(lost.clone())
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use synod_api_records::routes::{NO_ROUTE_REVISION, RouteTarget};
 use synod_event_service::{archive, requests};
 use synod_events::{
@@ -27,7 +28,7 @@ const ROUTES_MAX: usize = 100_000;
 const ROUTE_BYTES_MAX: usize = 64 << 20;
 
 /// Finds the owners of runs whose lines do not say whose they are.
-pub(super) struct RunOwners(JobSnapshot);
+pub(super) struct RunOwners(Arc<JobSnapshot>);
 
 impl RunOwners {
     /// Reads all jobs from this node's replica. Blocks.

@@ -191,7 +191,7 @@ impl Api {
         let body = run_blocking(move || {
             let view = Replica::from_keyspace(&self.keyspace).view(&Scope::All, Visibility::All);
             let mut body =
-                list_errors(&view.map_err(unavailable)?, &recent.groups, earlier, since_ms);
+                list_errors(&*view.map_err(unavailable)?, &recent.groups, earlier, since_ms);
             body["has_more"] = recent.has_more.into();
             body["now_ms"] = began_ms.into();
             body["warnings"] = warnings(&recent);

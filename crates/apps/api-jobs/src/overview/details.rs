@@ -160,7 +160,7 @@ async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result
         let name = parameter::<String>(&query, "name")?;
         let read = api.with_state(&caller, move |replica, permissions| {
             permissions.with_visibility(|visibility| {
-                let view = replica.view(&Scope::All, visibility)?.without_trials();
+                let view = replica.view(&Scope::All, visibility)?.production();
                 Ok(json!(machine_tasks(&view, &name, |owner| visibility.includes(owner))))
             })
         });

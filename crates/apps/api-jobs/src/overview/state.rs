@@ -169,7 +169,7 @@ pub(super) fn report(
     if !permissions.with_visibility(|visibility| Ok(visibility.includes(name)))? {
         return Err(JobError::Denied(format!("none of your roles may see application {name:?}")));
     }
-    let view = replica.view(&Scope::Application(name.into()), Visibility::All)?.without_trials();
+    let view = replica.view(&Scope::Application(name.into()), Visibility::All)?.production();
     let service = view.jobs_of(name).find(|record| Some(record.job.name.as_str()) == job);
     let released_as = service.map_or_else(|| name.to_owned(), |record| record.job.released_as());
     let reader = Reader { replica, permissions, view: &view, name, released_as: &released_as };

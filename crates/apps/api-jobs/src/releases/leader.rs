@@ -41,7 +41,7 @@ type Task = (String, Result<Advance, JobError>);
 /// The tasks of one round, and the state from which they were computed.
 #[derive(Default)]
 struct Round {
-    jobs: JobSnapshot,
+    jobs: Arc<JobSnapshot>,
     tasks: Vec<Task>,
     /// Whether any application has work left.
     is_busy: bool,
@@ -183,7 +183,8 @@ impl LeaderJob for Releaser {
     const NAME: &'static str = "releases";
     const FIRST_CELL_ONLY: bool = true;
 
-    async fn lead(self: Arc<Self>, _: MemberHandle) {
+    async fn lead(self: Arc<Self>, handle: MemberHandle) {
+        let mut was_busy = false;
         loop {
             let replica = Replica::from_keyspace(&self.0);
             let next = replica.revision + 1;
@@ -192,6 +193,10 @@ impl LeaderJob for Releaser {
                     tracing::warn!(%error, "cannot advance the releases; will retry");
                     (true, PAUSE.1)
                 });
+            if std::mem::replace(&mut was_busy, is_busy) && !is_busy {
+                crate::status::request_scan(&handle);
+            }
+
             sleep((computed * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1)).await;
             let (prefix, timeout) =
                 if is_busy { (JOBS, BUSY_INTERVAL) } else { (TARGETS, IDLE_INTERVAL) };

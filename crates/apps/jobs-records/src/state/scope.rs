@@ -14,6 +14,7 @@ use crate::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use synod_facts::Entry;
 use synod_jobs_placement::Explanation;
 use synod_kv_coordination::prefix_range;
@@ -27,6 +28,10 @@ pub type Entries = BTreeMap<Bytes, Entry>;
 /// Reads a key range. The arguments are the start key, the end key and a limit (0 for no limit).
 /// Every call sees the same revision.
 pub type ReadRange<'a> = &'a dyn Fn(Bytes, Bytes, usize) -> Result<Entries, JobError>;
+
+/// Returns all jobs at the revision of a [`ReadRange`]. A selection takes only names from it, so it
+/// may have values that the caller must not see.
+pub type JobIndex<'a> = &'a dyn Fn() -> Result<Arc<JobSnapshot>, JobError>;
 
 /// The set of jobs that a request covers.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -106,6 +111,7 @@ fn key_after(key: &[u8]) -> Bytes {
 
 struct Selection<'a> {
     read: ReadRange<'a>,
+    index: JobIndex<'a>,
     visibility: Visibility<'a>,
     entries: Entries,
     jobs: BTreeMap<String, JobRecord>,
@@ -119,17 +125,32 @@ impl Selection<'_> {
     fn add_job(&mut self, name: &str) -> Result<(), JobError> {
         let key = Bytes::from(keys::job(name));
         let found = (self.read)(key.clone(), key_after(&key), 0)?;
-        self.add_jobs(found, usize::MAX, |_| true)
+        self.add_jobs(found)
     }
 
-    /// Adds the job records that match `is_wanted`, with their tasks and grants, until the
-    /// selection has `max` jobs.
-    fn add_jobs(
+    /// Adds the first `max` visible jobs that are named after `after` and match `is_wanted`, and the
+    /// unreadable ones, which might.
+    fn add_matching(
         &mut self,
-        records: Entries,
+        after: &str,
         max: usize,
         is_wanted: impl Fn(&JobRecord) -> bool,
     ) -> Result<(), JobError> {
+        let index = (self.index)()?;
+        let visibility = self.visibility;
+
+        let later = index.jobs.iter().skip_while(|(name, _)| name.as_str() <= after);
+        let matching = later.filter(|(_, stored)| {
+            is_wanted(&stored.record) && visibility.includes(stored.record.job.application_name())
+        });
+        let unreadable = index.unreadable.keys().filter_map(|key| key.strip_prefix(keys::JOBS));
+
+        let names = matching.take(max).map(|(name, _)| name.as_str());
+        names.chain(unreadable.filter(|name| *name > after)).try_for_each(|name| self.add_job(name))
+    }
+
+    /// Adds the visible ones among some job records, with their tasks and grants.
+    fn add_jobs(&mut self, records: Entries) -> Result<(), JobError> {
         for (key, entry) in records {
             let Some(Key::Job(name)) = keys::parse(&key) else { continue };
             let Some(record) = decode::<JobRecord>(&entry.value) else {
@@ -142,10 +163,7 @@ impl Selection<'_> {
                 }
                 continue;
             };
-            if self.jobs.len() < max
-                && is_wanted(&record)
-                && self.visibility.includes(record.job.application_name())
-            {
+            if self.visibility.includes(record.job.application_name()) {
                 self.add_tasks(&name)?;
                 self.entries.insert(key, entry);
                 self.jobs.insert(name, record);
@@ -169,19 +187,6 @@ impl Selection<'_> {
             self.entries.extend(grants);
         }
         self.entries.extend(tasks);
-        Ok(())
-    }
-
-    fn add_page(&mut self, last: &str, application: Option<&str>) -> Result<(), JobError> {
-        let mut from = key_after(keys::job(last).as_bytes());
-        while self.jobs.len() < PAGE_JOBS_MAX {
-            let records = (self.read)(from, prefix_end(keys::JOBS), PAGE_JOBS_MAX)?;
-            let Some(last) = records.keys().next_back() else { break };
-            from = key_after(last);
-            self.add_jobs(records, PAGE_JOBS_MAX, |record| {
-                application.is_none_or(|wanted| record.job.application_name() == wanted)
-            })?;
-        }
         Ok(())
     }
 
@@ -318,6 +323,7 @@ impl Scope {
     pub fn select(
         &self,
         read: ReadRange<'_>,
+        index: JobIndex<'_>,
         visibility: Visibility<'_>,
     ) -> Result<Entries, JobError> {
         let is_cluster_wide = matches!(self, Scope::All | Scope::Node(_) | Scope::Capacity);
@@ -329,32 +335,33 @@ impl Scope {
         if let Scope::Application(application) = self
             && let Some(job) = lone_service(application)
         {
-            return Scope::Job(job.to_owned()).select(read, visibility);
+            return Scope::Job(job.to_owned()).select(read, index, visibility);
         }
 
         let mut selection =
-            Selection { read, visibility, entries: Entries::new(), jobs: BTreeMap::new() };
+            Selection { read, index, visibility, entries: Entries::new(), jobs: BTreeMap::new() };
         match self {
             Scope::All => return selection.read_prefix(keys::ROOT),
             Scope::Job(name) => {
                 selection.add_job(name)?;
                 let child_jobs = selection.read_prefix(&keys::job(&format!("{name}.")))?;
-                selection.add_jobs(child_jobs, usize::MAX, |_| true)?;
+                selection.add_jobs(child_jobs)?;
             }
             Scope::Prefix(prefix) => {
                 let records = selection.read_prefix(&keys::job(prefix))?;
-                selection.add_jobs(records, usize::MAX, |_| true)?;
+                selection.add_jobs(records)?;
             }
             Scope::Application(application) => {
-                let records = selection.read_prefix(keys::JOBS)?;
-                selection.add_jobs(records, usize::MAX, |record| {
+                selection.add_matching("", usize::MAX, |record| {
                     record.job.application_name() == application
                         || is_named_after(application, &record.job.name)
                         || mounts(record).any(|volume| is_named_after(application, volume))
                 })?;
             }
             Scope::Page { after, application } => {
-                selection.add_page(after, application.as_deref())?
+                selection.add_matching(after, PAGE_JOBS_MAX, |record| {
+                    application.as_ref().is_none_or(|name| record.job.application_name() == name)
+                })?;
             }
             Scope::Node(node) => {
                 let grants = selection.read_prefix(&keys::grants(node))?;
@@ -368,9 +375,7 @@ impl Scope {
                 selection.entries.extend(grants);
             }
             Scope::Volumes => {
-                let records = selection.read_prefix(keys::JOBS)?;
-                selection
-                    .add_jobs(records, usize::MAX, |record| mounts(record).next().is_some())?;
+                selection.add_matching("", usize::MAX, |record| mounts(record).next().is_some())?;
             }
             Scope::Capacity => selection.entries = selection.read_prefix(keys::GRANTS)?,
         }
@@ -458,7 +463,8 @@ mod tests {
             Ok(found.map(|(key, entry)| (key.clone(), entry.clone())).collect())
         };
         let name = |key: &Bytes| String::from_utf8_lossy(&key[keys::ROOT.len()..]).into_owned();
-        Ok(scope.select(&read, sees)?.keys().map(name).collect())
+        let index = || Ok(Arc::new(JobSnapshot::from_entries(entries)));
+        Ok(scope.select(&read, &index, sees)?.keys().map(name).collect())
     }
 
     const SHOP: [&str; 4] = ["grant/n/shop-web/0", "job/shop-web", "offer/n", "task/shop-web/0"];

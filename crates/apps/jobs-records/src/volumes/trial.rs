@@ -12,6 +12,7 @@ use crate::{
     VolumeRecord,
 };
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use synod_facts::Change;
 use synod_formats::format_bytes;
 use synod_jobs_placement::plan;
@@ -31,6 +32,14 @@ impl Job {
 }
 
 impl JobSnapshot {
+    /// Like [`JobSnapshot::without_trials`], but copies a shared snapshot only if it has a trial.
+    pub fn production(self: Arc<Self>) -> Arc<JobSnapshot> {
+        if trial_marks(&self.pending_loads).next().is_none() {
+            return self;
+        }
+        Arc::new(Arc::unwrap_or_clone(self).without_trials())
+    }
+
     /// Returns the state of production alone.
     pub fn without_trials(mut self) -> JobSnapshot {
         let volumes =
