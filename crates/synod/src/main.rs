@@ -207,7 +207,11 @@ fn run_command() -> ExitCode {
         Command::Image(args) => args.run(),
         Command::Volume(args) => args.run(),
         Command::Object(args) => object::run(args),
-        Command::Backup(args) => backup::run(args),
+        Command::Backup(args) => {
+            #[cfg(feature = "server")]
+            servers::tune_memory_for_backup();
+            backup::run(args)
+        }
         Command::Client(client::ClientCommand::Doctor(ref args))
             if let Some(connect) = args.through_ssh() =>
         {

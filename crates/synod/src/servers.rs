@@ -18,15 +18,17 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// buffers fill, flush and are freed within seconds. If they are returned immediately, zeroing the
 /// pages again costs a seventh of a loaded node's time.
 const KEEP_FREED_MS: std::ffi::c_long = 15_000;
+/// The same for a backup, which runs beside the applications, and frees large buffers of all sizes.
+const BACKUP_KEEP_FREED_MS: std::ffi::c_long = 20;
 
 /// `mi_option_purge_delay` in mimalloc's `mi_option_t`, which the bindings omit.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 #[allow(unsafe_code)]
-fn set_purge_delay() {
+fn set_purge_delay(delay_ms: std::ffi::c_long) {
     // SAFETY: sets a number in the allocator's table of options; callable at any time.
     unsafe {
-        libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREED_MS);
+        libmimalloc_sys::mi_option_set(PURGE_DELAY, delay_ms);
     }
 }
 
@@ -39,8 +41,12 @@ fn disable_huge_pages() {
 }
 
 pub fn tune_memory() {
-    set_purge_delay();
+    set_purge_delay(KEEP_FREED_MS);
     disable_huge_pages();
+}
+
+pub fn tune_memory_for_backup() {
+    set_purge_delay(BACKUP_KEEP_FREED_MS);
 }
 
 #[derive(Subcommand)]

@@ -7,8 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 /// The number of chunks in flight: enough to keep the cores busy while some wait for the target.
-/// Each needs about twice its length in memory.
 const UPLOADS_MAX: usize = 8;
+/// Their total length. Each needs about twice its length in memory.
+const UPLOAD_BYTES_MAX: usize = 12 << 20;
 /// The nice value of upload threads, so that compression yields the CPU to a node on the same
 /// machine.
 const UPLOAD_NICE: i32 = 5;
@@ -52,7 +53,8 @@ impl Upload {
 
 pub(crate) struct Uploader {
     repository: Repository,
-    running: VecDeque<JoinHandle<Result<()>>>,
+    /// The threads, each with the length of its chunk.
+    running: VecDeque<(JoinHandle<Result<()>>, usize)>,
 }
 
 impl Uploader {
@@ -62,7 +64,9 @@ impl Uploader {
 
     /// Starts storing a chunk. Fails if an earlier one could not be stored.
     pub fn submit(&mut self, content: Vec<u8>) -> Result<Upload> {
-        self.wait_until_at_most(UPLOADS_MAX - 1)?;
+        let length = content.len();
+        self.wait_until_at_most(UPLOADS_MAX - 1, UPLOAD_BYTES_MAX.saturating_sub(length))?;
+
         let repository = self.repository.clone();
         let upload = Upload::default();
         let slot = upload.0.clone();
@@ -76,13 +80,13 @@ impl Uploader {
             Ok(())
         };
         let thread = std::thread::Builder::new().name("backup-upload".into()).spawn(store);
-        self.running.push_back(thread.map_err(BackupError::local)?);
+        self.running.push_back((thread.map_err(BackupError::local)?, length));
         Ok(upload)
     }
 
     /// Waits until all chunks are stored.
     pub fn wait(&mut self) -> Result<()> {
-        self.wait_until_at_most(0)
+        self.wait_until_at_most(0, 0)
     }
 
     /// Waits until all chunks are stored, and returns the IDs of `uploads`.
@@ -92,9 +96,10 @@ impl Uploader {
         ids.collect::<Option<_>>().ok_or_else(|| BackupError::local("a chunk was not stored"))
     }
 
-    fn wait_until_at_most(&mut self, count: usize) -> Result<()> {
-        while self.running.len() > count
-            && let Some(thread) = self.running.pop_front()
+    fn wait_until_at_most(&mut self, count: usize, bytes: usize) -> Result<()> {
+        while (self.running.len() > count
+            || self.running.iter().map(|(_, length)| length).sum::<usize>() > bytes)
+            && let Some((thread, _)) = self.running.pop_front()
         {
             thread.join().map_err(|_| BackupError::local("an upload thread panicked"))??;
         }
@@ -105,7 +110,7 @@ impl Uploader {
 impl Drop for Uploader {
     /// No write may outlive the backup's lock.
     fn drop(&mut self) {
-        for thread in self.running.drain(..) {
+        for (thread, _) in self.running.drain(..) {
             let _ = thread.join();
         }
     }
