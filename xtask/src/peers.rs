@@ -181,6 +181,11 @@ const BALANCERS: [(&str, &str, &str); 12] = [
 pub const MINIO: &str = "github.com/minio/minio@v0.0.0-20260212201848-7aac2a2c5b7c";
 /// The Go package of VictoriaLogs, the event store to compare with.
 const VICTORIA_LOGS: &str = "github.com/VictoriaMetrics/VictoriaLogs/app/victoria-logs@v1.52.2";
+/// The Go package of VictoriaMetrics, the store of series to compare with. Later ones need a newer Go.
+const VICTORIA_METRICS: &str =
+    "github.com/VictoriaMetrics/VictoriaMetrics/app/victoria-metrics@v1.151.0";
+/// The conda package of restic, the backup program to compare with.
+const RESTIC: &str = "restic=0.18.1";
 /// The independent reader of the event store's Parquet files, in its own virtual environment.
 const DUCKDB: &str = "duckdb==2.0.1";
 /// The etcd version whose API Synod implements, built from Go modules.
@@ -563,15 +568,30 @@ pub fn minio(root: &Path) -> Result<PathBuf, String> {
 
 /// Builds VictoriaLogs if it is missing. No test needs it.
 pub fn victoria_logs(root: &Path) -> Result<(), String> {
-    let dir = dir(root).join("go");
-    if dir.join("victoria-logs").exists() {
-        return Ok(());
-    }
+    victoria_program(root, "victoria-logs", VICTORIA_LOGS).map(drop)
+}
 
-    eprintln!("building in target/peers/go: {VICTORIA_LOGS}");
-    // Without cgo, it would compress with another and slower implementation of zstd.
-    let set = [("GOBIN", &*dir.to_string_lossy()), ("CGO_ENABLED", "1")];
-    crate::run_with(root, "go", &["install", VICTORIA_LOGS], &set)
+/// Builds VictoriaMetrics if it is missing, and returns its path.
+pub fn victoria_metrics(root: &Path) -> Result<PathBuf, String> {
+    victoria_program(root, "victoria-metrics", VICTORIA_METRICS)
+}
+
+fn victoria_program(root: &Path, name: &str, package: &str) -> Result<PathBuf, String> {
+    let dir = dir(root).join("go");
+    if !dir.join(name).exists() {
+        eprintln!("building in target/peers/go: {package}");
+        // Without cgo, it would compress with another and slower implementation of zstd.
+        let set = [("GOBIN", &*dir.to_string_lossy()), ("CGO_ENABLED", "1")];
+        crate::run_with(root, "go", &["install", package], &set)?;
+    }
+    Ok(dir.join(name))
+}
+
+/// Fetches restic if it is missing, and returns its path.
+pub fn restic(root: &Path) -> Result<PathBuf, String> {
+    let dir = create_dir(root)?;
+    conda(&dir, "restic", &[RESTIC])?;
+    Ok(dir.join("restic/bin/restic"))
 }
 
 /// Fetches DuckDB if it is missing, and returns the Python that has it.

@@ -10,7 +10,7 @@ const SCRIPT: &str = include_str!("restic.py");
 
 /// `cargo xtask compare restic [OPTIONS]`. Only a run without options writes the page.
 pub fn restic(root: &Path, options: &[&str]) -> Result<(), String> {
-    let restic = peers::debian_program(root, "restic", "0.14.")?;
+    let restic = peers::restic(root)?;
     let synod = build(root)?;
     let synod = synod.canonicalize().map_err(|e| format!("{}: {e}", synod.display()))?;
     let dir = fresh_dir(root, "restic")?;

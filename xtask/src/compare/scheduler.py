@@ -23,6 +23,7 @@ from typing import Any
 TASKS_PER_JOB = 100
 TIMEOUT_S = 120
 POLL_INTERVAL_S = 0.05
+IDLE_SECONDS = 30
 # Never use a proxy from the environment.
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 used_ports: set[int] = set()
@@ -231,11 +232,15 @@ def measure_deploys(args: argparse.Namespace) -> None:
                 cluster.deploy("warm-up")
             for number, side in enumerate([0, 1, 1, 0] * (args.deploys // 2)):
                 costs[side].append(clusters[side].deploy(f"web{number}"))
-    print("| placed tasks | scheduler CPU per deployment, ms (range) | server CPU per deployment, ms |\n|---|---|---|")
+
+            before = [cpu_s(cluster.voter) for cluster in clusters]
+            time.sleep(IDLE_SECONDS)
+            idle = [100 * (cpu_s(cluster.voter) - earlier) / IDLE_SECONDS for cluster, earlier in zip(clusters, before, strict=True)]
+    print("| placed tasks | scheduler CPU per deployment, ms (range) | server CPU per deployment, ms | idle server, % of a core |\n|---|---|---|---|")
     scheduler_ms = [[1_000 * cost[0] for cost in side] for side in costs]
-    for size, own, runs in zip(sizes, scheduler_ms, costs, strict=True):
+    for size, own, runs, share in zip(sizes, scheduler_ms, costs, idle, strict=True):
         voter_ms = 1_000 * statistics.median(cost[1] for cost in runs)
-        print(f"| {size:,} | {statistics.median(own):.1f} ({min(own):.1f} to {max(own):.1f}) | {voter_ms:.0f} |")
+        print(f"| {size:,} | {statistics.median(own):.1f} ({min(own):.1f} to {max(own):.1f}) | {voter_ms:.0f} | {share:.1f} |")
     growth = statistics.median(scheduler_ms[1]) / statistics.median(scheduler_ms[0])
     print(f"\nFrom the first row to the second, the scheduler's CPU time changes by a factor of **{growth:.2f}**.\n")
 
@@ -277,7 +282,7 @@ def main() -> None:
         f"{TASKS_PER_JOB} tasks each.\n"
         "- A deployment runs `synod deploy` for three instances on one extra, unpaused worker, "
         "until they are healthy. The table shows the "
-        f"median of {args.deploys} deployments.\n"
+        f"median of {args.deploys} deployments. The servers then idle for {IDLE_SECONDS} s.\n"
         "- Placement is timed from the first submission to the last commit, in two runs per product.\n"
         "- Both measurements interleave their runs in the order A B B A.\n"
     )

@@ -66,12 +66,12 @@ struct Measured {
 /// `cargo xtask compare series`.
 pub fn series(root: &Path) -> Result<(), String> {
     let prometheus = peers::debian_program(root, "prometheus", "2.42.")?;
-    let victoria = peers::debian_program(root, "victoria-metrics", "1.79.")?;
+    let victoria = peers::victoria_metrics(root)?;
     let synod = build(root)?;
     let sides = [
         (ServerKind::Synod, "Synod", synod.clone()),
         (ServerKind::Prometheus, "Prometheus 2.42", prometheus),
-        (ServerKind::Victoria, "VictoriaMetrics 1.79", victoria),
+        (ServerKind::Victoria, "VictoriaMetrics 1.151", victoria),
     ];
     let synod_server = Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Defaults)?;
     let page = http_get(synod_server.port(), "/metrics")?;

@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -18,6 +19,8 @@ from scenarios.harness.one_machine import OneMachine, root_context
 RELEASES, START_LINES, REQUESTS = 3, 200, 50
 #: Every fifth application also has a volume and a schedule.
 FULL_EVERY = 5
+#: Each application has logged a line every minute for a week.
+PAST_MINUTES = 7 * 24 * 60
 DEPLOYS_AT_ONCE = 12
 NEVER = "0 0 29 2 *"
 CONSOLE_HOST, DNS_TOKEN = "console.example.test", "the-token"
@@ -118,10 +121,22 @@ class Site:
     def push_image(self, tag: str) -> None:
         push_box(f"https://{self.machine.address}:9000", key_pair(), volume=tag)
 
+    def push_past(self, application: Application) -> None:
+        now_ns = time.time_ns()
+        lines = [[str(now_ns - age * 60 * 10**9), f"level=info msg=ordered customer=c{age % 7} order={age}"] for age in range(PAST_MINUTES, 0, -1)]
+        job = f"{application.name}-web"
+        body = json.dumps({"streams": [{"stream": {"application": application.name, "service": job, "job": job}, "values": lines}]})
+
+        with closing(http.client.HTTPSConnection(self.machine.address, 2379, timeout=60, context=self.tls)) as connection:
+            connection.request("POST", "/loki/api/v1/push", body, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            assert response.status == 204, response.read()
+
     def add(self, application: Application) -> None:
         for version in range(RELEASES):
             application.write(version)
             synod("deploy", cwd=application.name)
+        self.push_past(application)
 
         address = f"{self.machine.address}:80"
         wait_for(application.host, lambda: get(address, "/", application.host))
