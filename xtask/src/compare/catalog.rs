@@ -121,7 +121,7 @@ fn usage() -> String {
          all            all of the above\n\nOther benchmarks:\n\n  \
          protocols      the three consensus protocols, for docs/internals/protocols.md {SECONDS}\n  \
          older PROGRAM  the cost of a request vs. another Synod binary\n",
-        super::PAGE,
+        super::PAGES_DIR,
         BENCHMARKS.iter().map(line).collect::<String>()
     )
 }
@@ -133,8 +133,13 @@ mod tests {
 
     #[test]
     fn benchmarks_match_the_sections_of_the_page() {
-        let page = std::fs::read_to_string(crate::root().join(crate::compare::PAGE)).unwrap();
-        let markers = page.lines().filter_map(|line| line.strip_prefix("<!-- compare "));
+        let dir = crate::root().join(crate::compare::PAGES_DIR);
+        let pages =
+            crate::compare::PAGES.map(|name| std::fs::read_to_string(dir.join(name)).unwrap());
+        let markers = pages
+            .iter()
+            .flat_map(|page| page.lines())
+            .filter_map(|line| line.strip_prefix("<!-- compare "));
         let sections: BTreeSet<_> = markers.filter_map(|m| m.strip_suffix(": begin -->")).collect();
         assert_eq!(sections, BENCHMARKS.iter().map(|(name, ..)| *name).collect());
     }

@@ -41,7 +41,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const PAGE: &str = "docs/internals/performance.md";
+const PAGES_DIR: &str = "docs/internals";
+/// The pages with the benchmarks' tables. The first has the summary.
+const PAGES: [&str; 2] = ["performance.md", "measurements.md"];
 
 /// The result of one run of a load generator.
 #[derive(Default)]
@@ -187,9 +189,22 @@ fn describe_machine() -> String {
     )
 }
 
-/// Replaces a benchmark's section of the performance page.
+/// Returns the name and the text of the page that has a benchmark's section.
+fn page_of(root: &Path, benchmark: &str) -> Result<(&'static str, String), String> {
+    for name in PAGES {
+        let path = root.join(PAGES_DIR).join(name);
+        let text = std::fs::read_to_string(path).map_err(|e| format!("{name}: {e}"))?;
+        if text.contains(&format!("<!-- compare {benchmark}: begin -->")) {
+            return Ok((name, text));
+        }
+    }
+    Err(format!("no page in {PAGES_DIR} has the section of `compare {benchmark}`"))
+}
+
+/// Replaces a benchmark's section.
 fn publish(root: &Path, benchmark: &str, text: &str) -> Result<(), String> {
-    write_section(&root.join(PAGE), &format!("compare {benchmark}"), text)
+    let (page, _) = page_of(root, benchmark)?;
+    write_section(&root.join(PAGES_DIR).join(page), &format!("compare {benchmark}"), text)
 }
 
 /// Replaces the text between the `name` markers on a page.

@@ -1,6 +1,6 @@
-//! Summarises the tables of the performance page in a short table and a chart.
+//! Summarises the tables of the benchmarks in a short table and a chart.
 
-use super::{PAGE, publish};
+use super::{PAGES, page_of, publish};
 use Better::{Higher, Lower};
 use Source::{Bold, Columns, Rows};
 use std::fmt::Write;
@@ -64,7 +64,7 @@ const COMPARISONS: [(&str, &str, Source); 17] = [
 /// The ratios of one comparison, in ascending order. Above 1, Synod is better.
 struct Summary {
     title: &'static str,
-    anchor: String,
+    link: String,
     commit: String,
     ratios: Vec<f64>,
 }
@@ -118,12 +118,12 @@ fn read_ratios(table: &[&str], source: &Source) -> Option<Vec<f64>> {
 }
 
 /// Summarises the first table of each section. A section without a table has no ratios.
-fn summarize(page: &str) -> Result<Vec<Summary>, String> {
+fn summarize(root: &Path) -> Result<Vec<Summary>, String> {
     let mut summaries = Vec::new();
     for (title, command, source) in &COMPARISONS {
-        let (before, rest) = page
-            .split_once(&format!("<!-- compare {command}: begin -->"))
-            .ok_or_else(|| format!("{PAGE} lacks the section of `compare {command}`"))?;
+        let (name, page) = page_of(root, command)?;
+        let marker = format!("<!-- compare {command}: begin -->");
+        let (before, rest) = page.split_once(&marker).unwrap_or_default();
         let section = rest.split("<!--").next().unwrap_or_default();
         let lines = section.lines().skip_while(|line| !line.starts_with('|'));
         let table: Vec<&str> = lines.take_while(|line| line.starts_with('|')).collect();
@@ -131,11 +131,13 @@ fn summarize(page: &str) -> Result<Vec<Summary>, String> {
         let mut ratios = ratios
             .ok_or_else(|| format!("the table of `compare {command}` lacks a figure: {title}"))?;
         ratios.sort_by(f64::total_cmp);
-        let heading = before.lines().rev().find_map(|line| line.strip_prefix("## "));
-        let anchor = heading.unwrap_or_default().to_lowercase().replace(',', "").replace(' ', "-");
+        let heading = before.lines().rev().find(|line| line.starts_with("##"));
+        let heading = heading.unwrap_or_default().trim_start_matches(['#', ' ']);
+        let anchor = heading.to_lowercase().replace(',', "").replace(' ', "-");
+        let link = format!("{}#{anchor}", if name == PAGES[0] { "" } else { name });
         let commit = section.split_once(" at ").map_or("", |(_, rest)| rest);
         let commit = commit.chars().take_while(char::is_ascii_hexdigit).collect();
-        summaries.push(Summary { title, anchor, commit, ratios });
+        summaries.push(Summary { title, link, commit, ratios });
     }
     Ok(summaries)
 }
@@ -159,12 +161,11 @@ fn table(summaries: &[Summary]) -> String {
          | comparison | range of ratios | ratios below 1 | measured at commit |\n|---|---|---|---|\n",
     );
     for summary in summaries {
-        let Summary { title, anchor, commit, ratios } = summary;
+        let Summary { title, link, commit, ratios } = summary;
         let losses = ratios.iter().filter(|ratio| **ratio < 1.0).count();
         let losses =
             if ratios.is_empty() { String::new() } else { format!("{losses} of {}", ratios.len()) };
-        let _ =
-            writeln!(text, "| [{title}](#{anchor}) | {} | {losses} | {commit} |", summary.range());
+        let _ = writeln!(text, "| [{title}]({link}) | {} | {losses} | {commit} |", summary.range());
     }
     text
 }
@@ -232,8 +233,7 @@ fn chart(summaries: &[Summary]) -> String {
 
 /// `cargo xtask compare summary`.
 pub fn summary(root: &Path) -> Result<(), String> {
-    let page = std::fs::read_to_string(root.join(PAGE)).map_err(|e| format!("{PAGE}: {e}"))?;
-    let summaries = summarize(&page)?;
+    let summaries = summarize(root)?;
     std::fs::write(root.join(CHART), chart(&summaries)).map_err(|e| format!("{CHART}: {e}"))?;
     let text = table(&summaries);
     eprint!("{text}");
@@ -261,10 +261,10 @@ mod tests {
 
     #[test]
     fn losses_are_counted_and_drawn() {
-        let anchor = "a".into();
+        let link = "#a".into();
         let commit = "1f".into();
         let ratios = vec![0.1, 3.0, 50.0];
-        let summaries = [Summary { title: "keys", anchor, commit, ratios }];
+        let summaries = [Summary { title: "keys", link, commit, ratios }];
         assert!(table(&summaries).ends_with("| [keys](#a) | 0.10 to 50 | 1 of 3 | 1f |\n"));
         let chart = chart(&summaries);
         assert_eq!(chart.matches(r#"<circle class="loss""#).count(), 1);
@@ -273,8 +273,7 @@ mod tests {
 
     #[test]
     fn every_table_of_the_page_can_be_read() {
-        let page = std::fs::read_to_string(crate::root().join(PAGE)).unwrap();
-        let summaries = summarize(&page).expect("the tables have the figures");
-        assert!(summaries[0].anchor == "beside-etcd" && !summaries[0].ratios.is_empty());
+        let summaries = summarize(&crate::root()).expect("the tables have the figures");
+        assert!(summaries[0].link == "#beside-etcd" && !summaries[0].ratios.is_empty());
     }
 }
