@@ -11,7 +11,7 @@ const ITEMS_MAX: usize = 1_000_000;
 /// Maximum number of parameters in a query string or form.
 const PARAMETERS_MAX: usize = 1_000;
 /// The decoder refuses messages that are nested more deeply.
-const DEPTH_MAX: usize = 101;
+const DEPTH_MAX: usize = 100;
 
 pub(crate) fn check_items(count: usize) -> Result<(), BodyError> {
     if count <= ITEMS_MAX {
@@ -28,13 +28,8 @@ pub(crate) fn check_protobuf(message: &[u8]) -> Result<(), BodyError> {
 
 /// Returns the number of strings and nested messages. Counting stops beyond the limit.
 pub(crate) fn count_items(message: &[u8]) -> usize {
-    count_items_within(message, DEPTH_MAX)
-}
-
-/// Like [`count_items`], for a message whose schema has at most `levels` levels of fields.
-pub(crate) fn count_items_within(message: &[u8], levels: usize) -> usize {
     let mut count = 0;
-    count_fields(message, levels, &mut count);
+    count_fields(message, 0, &mut count);
     count
 }
 
@@ -45,7 +40,7 @@ pub(crate) fn check_delimited(mut body: &[u8]) -> Result<(), BodyError> {
         && let Some(message) = take_delimited(&mut body)
     {
         count += 1;
-        count_fields(message, DEPTH_MAX, &mut count);
+        count_fields(message, 0, &mut count);
     }
     check_items(count)
 }
@@ -63,7 +58,7 @@ pub(crate) fn check_parameters(encoded: &[u8]) -> Result<(), BodyError> {
     }
 }
 
-#[inline]
+#[inline(always)]
 pub(crate) fn take_delimited<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
     let input: &'a [u8] = bytes;
@@ -96,15 +91,13 @@ pub(crate) fn delimited_fields(mut message: &[u8]) -> impl Iterator<Item = (u64,
 
 /// Counts the length-delimited fields that the decoder would allocate for. Without a schema, a
 /// string is scanned as if it were a message, which can only raise the count.
-fn count_fields(message: &[u8], levels: usize, count: &mut usize) {
+fn count_fields(message: &[u8], depth: usize, count: &mut usize) {
     for (_, inner) in delimited_fields(message) {
-        if *count > ITEMS_MAX {
+        if *count > ITEMS_MAX || depth > DEPTH_MAX {
             return;
         }
         *count += 1;
-        if levels > 1 {
-            count_fields(inner, levels - 1, count);
-        }
+        count_fields(inner, depth + 1, count);
     }
 }
 

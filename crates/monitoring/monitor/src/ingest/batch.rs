@@ -1,16 +1,34 @@
 //! Decodes the series of a remote-write request. Their labels stay in the request's bytes, because
 //! copying them would cost more than storing the samples.
 
-use super::EXPANDED_BYTES_MAX;
 use super::histogram::WireHistogram;
 use super::wire::{WireExemplar, WireSample, WriteRequestV2};
-use crate::api::request_limits::take_delimited;
+use super::{EXPANDED_BYTES_MAX, HttpError, VERSION1};
+use crate::api::request_limits::{count_items, take_delimited};
+use http::StatusCode;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::cell::Cell;
 use std::ops::Range;
 use synod_promql::{Labels, NAME};
 use synod_tsdb::{Exemplar, RawLabel};
+
+/// The items that may be decoded before they are charged.
+const UNCHARGED_ITEMS_MAX: usize = 1_024;
+
+/// What the memory of a decoded request depends on.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Size {
+    /// Strings and nested messages.
+    pub items: usize,
+    /// The bytes of the fields that hold packed numbers.
+    pub packed: usize,
+    /// The bytes to which references to symbols may expand.
+    pub expanded: usize,
+}
+
+/// Admits a request of some size, or refuses it.
+pub(super) type Charge<'a> = &'a mut dyn FnMut(Size) -> Result<(), HttpError>;
 
 /// A series of a [`Batch`].
 pub(super) struct DecodedSeries {
@@ -39,20 +57,12 @@ pub(super) struct Batch<'a> {
     pub metadata: Vec<Metadata<'a>>,
 }
 
-/// The error for a body that is not a `prometheus.WriteRequest`.
-#[derive(Debug)]
-pub(super) struct Malformed;
-
-impl std::fmt::Display for Malformed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "failed to decode the body as the protobuf message {}", super::VERSION1)
-    }
-}
-
-impl From<prost::DecodeError> for Malformed {
-    fn from(_: prost::DecodeError) -> Malformed {
-        Malformed
-    }
+#[cold]
+fn malformed() -> HttpError {
+    (
+        StatusCode::BAD_REQUEST,
+        format!("failed to decode the body as the protobuf message {VERSION1}"),
+    )
 }
 
 enum Field<'a> {
@@ -63,91 +73,134 @@ enum Field<'a> {
 
 /// Takes the next field of a message, with its tag. prost's own messages cannot borrow.
 #[inline(always)]
-fn next_field<'a>(message: &mut &'a [u8]) -> Result<Option<(u32, Field<'a>)>, Malformed> {
-    if message.is_empty() {
-        return Ok(None);
-    }
-
-    let (tag, wire_type) = decode_key(message)?;
+fn take_field<'a>(message: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+    let (tag, wire_type) = decode_key(message).ok()?;
     let field = match wire_type {
-        WireType::LengthDelimited => Field::Bytes(take_delimited(message).ok_or(Malformed)?),
-        WireType::Varint => Field::Number(decode_varint(message)?),
+        WireType::LengthDelimited => Field::Bytes(take_delimited(message)?),
+        WireType::Varint => Field::Number(decode_varint(message).ok()?),
         _ => {
-            skip_field(wire_type, tag, message, DecodeContext::default()).map(|()| Field::Other)?
+            skip_field(wire_type, tag, message, DecodeContext::default()).ok()?;
+            Field::Other
         }
     };
-    Ok(Some((tag, field)))
+    Some((tag, field))
 }
 
-fn decode_label(mut message: &[u8]) -> Result<RawLabel<'_>, Malformed> {
-    let mut label = RawLabel::default();
-    while let Some(field) = next_field(&mut message)? {
-        match field {
-            (1, Field::Bytes(name)) => label.0 = name,
-            (2, Field::Bytes(value)) => label.1 = value,
-            (1 | 2, _) => return Err(Malformed),
-            _ => {}
-        }
+/// Decodes a `prometheus.WriteRequest`, and measures it in the same pass.
+struct Decoder<'a, 'c> {
+    batch: Batch<'a>,
+    size: Size,
+    charged_items: usize,
+    charge: Charge<'c>,
+}
+
+impl<'a> Decoder<'a, '_> {
+    fn charge(&mut self) -> Result<(), HttpError> {
+        self.charged_items = self.size.items;
+        (self.charge)(self.size)
     }
-    Ok(label)
-}
 
-fn decode_metadata(mut message: &[u8]) -> Result<Metadata<'_>, Malformed> {
-    let text = |bytes| str::from_utf8(bytes).map_err(|_| Malformed);
-
-    let mut metadata = Metadata::default();
-    while let Some(field) = next_field(&mut message)? {
-        match field {
-            (1, Field::Number(kind)) => metadata.kind = kind as i32,
-            (2, Field::Bytes(name)) => metadata.name = text(name)?,
-            (4, Field::Bytes(help)) => metadata.help = text(help)?,
-            (5, Field::Bytes(unit)) => metadata.unit = text(unit)?,
-            (1 | 2 | 4 | 5, _) => return Err(Malformed),
-            _ => {}
+    #[inline(always)]
+    fn next_field(&mut self, message: &mut &'a [u8]) -> Result<(u32, Field<'a>), HttpError> {
+        let field = take_field(message).ok_or_else(malformed)?;
+        self.size.items += usize::from(matches!(field.1, Field::Bytes(_)));
+        if self.size.items > self.charged_items + UNCHARGED_ITEMS_MAX {
+            self.charge()?;
         }
+        Ok(field)
     }
-    Ok(metadata)
-}
 
-fn decode_exemplar(message: &[u8]) -> Result<Exemplar, Malformed> {
-    let WireExemplar { labels, value, timestamp } = WireExemplar::decode(message)?;
-    let labels = Labels::new(labels.iter().map(|label| (&*label.name, &*label.value)));
-    Ok(Exemplar { labels, value, timestamp_ms: timestamp })
-}
+    /// Has prost decode a message whose parts it allocates.
+    fn owned<M: Message + Default>(&mut self, message: &[u8]) -> Result<M, HttpError> {
+        self.size.items += count_items(message);
+        self.charge()?;
+        M::decode(message).map_err(|_| malformed())
+    }
 
-impl<'a> Batch<'a> {
-    /// Decodes a `prometheus.WriteRequest`.
-    pub fn from_v1(mut message: &'a [u8]) -> Result<Batch<'a>, Malformed> {
-        let mut batch = Batch::default();
-        while let Some(field) = next_field(&mut message)? {
-            match field {
-                (1, Field::Bytes(series)) => batch.add_v1(series)?,
-                (3, Field::Bytes(metadata)) => batch.metadata.push(decode_metadata(metadata)?),
-                (1 | 3, _) => return Err(Malformed),
+    fn request(&mut self, mut message: &'a [u8]) -> Result<(), HttpError> {
+        while !message.is_empty() {
+            match self.next_field(&mut message)? {
+                (1, Field::Bytes(series)) => self.series(series)?,
+                (3, Field::Bytes(metadata)) => self.metadata(metadata)?,
+                (1 | 3, _) => return Err(malformed()),
                 _ => {}
             }
         }
-        Ok(batch)
+        self.charge()
     }
 
-    fn add_v1(&mut self, mut message: &'a [u8]) -> Result<(), Malformed> {
-        let start = self.end();
+    fn series(&mut self, mut message: &'a [u8]) -> Result<(), HttpError> {
+        let start = self.batch.end();
         let mut histograms = Vec::new();
         let mut exemplars = Vec::new();
 
-        while let Some(field) = next_field(&mut message)? {
-            match field {
-                (1, Field::Bytes(label)) => self.labels.push(decode_label(label)?),
-                (2, Field::Bytes(sample)) => self.samples.push(WireSample::decode(sample)?),
-                (3, Field::Bytes(exemplar)) => exemplars.push(decode_exemplar(exemplar)?),
-                (4, Field::Bytes(histogram)) => histograms.push(WireHistogram::decode(histogram)?),
-                (1..=4, _) => return Err(Malformed),
+        while !message.is_empty() {
+            match self.next_field(&mut message)? {
+                (1, Field::Bytes(label)) => self.label(label)?,
+                (2, Field::Bytes(sample)) => {
+                    self.batch.samples.push(WireSample::decode(sample).map_err(|_| malformed())?);
+                }
+                (3, Field::Bytes(exemplar)) => {
+                    let WireExemplar { labels, value, timestamp } = self.owned(exemplar)?;
+                    let labels = Labels::new(labels.iter().map(|it| (&*it.name, &*it.value)));
+                    exemplars.push(Exemplar { labels, value, timestamp_ms: timestamp });
+                }
+                (4, Field::Bytes(histogram)) => {
+                    self.size.packed += histogram.len();
+                    histograms.push(self.owned(histogram)?);
+                }
+                (1..=4, _) => return Err(malformed()),
                 _ => {}
             }
         }
 
-        self.finish_series(start, histograms, exemplars);
+        self.batch.finish_series(start, histograms, exemplars);
         Ok(())
+    }
+
+    #[inline(always)]
+    fn label(&mut self, mut message: &'a [u8]) -> Result<(), HttpError> {
+        let mut label = RawLabel::default();
+        while !message.is_empty() {
+            match self.next_field(&mut message)? {
+                (1, Field::Bytes(name)) => label.0 = name,
+                (2, Field::Bytes(value)) => label.1 = value,
+                (1 | 2, _) => return Err(malformed()),
+                _ => {}
+            }
+        }
+
+        self.batch.labels.push(label);
+        Ok(())
+    }
+
+    fn metadata(&mut self, mut message: &'a [u8]) -> Result<(), HttpError> {
+        let text = |bytes| str::from_utf8(bytes).map_err(|_| malformed());
+
+        let mut metadata = Metadata::default();
+        while !message.is_empty() {
+            match self.next_field(&mut message)? {
+                (1, Field::Number(kind)) => metadata.kind = kind as i32,
+                (2, Field::Bytes(name)) => metadata.name = text(name)?,
+                (4, Field::Bytes(help)) => metadata.help = text(help)?,
+                (5, Field::Bytes(unit)) => metadata.unit = text(unit)?,
+                (1 | 2 | 4 | 5, _) => return Err(malformed()),
+                _ => {}
+            }
+        }
+
+        self.batch.metadata.push(metadata);
+        Ok(())
+    }
+}
+
+impl<'a> Batch<'a> {
+    /// Decodes a 1.0 request. It calls `charge` as it goes, and last with the whole size.
+    pub fn from_v1(message: &'a [u8], charge: Charge<'_>) -> Result<Batch<'a>, HttpError> {
+        let mut decoder =
+            Decoder { batch: Batch::default(), size: Size::default(), charged_items: 0, charge };
+        decoder.request(message)?;
+        Ok(decoder.batch)
     }
 
     /// Returns the numbers of labels and of samples.
@@ -253,7 +306,7 @@ mod tests {
     fn each_series_has_its_own_labels_and_samples() {
         // Newer senders may add fields.
         let body = [request(), vec![0x78, 1, 0x7d, 0, 0, 0, 0]].concat();
-        let batch = Batch::from_v1(&body).unwrap();
+        let batch = Batch::from_v1(&body, &mut |_| Ok(())).unwrap();
 
         let last = &batch.series[1];
         let expected = [(NAME, "b"), ("zone", "süd")].map(|(n, v)| (n.as_bytes(), v.as_bytes()));
@@ -263,6 +316,21 @@ mod tests {
 
         let Metadata { name, kind, help, unit } = batch.metadata[0];
         assert_eq!((name, kind, help, unit), ("a", 2, "A.", "s"));
+    }
+
+    #[test]
+    fn decoding_stops_soon_after_the_limit() {
+        let empty_series = [0x0a_u8, 0].repeat(100_000);
+        let mut seen = 0;
+        let mut charge = |size: Size| {
+            seen = size.items;
+            if seen > 5_000 { Err((StatusCode::PAYLOAD_TOO_LARGE, String::new())) } else { Ok(()) }
+        };
+
+        assert!(Batch::from_v1(&empty_series[..10_000], &mut charge).is_ok());
+        assert!(Batch::from_v1(&empty_series[..10_002], &mut charge).is_err());
+        assert!(Batch::from_v1(&empty_series, &mut charge).is_err());
+        assert!(seen <= 5_001 + UNCHARGED_ITEMS_MAX, "{seen}");
     }
 
     #[test]
@@ -276,7 +344,7 @@ mod tests {
         });
 
         for body in cut.chain(changed) {
-            let ours = Batch::from_v1(&body).map(|batch| batch.end());
+            let ours = Batch::from_v1(&body, &mut |_| Ok(())).map(|batch| batch.end());
             match WriteRequest::decode(&*body) {
                 Ok(WriteRequest { timeseries, .. }) => {
                     let labels = timeseries.iter().map(|series| series.labels.len()).sum();

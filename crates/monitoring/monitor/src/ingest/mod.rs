@@ -18,12 +18,12 @@ pub(crate) mod reports;
 pub(crate) mod wire;
 
 use crate::api::json::text_response;
-use crate::api::request_limits::{check_items, count_items_within, delimited_fields};
+use crate::api::request_limits::{check_items, count_items, delimited_fields};
 use crate::compression::{BODY_BYTES_MAX, decode_snappy};
 use crate::memory;
 use crate::monitor::Monitor;
 use crate::storage::rejections::status_of;
-use batch::{Batch, DecodedSeries};
+use batch::{Batch, DecodedSeries, Size};
 use bytes::Bytes;
 use histogram::WireHistogram;
 use http::{Request, Response, StatusCode, header};
@@ -42,8 +42,6 @@ pub(crate) const VERSION1: &str = "prometheus.WriteRequest";
 pub(crate) const VERSION2: &str = "io.prometheus.write.v2.Request";
 /// Maximum total size of a 2.0 request's symbols, counted once per reference.
 const EXPANDED_BYTES_MAX: usize = 64 << 20;
-/// The levels of fields that are counted: series, their labels and samples, and the strings of those.
-const ITEM_LEVELS: usize = 3;
 /// Each string is held in memory three times: in the body, in the decoded message and in a label.
 const TEXT_COPIES: usize = 3;
 /// Memory overhead of a decoded string or message, excluding its text.
@@ -151,17 +149,21 @@ fn ingest_request(
     let length = snap::raw::decompress_len(request.body()).unwrap_or_default();
     reserve(request.body().len() + length.min(BODY_BYTES_MAX as usize))?;
     let body = decode_snappy(request.body())?;
-    let items = count_items_within(&body, ITEM_LEVELS);
-    check_items(items)?;
-    reserve(request.body().len() + decoded_bytes(&body, items, version2))?;
+
+    let mut charge = |Size { items, packed, expanded }| {
+        check_items(items)?;
+        let decoded = body.len() * TEXT_COPIES + items * ITEM_BYTES + packed * PACKED_FACTOR;
+        reserve(request.body().len() + decoded + expanded)
+    };
 
     let bad_request = |reason: String| (StatusCode::BAD_REQUEST, reason);
     let message;
     let batch = if version2 {
+        charge(size_v2(&body))?;
         message = WriteRequestV2::decode(&*body).map_err(|e| bad_request(e.to_string()))?;
         Batch::from_v2(&message).map_err(bad_request)?
     } else {
-        Batch::from_v1(&body).map_err(|e| bad_request(e.to_string()))?
+        Batch::from_v1(&body, &mut charge)?
     };
 
     let mut outcome = WriteOutcome::default();
@@ -169,21 +171,19 @@ fn ingest_request(
     Ok((outcome, version2))
 }
 
-/// Estimates the memory that decoding and storing a request needs.
-fn decoded_bytes(body: &[u8], items: usize, version2: bool) -> usize {
-    // The protobuf tag of the series field, and the tags of the series' fields that hold packed
-    // numbers.
-    let (series_tag, packed_tags): (u64, &[u64]) =
-        if version2 { (5, &[1, 3, 4]) } else { (1, &[4]) };
-    let series = delimited_fields(body).filter(|(tag, _)| *tag == series_tag);
+/// Measures a 2.0 request before it is decoded.
+fn size_v2(body: &[u8]) -> Size {
+    // Series have the tag 5, and their packed numbers are in labels, histograms and exemplars.
+    let series = delimited_fields(body).filter(|(tag, _)| *tag == 5);
     let fields = series.flat_map(|(_, series)| delimited_fields(series));
-    let packed = fields.filter(|(tag, _)| packed_tags.contains(tag));
+    let packed = fields.filter(|(tag, _)| [1, 3, 4].contains(tag));
     let packed: usize = packed.map(|(_, field)| field.len()).sum();
+
     // A reference takes at least one byte, and expands to at most the longest symbol.
-    let symbols = delimited_fields(body).filter(|(tag, _)| version2 && *tag == 4);
+    let symbols = delimited_fields(body).filter(|(tag, _)| *tag == 4);
     let longest = symbols.map(|(_, symbol)| symbol.len()).max().unwrap_or_default();
     let expanded = packed.saturating_mul(longest).min(EXPANDED_BYTES_MAX);
-    body.len() * TEXT_COPIES + items * ITEM_BYTES + packed * PACKED_FACTOR + expanded
+    Size { items: count_items(body), packed, expanded }
 }
 
 /// Returns the valid histograms of a series and records the others as rejected.
