@@ -30,6 +30,8 @@ struct Sampled {
     pace: Pace,
     window: Window,
     looked: Instant,
+    /// The start of the last look that found a thread.
+    seen: Instant,
     due: Instant,
 }
 
@@ -41,11 +43,13 @@ impl Sampled {
             pace: Pace::default(),
             window: Window::default(),
             looked: Instant::now(),
+            seen: Instant::now(),
             due: Instant::now(),
         }
     }
 
     fn look(&mut self, rng: &mut Rng) {
+        let began = Instant::now();
         let cpu_before = cpu_time();
         let (activities, pause) = self.task.look(&self.subject, self.pace.is_hurried());
 
@@ -55,6 +59,9 @@ impl Sampled {
         // The window closes first, so that the start of harm is not mixed with the calm before it.
         if self.window.is_due(self.pace.is_hurried()) {
             self.report();
+        }
+        if !activities.is_empty() {
+            self.seen = began;
         }
         self.window.add(activities, elapsed_ms);
         self.looked = Instant::now();
@@ -68,7 +75,9 @@ impl Sampled {
 
     fn report(&mut self) {
         let rows = self.window.close();
-        let age_ms = self.looked.elapsed().as_millis() as u64;
+
+        // An event that is later than its application's removal would bring that name back.
+        let age_ms = self.seen.elapsed().as_millis() as u64;
         let time_ms = synod_clock::now_ms().saturating_sub(age_ms);
 
         if !rows.is_empty() {
