@@ -102,10 +102,13 @@ impl<'a> Scene<'a> {
 
     /// Returns whether a harm is of a service that is meant to work.
     fn heeds(&self, harm: &Harm) -> bool {
-        self.jobs.get(&harm.service).is_none_or(|job| {
-            let is_over = harm.kind == HarmKind::Restarts && job.is_repaired;
-            job.is_service && !job.is_stopped && !is_over
-        })
+        let Some(job) = self.jobs.get(&harm.service) else {
+            // Only jobs have their exits counted, so this one has been removed.
+            return !matches!(harm.kind, HarmKind::Restarts | HarmKind::Kills);
+        };
+
+        let is_over = harm.kind == HarmKind::Restarts && job.is_repaired;
+        job.is_service && !job.is_stopped && !is_over
     }
 
     /// Describes a harm as the interruption of a release, if it may be no more than that.

@@ -229,6 +229,13 @@ fn two_kills_or_three_exits_are_harm() {
 }
 
 #[test]
+fn exits_of_a_removed_service_are_no_harm() {
+    let times = ONSET..ONSET + 60;
+    let world = shop().add(EXITS, &[(SERVICE, "gone")], move |s| super::count(0.05, &times, s));
+    assert!(world.after(60).verdicts.is_empty());
+}
+
+#[test]
 fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
     let mut world = shop().logs("web", "KeyError", 0.05, FAULT);
     world.round.inputs.failing_sites.insert("web".into());
