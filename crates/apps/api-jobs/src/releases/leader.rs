@@ -112,6 +112,11 @@ impl Releaser {
             self.0.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
         let has_held = matches!(outcome, Outcome::Txn(result) if result.succeeded);
         txn.events.iter().filter(|_| has_held).for_each(JobEvent::log);
+
+        let ends_run = |event: &JobEvent| matches!(event, JobEvent::RunChanged { state, .. } if !state.is_active());
+        if has_held && txn.events.iter().any(ends_run) {
+            crate::status::request_scan(self.0.handle());
+        }
         Ok(has_held)
     }
 
@@ -183,8 +188,7 @@ impl LeaderJob for Releaser {
     const NAME: &'static str = "releases";
     const FIRST_CELL_ONLY: bool = true;
 
-    async fn lead(self: Arc<Self>, handle: MemberHandle) {
-        let mut was_busy = false;
+    async fn lead(self: Arc<Self>, _: MemberHandle) {
         loop {
             let replica = Replica::from_keyspace(&self.0);
             let next = replica.revision + 1;
@@ -193,10 +197,6 @@ impl LeaderJob for Releaser {
                     tracing::warn!(%error, "cannot advance the releases; will retry");
                     (true, PAUSE.1)
                 });
-            if std::mem::replace(&mut was_busy, is_busy) && !is_busy {
-                crate::status::request_scan(&handle);
-            }
-
             sleep((computed * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1)).await;
             let (prefix, timeout) =
                 if is_busy { (JOBS, BUSY_INTERVAL) } else { (TARGETS, IDLE_INTERVAL) };
