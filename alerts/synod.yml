@@ -277,7 +277,8 @@ groups:
             Reads on this node wait until they are applied. The usual causes are a slow disk
             (SynodSlowCommit) and very large transactions.
       - alert: SynodPeerUnreachable
-        expr: synod_peer_connected == 0
+        # A joining member's series has no name yet, and outlasts the named one's start if the node restarts.
+        expr: synod_peer_connected == 0 unless ignoring (name) synod_peer_connected == 1
         for: 1m
         labels: {severity: warning}
         annotations:

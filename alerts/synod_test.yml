@@ -96,6 +96,10 @@ tests:
         values: '1x80'
       - series: 'synod_peer_connected{job="synod-etcd",cluster="c",node="a",peer="beef"}'
         values: '1x4 0x80'
+      - series: 'synod_peer_connected{job="synod-etcd",cluster="c",node="a",peer="cafe"}'
+        values: '0'
+      - series: 'synod_peer_connected{job="synod-etcd",cluster="c",node="a",peer="cafe",name="c"}'
+        values: '_ 1x80'
     alert_rule_test:
       - {eval_time: 15s, alertname: SynodNodeCutOff}
       - {eval_time: 14m, alertname: SynodLearnerStays}
