@@ -104,7 +104,8 @@ fn rolling_update_under_load_drops_no_requests() {
         until(&format!("{version} on each node"), || {
             let before = std::mem::replace(&mut last, seen());
             if before != last {
-                eprintln!("waiting for {version}: {last:?}");
+                let status = text(&run(&endpoints, &["job", "status", "web"]).stdout);
+                eprintln!("waiting for {version}: {last:?}\n{status}");
             }
             last == expected
         });
