@@ -20,7 +20,7 @@ use costs::{Cost, Costs};
 use cpu_meter::CpuMeter;
 use discover::Program;
 use family::{ProcessFamily, ProcessStat};
-use outcome::Outcome;
+use outcome::{Outcome, excerpt};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use std::ffi::OsString;
 use std::io::{Read, Seek};
@@ -57,6 +57,8 @@ struct Finished<'a> {
     test: &'a Test,
     outcome: Outcome,
     cost: Cost,
+    /// The lines of its output that say why it has failed.
+    excerpt: String,
 }
 
 impl Runner<'_> {
@@ -130,14 +132,15 @@ impl Runner<'_> {
             outcome.label(),
             cost.wall.as_secs_f64()
         );
-        let finished = Finished { test, outcome, cost };
+        let excerpt = if outcome == Outcome::Failed { excerpt(&output) } else { String::new() };
+        let finished = Finished { test, outcome, cost, excerpt };
 
         // A run of clusters is long, and may be interrupted.
         if test.starts_clusters() {
             record_costs([&finished].into_iter());
-            if let Err(error) = keep_failure(&finished, &output) {
-                eprintln!("cannot write to {FAILURES_DIR}: {error}");
-            }
+        }
+        if let Err(error) = keep_failure(&finished, &output) {
+            eprintln!("cannot write to {FAILURES_DIR}: {error}");
         }
         finished
     }
@@ -225,10 +228,11 @@ impl Runner<'_> {
 
         let mut skipped = Vec::new();
         let mut failed = Vec::new();
-        for Finished { test, outcome, .. } in &finished {
+        for Finished { test, outcome, excerpt, .. } in &finished {
             match outcome {
                 Outcome::Passed => {}
-                Outcome::Failed => failed.push(test.to_string()),
+                // Thousands of lines follow a failure's own output, and CI may keep only the last ones.
+                Outcome::Failed => failed.push(format!("{test}{excerpt}")),
                 Outcome::Skipped(reason) if self.strict => failed.push(format!("{test}: {reason}")),
                 Outcome::Skipped(reason) | Outcome::Ignored(reason) => {
                     skipped.push(format!("{test}: {reason}"));
@@ -346,14 +350,16 @@ mod tests {
     fn skip_fails_only_a_strict_run() {
         let test = Test::example("synod", "cluster", "a::b");
         let summary = |strict, outcome| {
-            let finished = Finished { test: &test, outcome, cost: Cost::default() };
+            let excerpt = excerpt("no leader");
+            let finished = Finished { test: &test, outcome, cost: Cost::default(), excerpt };
             Runner { strict, ..Runner::default() }.summarize(vec![finished], Duration::ZERO)
         };
         assert_eq!(summary(false, Outcome::Skipped("needs root".into())), Ok(()));
         assert_eq!(summary(true, Outcome::Ignored("interactive".into())), Ok(()));
         let strict = summary(true, Outcome::Skipped("needs root".into()));
         assert_eq!(strict, Err("failed:\n  synod cluster a::b: needs root".into()));
-        assert!(summary(false, Outcome::Failed).is_err());
+        let failed = summary(false, Outcome::Failed);
+        assert_eq!(failed, Err("failed:\n  synod cluster a::b\n    | no leader".into()));
     }
 
     /// Runs a shell script as a test, and returns its outcome, its output and its CPU time.

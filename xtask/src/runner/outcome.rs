@@ -2,6 +2,9 @@
 
 /// Begins the message of `synod_testkit::skip`. A test that leaves out a part prints such a line.
 const SKIP_MARKER: &str = "SKIPPED: ";
+/// The size of an [`excerpt`].
+const EXCERPT_LINES: usize = 12;
+const EXCERPT_LINE_BYTES: usize = 600;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -58,6 +61,18 @@ impl Outcome {
     }
 }
 
+/// Quotes a failed test's first panic, or else the end of its output. Each line begins with a line break.
+pub fn excerpt(output: &str) -> String {
+    let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
+    let panic = lines.iter().position(|line| line.contains(" panicked at "));
+    let first = panic.unwrap_or(lines.len().saturating_sub(EXCERPT_LINES));
+
+    let quote = |line: &&str| {
+        format!("\n    | {}", &line[..line.floor_char_boundary(EXCERPT_LINE_BYTES)])
+    };
+    lines[first..].iter().take(EXCERPT_LINES).map(quote).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -75,6 +90,17 @@ mod tests {
         let ignored = "test a ... ignored, interactive\n\ntest result: ok. 0 passed; 0 failed\n";
         assert_eq!(Outcome::from_output(true, ignored), Outcome::Ignored("interactive".into()));
         assert_eq!(Outcome::from_output(true, "running 1 test\n"), Outcome::Failed);
+    }
+
+    #[test]
+    fn excerpt_has_the_panic_or_the_last_lines() {
+        let logs = "a node's line\n".repeat(100);
+        let quoted = excerpt(&format!("{logs}{PANIC}{logs}"));
+        assert!(quoted.starts_with("\n    | thread 'a' (7) panicked"), "{quoted}");
+        assert_eq!(quoted.matches('\n').count(), EXCERPT_LINES);
+
+        let quoted = excerpt(&format!("{logs}AssertionError: {}\n", "é".repeat(9_000)));
+        assert!(quoted.contains("AssertionError") && quoted.len() < 1_000, "{quoted}");
     }
 
     #[test]
