@@ -45,7 +45,8 @@ impl Cached {
 
     /// Moves to the source's revision, which may also be an earlier one.
     fn follow(mut self, source: &dyn Source) -> Result<Cached, JobError> {
-        let (old, new) = (self.revision, source.revision());
+        let old = self.revision;
+        let new = source.revision();
         let Some(changed) = source.changed_keys(old.min(new), old.max(new)) else {
             return Cached::read(source);
         };
@@ -157,7 +158,8 @@ mod tests {
 
         for evicted in [0, 3] {
             for order in 0..6_usize.pow(3) {
-                let (cache, full_reads) = (JobCache::default(), Cell::new(0));
+                let cache = JobCache::default();
+                let full_reads = Cell::new(0);
                 let mut held = Vec::new();
 
                 for revision in [order % 6, order / 6 % 6, order / 36] {
@@ -176,7 +178,8 @@ mod tests {
 
     #[test]
     fn record_opens_without_a_write() {
-        let (cache, full_reads) = (JobCache::default(), Cell::new(0));
+        let cache = JobCache::default();
+        let full_reads = Cell::new(0);
 
         for word in ["(sealed:AAAA)", "(sealed:AAAA)", "sesame"] {
             let writes = [job("web", word)];

@@ -183,8 +183,8 @@ mod tests {
         let alert =
             |name, state| json!({"labels": {"alertname": name, "node": "n1"}, "state": state});
         let alerts = [alert("Told", "firing"), alert("Early", "pending")];
-        let [told, early] =
-            alerts.each_ref().map(|one| describe(one, &Default::default()).unwrap());
+        let told = describe(&alerts[0], &Default::default()).unwrap();
+        let early = describe(&alerts[1], &Default::default()).unwrap();
         let crash = Finding {
             key: "job/shop-web".into(),
             cause: "crash loop".into(),

@@ -198,8 +198,8 @@ impl Plan {
         let names = |is_wanted: fn(&&Machine) -> bool| {
             Vec::from_iter(machines.iter().filter(is_wanted).map(|one| one.name.clone()))
         };
-        let single = strength.single.iter();
-        let paused = single.filter(|(_, node)| machines.iter().any(|one| one.name == **node));
+        let is_rebooted = |node: &str| machines.iter().any(|machine| machine.name == node);
+        let paused = strength.single.iter().filter(|(_, node)| is_rebooted(node));
         let paused = Vec::from_iter(paused.map(|(service, _)| service.as_str()));
 
         let warnings = [
