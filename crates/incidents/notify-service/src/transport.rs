@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 use synod_http_client::{
-    Body, Client, Dialer, Verify, brief_error_chain, read_response, system_roots,
-    take_url_credentials,
+    Body, Client, Dialer, Verify, brief_error_chain, read_response, take_url_credentials,
 };
 use synod_jobs::now_ms;
 use synod_metrics::{Family, MetricsPage, counter};
@@ -58,7 +57,7 @@ fn labels(name: &str, receiver: &Receiver) -> String {
 
 /// Creates a client that uses no proxy and follows no redirect, which could lead program output elsewhere.
 fn http_client() -> Result<Client, String> {
-    let tls = Verify::Roots(system_roots()).config()?;
+    let tls = Verify::SystemRoots.config()?;
     Ok(Client::pooled(Dialer::tcp(None).with_tls(tls, None), 2, IDLE_TIMEOUT))
 }
 

@@ -3,13 +3,13 @@
 use crate::{CheckFailure, CheckRules};
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION, USER_AGENT};
 use http::{HeaderValue, Request, StatusCode, Uri};
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
 use std::error::Error;
 use std::sync::OnceLock;
 use synod_http_client::{
-    Body, Client, Verify, basic_auth, resolve_redirect, root_cause, system_roots, url_credentials,
+    Body, Client, Verify, basic_auth, resolve_redirect, root_cause, url_credentials,
 };
 
 const REDIRECTS_MAX: usize = 10;
@@ -27,23 +27,18 @@ pub struct HttpTarget {
 }
 
 /// Returns a TLS configuration that trusts the system's CAs, or any server with `skip_verify`.
-fn tls_config(skip_verify: bool, rules: CheckRules) -> Result<ClientConfig, String> {
+fn tls_config(skip_verify: bool) -> Result<ClientConfig, String> {
     static VERIFYING: OnceLock<Result<ClientConfig, String>> = OnceLock::new();
 
     if skip_verify {
         return Verify::Nothing.config();
     }
 
-    // Synod's own checks are plain HTTP, and follow no redirect.
-    if rules == CheckRules::Synod {
-        return Verify::Roots(RootCertStore::empty()).config();
-    }
-
-    VERIFYING.get_or_init(|| Verify::Roots(system_roots()).config()).clone()
+    VERIFYING.get_or_init(|| Verify::SystemRoots.config()).clone()
 }
 
 fn http_client(target: &HttpTarget, rules: CheckRules) -> Result<Client, String> {
-    let config = tls_config(target.tls_skip_verify, rules)?;
+    let config = tls_config(target.tls_skip_verify)?;
     let name = Some(target.tls_server_name.clone()).filter(|name| !name.is_empty());
     let name = name.map(ServerName::try_from).transpose();
     let name = name.map_err(|reason| format!("TLSServerName: {reason}"))?;

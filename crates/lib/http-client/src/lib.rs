@@ -40,7 +40,7 @@ pub use network::{Detour, LoginUrl, Network, is_loopback, refusal};
 pub use proxy_rules::ProxyRules;
 pub use stream::{Io, Stream};
 pub use synod_task::BoxFuture;
-pub use tls::{Verify, system_roots};
+pub use tls::Verify;
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

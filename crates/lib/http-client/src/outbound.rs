@@ -4,10 +4,7 @@ mod download;
 
 pub use download::download;
 
-use crate::{
-    Body, BoxFuture, Client, Failure, Network, Verify, error_chain, find_cause, refusal,
-    system_roots,
-};
+use crate::{Body, BoxFuture, Client, Failure, Network, Verify, error_chain, find_cause, refusal};
 use bytes::Bytes;
 use http::header::PROXY_AUTHORIZATION;
 use http::{Request, Response, StatusCode};
@@ -45,14 +42,15 @@ impl Trust<'_> {
         if let Some(path) = self.bundle {
             add_roots(&mut roots, path)
                 .map_err(|e| format!("AWS_CA_BUNDLE {}: {e}", path.display()))?;
-        } else {
-            roots = system_roots();
         }
         if let Some(path) = self.cluster {
             add_roots(&mut roots, path).map_err(|e| format!("{}: {e}", path.display()))?;
         }
 
-        Verify::Roots(roots).config()
+        match self.bundle {
+            Some(_) => Verify::Roots(roots).config(),
+            None => Verify::SystemRootsAnd(roots).config(),
+        }
     }
 }
 

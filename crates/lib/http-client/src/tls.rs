@@ -1,24 +1,24 @@
 //! TLS configurations of clients.
 
+mod system;
+
 use hyper_rustls::ConfigBuilderExt;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
 use std::sync::Arc;
 use synod_tls::InsecureVerifier;
-
-/// Reads the system's CAs. It may have none: plain HTTP needs none, and TLS reports an unknown issuer.
-pub fn system_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
-}
+use system::SystemVerifier;
 
 /// How a server's certificate is verified.
 pub enum Verify {
     /// Any certificate is accepted.
     Nothing,
     Roots(RootCertStore),
-    /// Like [`system_roots`], but a system without CAs is an error.
+    /// The system's CAs, which are read at the first handshake. Without any, each issuer is unknown.
+    SystemRoots,
+    /// Like [`Verify::SystemRoots`], and these too.
+    SystemRootsAnd(RootCertStore),
+    /// The system's CAs, which are read at once. A system without any is an error.
     RequiredSystemRoots,
     Custom(Arc<dyn ServerCertVerifier>),
 }
@@ -39,7 +39,15 @@ impl Verify {
             .with_protocol_versions(versions)
             .map_err(|e| e.to_string())?;
 
+        let system = |extra| Arc::new(SystemVerifier::new(extra, provider.clone()));
+
         let builder = match self {
+            Verify::SystemRoots => {
+                builder.dangerous().with_custom_certificate_verifier(system(RootCertStore::empty()))
+            }
+            Verify::SystemRootsAnd(extra) => {
+                builder.dangerous().with_custom_certificate_verifier(system(extra))
+            }
             Verify::Nothing => builder
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider))),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_http_client::{
     Body, BoxError, Dialer, Incoming, Login, ProxyRules, Stream, Verify, brief_error_chain,
-    read_response, resolve_redirect, send_once, system_roots, take_url_credentials,
+    read_response, resolve_redirect, send_once, take_url_credentials,
 };
 use synod_jobs_relay::{BalancerDialer, ContainerDialer, RelayKeys, balancer_secret};
 use synod_monitor_config::{Http, Tls};
@@ -238,7 +238,7 @@ fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
         let verifier = synod_tls::server_verifier(&parse_certificates(&text, &origin)?, &provider);
         Verify::Custom(verifier.map_err(|e| format!("{origin}: {e}"))?)
     } else {
-        Verify::Roots(system_roots())
+        Verify::SystemRoots
     };
     let mut config = verify.config_for(versions)?;
 
