@@ -158,7 +158,7 @@ impl Runner<'_> {
         jobs.ok_or_else(|| format!("TEST_JOBS must be a positive number, not {text:?}"))
     }
 
-    /// Returns the test's outcome, and what it printed. At the limit, it kills the test's processes.
+    /// Returns the test's outcome, and what it printed. Kills the processes of a failed test.
     fn execute(
         &self,
         test: &Test,
@@ -206,6 +206,8 @@ impl Runner<'_> {
             return Ok((Outcome::Failed, output));
         };
         if !status.success() {
+            // The servers that it has left behind would starve the other tests.
+            family.kill();
             output += &format!("the test ended with {status}\n");
         }
 
@@ -401,6 +403,19 @@ mod tests {
         let (outcome, output, _) = run_script("exec sleep infinity", Duration::ZERO);
         assert_eq!(outcome, Outcome::Failed);
         assert!(output.contains("killed at its time limit"), "{output}");
+    }
+
+    #[test]
+    fn failed_test_leaves_no_process_behind() {
+        let (outcome, output, _) = run_script("setsid sleep 600 & echo $!; exit 1", Duration::MAX);
+        assert_eq!(outcome, Outcome::Failed);
+
+        // A zombie has no command line.
+        let file = format!("/proc/{}/cmdline", output.lines().next().unwrap());
+        synod_testkit::wait_for("the process to end", Duration::from_secs(10), || {
+            let command = std::fs::read_to_string(&file).unwrap_or_default();
+            if command.is_empty() { Ok(()) } else { Err(command) }
+        });
     }
 
     #[test]

@@ -67,9 +67,8 @@ pub fn excerpt(output: &str) -> String {
     let panic = lines.iter().position(|line| line.contains(" panicked at "));
     let first = panic.unwrap_or(lines.len().saturating_sub(EXCERPT_LINES));
 
-    let quote = |line: &&str| {
-        format!("\n    | {}", &line[..line.floor_char_boundary(EXCERPT_LINE_BYTES)])
-    };
+    let quote =
+        |line: &&str| format!("\n    | {}", &line[..line.floor_char_boundary(EXCERPT_LINE_BYTES)]);
     lines[first..].iter().take(EXCERPT_LINES).map(quote).collect()
 }
 
