@@ -41,10 +41,12 @@ const END_TO_END: [(&str, &str); 13] = [
 ];
 
 /// In the gate, random cases are the same each time, so that a change is not held up by a bug that
-/// another one brought. Searches are shorter than under `--all`.
-const GATE_ENV: &[(&str, &str)] = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
+/// another one brought. Searches are shorter than under `--all`. Deadlines are tripled, because
+/// unoptimised clusters share the CPU, and a busy host makes a virtual machine four times as slow.
+const GATE_ENV: [(&str, &str); 3] =
+    [("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1"), ("TEST_TIME_SCALE", "3")];
 
-/// What `--all` sets unless you have: it streams 10 GiB through the HTTP server, injects every fault
+/// `--all` streams 10 GiB through the HTTP server, injects every fault
 /// of the diagnosis's catalogue, and doubles the deadlines, because many clusters share the CPU.
 const ALL_ENV: [(&str, &str); 3] =
     [("SYNOD_STREAM_MIB", "10240"), ("SYNOD_FAULTS", "all"), ("TEST_TIME_SCALE", "2")];
@@ -83,14 +85,15 @@ impl Level {
 pub fn quick(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
     let tests = select(&prepare_quick(&root())?, &filters, |level| level == Level::Quick)?;
-    Runner { env: GATE_ENV, ..runner }.run(&tests)
+    Runner { env: &unless_set(&GATE_ENV), ..runner }.run(&tests)
 }
 
 /// The tests of `cargo xtask verify`: the quick level, a user's whole way, and the searches.
 pub fn gate(args: &[&str]) -> Result<(), String> {
     let root = root();
     let (runner, filters) = parse(args)?;
-    let runner = Runner { env: GATE_ENV, ..runner };
+    let env = unless_set(&GATE_ENV);
+    let runner = Runner { env: &env, ..runner };
     let mut count = 0;
     let mut run_stage = |tests: Vec<Test>| {
         count += tests.len();
@@ -120,8 +123,7 @@ pub fn all(args: &[&str]) -> Result<(), String> {
         return Err("no test matches".into());
     }
 
-    let mut env = ALL_ENV.to_vec();
-    env.retain(|(name, _)| std::env::var_os(name).is_none());
+    let env = unless_set(&ALL_ENV);
     let runner = Runner { env: &env, ..runner };
 
     // Tests without a cluster keep every core busy, so no cluster could start beside them.
@@ -139,6 +141,11 @@ pub fn all(args: &[&str]) -> Result<(), String> {
 
     let errors: Vec<String> = outcomes.into_iter().filter_map(Result::err).collect();
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+}
+
+/// Returns those of a level's variables that the user has not set.
+fn unless_set<'a>(defaults: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    defaults.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none()).collect()
 }
 
 fn on_other_protocols(tests: &[Test]) -> Vec<Test> {

@@ -300,6 +300,14 @@ mod tests {
         assert_eq!(TaskProcesses::default().owner_of(connection, &budget).as_deref(), Some(""));
     }
 
+    #[test]
+    fn waiting_costs_no_budget() {
+        let budget = Budget::default();
+        let whole_budget = Duration::from_micros(BUDGET_WINDOW_US / BUDGET_DIVISOR);
+        budget.spend(|| std::thread::sleep(2 * whole_budget));
+        assert!(budget.is_left());
+    }
+
     #[tokio::test]
     async fn inconclusive_search_is_not_repeated_for_each_request() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

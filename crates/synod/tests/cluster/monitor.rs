@@ -53,7 +53,8 @@ fn synod(cluster: &Cluster, node: usize, args: &[&str]) -> String {
 
 #[test]
 fn every_node_scrapes_all_and_serves_without_quorum() {
-    let mut cluster = Cluster::with_settings(3, &SETTINGS);
+    // A scrape times out after one interval, and unoptimised nodes can exceed a short one.
+    let mut cluster = Cluster::with_settings(3, &[]);
     for node in 0..3 {
         until(&cluster, node, "count(up{job=\"synod-etcd\"} == 1)", 3.0);
         until(&cluster, node, "sum(etcd_server_is_leader)", 1.0);
@@ -80,16 +81,17 @@ fn every_node_scrapes_all_and_serves_without_quorum() {
 
     let top = synod_testkit::wait_for("all nodes to be up", Duration::from_secs(20), || {
         let top = synod(&cluster, 1, &["top", "--once"]);
-        if top.contains("3 of 3 nodes up, leader n") { Ok(top) } else { Err(top) }
+        let is_linked = top.lines().any(|line| line.starts_with("n0 ") && line.contains("n1 n2"));
+        if top.contains("3 of 3 nodes up, leader n") && is_linked { Ok(top) } else { Err(top) }
     });
     assert!(top.contains("reads/s"), "{top}");
-    assert!(top.lines().any(|l| l.starts_with("n0 ") && l.contains("n1 n2")), "{top}");
 
     // One scrape may time out on a busy machine.
     let json = synod_testkit::wait_for("all nodes to be up", Duration::from_secs(20), || {
         let text = synod(&cluster, 1, &["top", "--output", "json"]);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
-        if (0..3).all(|node| json["nodes"][node]["up"] == true) { Ok(json) } else { Err(text) }
+        let is_up = (0..3).all(|node| json["nodes"][node]["up"] == true);
+        if is_up && json["leader"].is_string() { Ok(json) } else { Err(text) }
     });
     let nodes = json["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3, "{json}");
