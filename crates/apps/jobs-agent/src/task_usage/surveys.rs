@@ -269,7 +269,9 @@ mod tests {
 
         std::fs::write(dir.path().join("input"), script.input).unwrap();
         let input = std::fs::File::open(dir.path().join("input")).unwrap();
-        let mut shell = Command::new("sh");
+        // Under `nohup`, the shell would inherit an ignored signal, which it cannot trap.
+        let mut shell = Command::new("env");
+        shell.args(["--default-signal=HUP", "sh"]);
         shell.args(["-c", &script.command]).current_dir(&dir).stdin(Stdio::from(input));
 
         assert_eq!(shell.status().unwrap().code(), Some(1));

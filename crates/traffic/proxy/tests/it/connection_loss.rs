@@ -3,9 +3,10 @@
 //! binary, it gets the same requests and its losses are printed.
 
 use crate::backends::{Web, proxy};
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsFd;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 use synod_client::Instance;
 use synod_proxy::Settings;
@@ -109,25 +110,36 @@ async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
     Some((peer, address))
 }
 
-/// Asserts that no request fails. The callback returns an error message, or an empty string on
-/// success.
-async fn assert_none_lost(
+/// Returns the errors of the requests that fail. The callback returns an error message, or an empty
+/// string on success.
+async fn lost_requests(
     instance: Instance,
     send: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
-) {
+) -> Vec<String> {
     if let Some((_peer, at)) = haproxy(&instance).await {
         println!("HAProxy lost {} of {}", run_clients(at, send).await.len(), count());
     }
     let (proxy, _directory) = proxy(Settings::default(), vec![instance]).await;
-    let lost = run_clients(proxy.address(), send).await;
-    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
+    run_clients(proxy.address(), send).await
 }
 
-/// Returns whether the kernel has no pending data. If a server closes a connection with an unread
-/// request, any proxy loses that request, because it cannot prove that the request was not read.
-fn is_quiet(stream: &TcpStream) -> bool {
-    let cloned = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
-    cloned.and_then(|cloned| cloned.peek(&mut [0])).is_err()
+/// The requests that the instance's kernel had accepted when the instance closed the connection. Any
+/// proxy may lose those, because it cannot prove that they were not read.
+static DISCARDED: Mutex<usize> = Mutex::new(0);
+
+/// Closes a connection, unless a request waits on it. Returns whether it has.
+fn close_if_quiet(stream: &TcpStream) -> bool {
+    let socket = std::net::TcpStream::from(stream.as_fd().try_clone_to_owned().unwrap());
+    let has_request = || socket.peek(&mut [0]).is_ok_and(|length| length > 0);
+    if has_request() {
+        return false;
+    }
+
+    // A request can still arrive before the shutdown, if this thread loses the CPU.
+    let mut discarded = DISCARDED.lock().unwrap();
+    let _ = socket.shutdown(Shutdown::Both);
+    *discarded += usize::from(has_request());
+    true
 }
 
 /// The instance closes idle connections after 10 to 20 ms, and requests arrive at similar
@@ -138,7 +150,7 @@ async fn no_post_is_lost_on_a_closing_connection() {
         for n in 0_u64.. {
             let idle_timeout = Duration::from_millis(10 + n % 11);
             if tokio::time::timeout(idle_timeout, stream.readable()).await.is_err()
-                && is_quiet(&stream)
+                && close_if_quiet(&stream)
             {
                 return;
             }
@@ -153,7 +165,7 @@ async fn no_post_is_lost_on_a_closing_connection() {
             }
         }
     };
-    assert_none_lost(instance(serve).await, async |at, n| {
+    let lost = lost_requests(instance(serve).await, async |at, n| {
         tokio::time::sleep(Duration::from_millis((n % 23) as u64)).await;
         let mut stream = TcpStream::connect(at).await.unwrap();
         let post =
@@ -163,6 +175,9 @@ async fn no_post_is_lost_on_a_closing_connection() {
         if answer.starts_with("HTTP/1.1 200") { String::new() } else { format!("{answer:?}") }
     })
     .await;
+
+    let discarded = *DISCARDED.lock().unwrap();
+    assert!(lost.len() <= discarded, "the instance discarded {discarded}, but: {lost:?}");
 }
 
 /// The instance responds right after the headers, and closes.
@@ -173,7 +188,7 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
         let answer = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 5\r\nconnection: close\r\n\r\nlarge";
         let _ = stream.write_all(answer).await;
     };
-    assert_none_lost(instance(serve).await, async |at, n| {
+    let lost = lost_requests(instance(serve).await, async |at, n| {
         let mut stream = TcpStream::connect(at).await.unwrap();
         let pieces = 64;
         let piece = vec![b'x'; 64 << 10];
@@ -204,4 +219,5 @@ async fn response_to_a_rejected_upload_reaches_the_client() {
         }
     })
     .await;
+    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
 }
