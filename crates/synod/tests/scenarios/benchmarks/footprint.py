@@ -1,7 +1,8 @@
 """footprint.py SYNOD PEERS [LOAD...]: measures what Synod and Docker themselves use while applications run.
 
 A load is a count of applications, or `idle` for ten containers without checks or calls. An application has
-three containers. Two have a health check every 10 s, and the third makes a call every 5 s.
+three containers. Two have a health check every 10 s, and the third makes a call every 5 s. The load
+`unrecorded` is five applications that make no events.
 
 Synod runs as after `synod init`: a node, a worker and a balancer, with TLS. Each engine has a machine and
 a file system of its own, and only one engine runs at a time.
@@ -38,7 +39,7 @@ from scenarios.harness.one_machine import OneMachine
 from scenarios.harness.processes import cpu_seconds
 
 PARSER = argparse.ArgumentParser()
-PARSER.add_argument("loads", nargs="*", default=["idle", "5", "50"])
+PARSER.add_argument("loads", nargs="*", default=["idle", "unrecorded", "5", "50"])
 PARSER.add_argument("--without-docker", action="store_true")
 PARSER.add_argument("--settle", type=float, default=60, help="seconds before each measurement")
 PARSER.add_argument("--seconds", type=float, default=120, help="the length of each measurement")
@@ -46,6 +47,7 @@ PARSER.add_argument("--stay", type=float, default=0, help="seconds for which Syn
 OPTIONS = PARSER.parse_args(sys.argv[3:])
 
 IDLE_CONTAINERS = 10
+UNRECORDED = "unrecorded"
 SECTOR_BYTES = 512
 #: Synod's kinds of process, by their command or their name.
 KINDS = {
@@ -55,6 +57,7 @@ KINDS = {
     "job-keeper": "keepers",
     "job-launcher": "keepers",
     "network-keeper": "keepers",
+    "job-sampler": "sampler",
 }
 CHECKS = "health checks"
 Project = dict[str, Service]
@@ -71,14 +74,17 @@ class Usage:
 
 
 def projects(load: str) -> dict[str, Project]:
-    image = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
+    image: Service = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
+    if load == UNRECORDED:
+        image["environment"] = {"SYNOD_RECORD_CALLS": "off"}
     server = box("mkdir -p /www; echo ok >/www/index.html; " + serve("/www"), expose=[80], **image)
     if load == "idle":
         return {"idle": {f"web{number}": server for number in range(IDLE_CONTAINERS)}}
 
     checked = server | {"healthcheck": {"test": ["CMD", "true"], "interval": "10s"}}
     caller = box("while sleep 5; do wget -q -O /dev/null http://web/; done", depends_on=["web"], **image)
-    return {f"app{number}": {"web": checked, "db": checked, "caller": caller} for number in range(int(load))}
+    prefix, count = (UNRECORDED, 5) if load == UNRECORDED else ("app", int(load))
+    return {f"{prefix}{number}": {"web": checked, "db": checked, "caller": caller} for number in range(count)}
 
 
 def own_processes() -> list[Path]:
@@ -155,11 +161,11 @@ def main_processes() -> set[str]:
     return found
 
 
-def measure_loads(meter: Meter, up: Callable[[str], object], down: Callable[[str], object]) -> dict[str, Usage]:
+def measure_loads(meter: Meter, loads: list[str], up: Callable[[str], object], down: Callable[[str], object]) -> dict[str, Usage]:
     """`up` and `down` get a project's directory. A project that the next load also has keeps running."""
     results: dict[str, Usage] = {}
     running: set[str] = set()
-    for load in OPTIONS.loads:
+    for load in loads:
         wanted = projects(load)
         for name, services in wanted.items():
             Path(name).mkdir(exist_ok=True)
@@ -178,6 +184,7 @@ def measure_synod() -> dict[str, Usage]:
     OneMachine(Machine(1, is_apart=True), meter.directory)
     results = measure_loads(
         meter,
+        OPTIONS.loads,
         up=lambda project: synod("deploy", "--min-healthy-time=0s", cwd=project),
         down=lambda project: synod("deploy", "--down", cwd=project),
     )
@@ -202,6 +209,7 @@ def measure_docker() -> dict[str, Usage]:
     build_image("box:1", {})
     results = measure_loads(
         meter,
+        [load for load in OPTIONS.loads if load != UNRECORDED],
         up=lambda project: run(COMPOSE, "up", "--detach", "--wait", cwd=project),
         down=lambda project: run(COMPOSE, "down", cwd=project),
     )
@@ -210,7 +218,8 @@ def measure_docker() -> dict[str, Usage]:
 
 
 def load_name(load: str) -> str:
-    return f"{IDLE_CONTAINERS} idle containers" if load == "idle" else f"{load} applications"
+    names = {"idle": f"{IDLE_CONTAINERS} idle containers", UNRECORDED: "5 applications without events"}
+    return names.get(load, f"{load} applications")
 
 
 def print_row(*cells: str) -> None:
