@@ -227,6 +227,11 @@ fn demo_fault_is_diagnosed() {
     let expected = [("shop", "catalog"), ("shop", "checkout"), ("checkout", "payment")];
     assert_eq!(BTreeSet::from_iter(calls), BTreeSet::from(expected), "{requests}");
 
+    synod_testkit::wait_for("a visitor's failed request", Duration::from_secs(20), || {
+        let log = demo.run(&["logs", "shop", "--access"]);
+        if log.contains("500") && log.contains("/shop/") { Ok(()) } else { Err(log) }
+    });
+
     demo.run(&["demo", "repair"]);
     demo.end("INT");
 }

@@ -213,6 +213,6 @@ async fn send_requests(proxy: &str) {
     loop {
         interval.tick().await;
         let proxy = proxy.to_owned();
-        synod_task::spawn(async move { service::call(&proxy, Service::Shop).await });
+        synod_task::spawn(async move { service::visit(&proxy).await });
     }
 }

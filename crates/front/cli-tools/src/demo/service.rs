@@ -78,7 +78,7 @@ impl Instance {
             return StatusCode::INTERNAL_SERVER_ERROR;
         }
         for callee in self.service.callees() {
-            if call(&self.proxy, *callee).await != Some(StatusCode::OK) {
+            if get(&self.proxy, &name(*callee), "/").await != Some(StatusCode::OK) {
                 eprintln!("request {number} failed: the call to {} failed", name(*callee));
                 return StatusCode::INTERNAL_SERVER_ERROR;
             }
@@ -87,10 +87,14 @@ impl Instance {
     }
 }
 
-/// Calls a service through the load balancer, and returns the status if a response arrives in time.
-pub(super) async fn call(proxy: &str, callee: Service) -> Option<StatusCode> {
-    let request =
-        Request::get("/").header("host", name(callee)).body(Empty::<Bytes>::new()).ok()?;
+/// Requests the shop as a visitor. The access log keeps requests that name a service in their path.
+pub(super) async fn visit(proxy: &str) -> Option<StatusCode> {
+    get(proxy, proxy, &format!("/{}/", name(Service::Shop))).await
+}
+
+/// Sends a request to the load balancer, and returns the status if a response arrives in time.
+async fn get(proxy: &str, host: &str, path: &str) -> Option<StatusCode> {
+    let request = Request::get(path).header("host", host).body(Empty::<Bytes>::new()).ok()?;
     let access = synod_client::Access::default();
     let response = tokio::time::timeout(CALL_TIMEOUT, access.send(proxy, request)).await;
     Some(response.ok()?.ok()?.status())
