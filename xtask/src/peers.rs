@@ -163,9 +163,8 @@ const REFERENCE_ZOOKEEPER: [&str; 4] = [
     "commons-cli:commons-cli:1.5.0",
 ];
 /// Load balancers, load generators and their libraries: package, version, and binary path if any.
-const BALANCERS: [(&str, &str, &str); 12] = [
+const BALANCERS: [(&str, &str, &str); 11] = [
     ("haproxy", "2.6.", "usr/sbin/haproxy"),
-    ("nginx", "1.22.", "usr/sbin/nginx"),
     ("wrk", "4.1.", "usr/bin/wrk"),
     ("nghttp2-client", "1.52.", "usr/bin/h2load"),
     ("libluajit-5.1-2", "2.1.", ""),
@@ -177,6 +176,8 @@ const BALANCERS: [(&str, &str, &str); 12] = [
     ("libopentracing-c-wrapper0", "1.1.", ""),
     ("libopentracing1", "1.6.", ""),
 ];
+/// The conda package of nginx, which is newer than Debian's.
+const NGINX: &str = "nginx=1.31.1";
 /// The Go module of MinIO, the object store to compare with.
 pub const MINIO: &str = "github.com/minio/minio@v0.0.0-20260212201848-7aac2a2c5b7c";
 /// The Go package of VictoriaLogs, the event store to compare with.
@@ -540,6 +541,8 @@ pub fn balancers(root: &Path) -> Result<Balancers, String> {
     for (name, version, _) in BALANCERS {
         debian(&dir, name, version)?;
     }
+    conda(&dir, "nginx-env", &[NGINX])?;
+
     let program = |at: usize| unpacked(BALANCERS[at].0).join(BALANCERS[at].2);
     let library = |(name, ..): &(&str, &str, &str)| {
         unpacked(name).join("usr/lib/x86_64-linux-gnu").display().to_string()
@@ -547,9 +550,9 @@ pub fn balancers(root: &Path) -> Result<Balancers, String> {
     let libraries: Vec<String> = BALANCERS.iter().map(library).collect();
     Ok(Balancers {
         haproxy: program(0),
-        nginx: program(1),
-        wrk: program(2),
-        h2load: program(3),
+        nginx: dir.join("nginx-env/sbin/nginx"),
+        wrk: program(1),
+        h2load: program(2),
         libraries: libraries.join(":"),
     })
 }

@@ -167,7 +167,7 @@ impl<'a> Sides<'a> {
         let nginx_dir = directory("nginx")?;
         let config = write(&nginx_dir.join("config"), nginx_config(&nginx_dir, &server))?;
         let pid = run("0", &tools.nginx, &["-c", &config], "nginx.log")?;
-        proxies.insert("nginx 1.22", (http, None, pid));
+        proxies.insert("nginx 1.31", (http, None, pid));
 
         let http = free_port()?;
         let bytes = free_port()?;
