@@ -70,12 +70,12 @@ pub(super) fn spawn_pinned(
 }
 
 /// Configures nginx as a single process, so that its CPU time is the worker's and no child is left
-/// behind.
+/// behind. Such a process keeps its user, but the default one's group must exist, and Debian lacks it.
 pub(super) fn nginx_config(dir: &Path, server: &str) -> String {
     let dir = dir.display();
     format!(
         "daemon off; master_process off; worker_processes 1; pid {dir}/nginx.pid; error_log {dir}/errors;\n\
-         events {{ worker_connections 4096; }}\n\
+         user root; events {{ worker_connections 4096; }}\n\
          http {{ access_log off; keepalive_requests 100000000; sendfile on;\n\
          client_body_temp_path {dir}/a; proxy_temp_path {dir}/b; fastcgi_temp_path {dir}/c;\n\
          uwsgi_temp_path {dir}/d; scgi_temp_path {dir}/e;\n{server}\n}}\n"
