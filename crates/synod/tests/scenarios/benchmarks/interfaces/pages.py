@@ -28,7 +28,7 @@ PAGES = {
     CLUSTER: [
         *("applications", "logs", "explore", "dashboards", "dashboards/synod-cluster", "query?find=synod_task_threads", "alerts", "incidents"),
         *("machines", "machines?tab=what-if", "nodes/n1", "workers/w1", "now", "services", "jobs", "cells", "cells/main", "keys", "sessions"),
-        *("zookeeper", "consul", "objects", "objects/synod-logs", "account"),
+        *("zookeeper", "consul", "objects", "objects/synod-logs", "rules", "account"),
     ],
 }
 RELAYS = {ONE: "127.0.0.1:7171", CLUSTER: "127.0.0.1:7172"}
